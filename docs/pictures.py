@@ -14,8 +14,8 @@ from typing import Final
 from playwright.async_api import Browser, async_playwright
 
 import zmesh
+from zmesh.base.model import now_ms
 from zmesh.gateway.server import ServerSettings, serving
-from zmesh.model import now_ms
 from zmesh.security import Tokens
 
 DOCS: Final = Path(__file__).parent

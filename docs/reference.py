@@ -23,9 +23,10 @@ import griffe
 import msgspec
 
 import zmesh.tools.cli  # noqa: F401 - it imports all modules that have commands
-from zmesh import config
-from zmesh.tools import node, options
-from zmesh.tools.options import Argument, Command
+from zmesh.base import config
+from zmesh.tools import node
+from zmesh.tools.framework import options
+from zmesh.tools.framework.options import Argument, Command
 
 ROOT: Final = Path(__file__).parents[1]
 PAGES: Final = ROOT / "docs" / "reference"

@@ -28,7 +28,7 @@ from typing import Any, Final, NamedTuple
 
 import zmq
 
-from zmesh.core.backoff import Backoff
+from zmesh.base.backoff import Backoff
 from zmesh.errors import ConfigurationError, RequestTimeout, UsageError
 from zmesh.patterns.binary_star import OWN_STATUS, PEER_STATUS, BinaryStarMachine, BinaryStarState, status_sockets
 from zmesh.patterns.machine import (

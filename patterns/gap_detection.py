@@ -17,9 +17,9 @@ from typing import Any, Final, NamedTuple
 
 import zmq
 
-from zmesh.core.broadcast import Deliver as DeliverInOrder
-from zmesh.core.broadcast import Lost, SubscriberEffect, TellPublisher, TopicSubscriber
 from zmesh.errors import ConfigurationError, UsageError
+from zmesh.messaging.protocol.topics import Deliver as DeliverInOrder
+from zmesh.messaging.protocol.topics import Lost, SubscriberEffect, TellPublisher, TopicSubscriber
 from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,
     AsyncHandle,

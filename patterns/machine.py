@@ -34,6 +34,8 @@ from typing import Any, ClassVar, Concatenate, Final, Generic, NamedTuple, Param
 
 import zmq
 
+from zmesh.base.process.open_files import raise_file_limit
+from zmesh.base.process.threads import in_thread
 from zmesh.errors import (
     AddressInUse,
     ConfigurationError,
@@ -43,8 +45,6 @@ from zmesh.errors import (
     UsageError,
     check,
 )
-from zmesh.process.open_files import raise_file_limit
-from zmesh.process.threads import in_thread
 
 logger = logging.getLogger("zmesh.patterns")
 

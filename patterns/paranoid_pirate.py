@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 import zmq
 
-from zmesh.core.backoff import Backoff
+from zmesh.base.backoff import Backoff
 from zmesh.errors import UsageError
 from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,

@@ -15,6 +15,7 @@ from typing import Self
 
 import zmq
 
+from zmesh.base.process.threads import new_runner
 from zmesh.errors import RequestTimeout, UsageError
 from zmesh.patterns.lazy_pirate import SERVER, TIMEOUT_S, TRIES
 from zmesh.patterns.machine import (
@@ -34,7 +35,6 @@ from zmesh.patterns.machine import (
     check_frames,
     check_times,
 )
-from zmesh.process.threads import new_runner
 
 
 class AsyncSharedClient(AsyncHandle[list[bytes]]):

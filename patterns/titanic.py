@@ -26,6 +26,8 @@ from typing import Any, Final, NamedTuple, Self
 
 import zmq
 
+from zmesh.base.process.portability import SQLITE_FULL_SYNC
+from zmesh.base.process.threads import in_thread
 from zmesh.errors import JournalError, PeerError, RequestTimeout
 from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,
@@ -58,8 +60,6 @@ from zmesh.patterns.majordomo import (
     encode_service,
 )
 from zmesh.patterns.paranoid_pirate import WorkerMachine
-from zmesh.process.system import SQLITE_FULL_SYNC
-from zmesh.process.threads import in_thread
 
 WEEK_S: Final = 7 * 24 * 3600.0
 MAX_FILE_BYTES: Final = 1024 * 1024 * 1024

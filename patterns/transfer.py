@@ -16,8 +16,9 @@ from typing import Final, NamedTuple
 
 import zmq
 
-from zmesh.core.streams import StreamCredit, StreamSink, StreamSource
+from zmesh.base.process.tasks import is_cancelled
 from zmesh.errors import ConfigurationError, ProtocolViolation, Refused, RequestTimeout, UsageError
+from zmesh.messaging.protocol.streams import StreamCredit, StreamSink, StreamSource
 from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,
     AsyncHandle,
@@ -44,7 +45,6 @@ from zmesh.patterns.machine import (
     setting,
     until_free,
 )
-from zmesh.process.tasks import is_cancelled
 
 TIMEOUT_S: Final = 2.5
 TRIES: Final = 3

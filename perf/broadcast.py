@@ -13,9 +13,10 @@ import random
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final
 
-from _harness import Contender, Goal, Measured, Results, at_least, benchmark_parser, run_interleaved, run_script
+from harness.runner import Contender, Goal, Measured, Results, at_least, benchmark_parser, run_interleaved, run_script
 
-from zmesh.core.plumtree import (
+from zmesh.messaging.protocol.frames import TopicFrame, TopicRun, encode
+from zmesh.messaging.protocol.plumtree import (
     TRY_S,
     DeliverBroadcast,
     Gossip,
@@ -28,15 +29,14 @@ from zmesh.core.plumtree import (
     SendTo,
     TreeEffect,
 )
+from zmesh.messaging.protocol.plumtree_codec import TREE_TOPIC, LeaveTree, SignedFrame, encode_tree
 from zmesh.testing import Conditions, Delay, Host, Process, World
-from zmesh.wire.control import TREE_TOPIC, LeaveTree, SignedFrame, encode_tree
-from zmesh.wire.data import TopicFrame, TopicRun, encode
 
 # -- the simulated mesh ------------------------------------------------------------------------------------------------
 
 # Nodes run the machines that real ones do: ``Plumtree``, and ``Overlay``, which finds the neighbours on the
 # membership's rings. Links keep their order, lose nothing while both ends live, and each has a delay of its own.
-# Message sizes are those that ``zmesh.wire.control`` encodes.
+# Message sizes are those that ``zmesh.registry.protocol.codec`` encodes.
 
 PAYLOAD: Final = bytes(64)
 DELAYS_S: Final = (0.0002, 0.002)  # of a link; a tenth more or less for each message

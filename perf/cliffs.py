@@ -15,8 +15,8 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-from _cliff_sides import DEFAULT, OVER_TLS, OWN_LOOP, ROLES, TABLES, TRACED, Use
-from _harness import (
+from harness.cliff_sides import DEFAULT, OVER_TLS, OWN_LOOP, ROLES, TABLES, TRACED, Use
+from harness.runner import (
     OURS,
     RUN_S,
     TLS,

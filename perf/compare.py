@@ -16,24 +16,23 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-import _baselines
-import _compare_rivals
-from _harness import Channel, Job, Role, play_role, run_script
+from harness import baselines, compare_rivals
+from harness.runner import Channel, Job, Role, play_role, run_script
 
 
 def play_ours(channel: Channel, job: Job) -> None:
     """A side of zmesh. It alone waits for the import, half a second that hundreds of other sides do without."""
-    import _mesh
+    from harness import mesh
 
-    _mesh.ROLES[job.role](channel, job)
+    mesh.ROLES[job.role](channel, job)
 
 
 def main(argv: list[str]) -> int:
     """Play a side, or do what the command line says."""
-    others = _baselines.ROLES | _compare_rivals.ROLES
+    others = baselines.ROLES | compare_rivals.ROLES
     if play_role(argv, defaultdict[str, Role](lambda: play_ours, others)):
         return 0
-    from _compare_run import run
+    from harness.compare_run import run
 
     return run(argv)
 

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from zlib import crc32
 
-from _harness import (
+from harness.runner import (
     RUN_S,
     Channel,
     Contender,
@@ -34,7 +34,7 @@ from _harness import (
     run_on_loop,
     run_script,
 )
-from _state_nodes import Group, cpu_ns
+from harness.state_nodes import Group, cpu_ns
 
 import zmesh
 from zmesh.state.strong.store import StrongValue

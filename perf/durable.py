@@ -33,11 +33,11 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-import _durable_soak
-import _mesh
-import _queue_soak
-import _rivals
-from _harness import (
+from harness import durable_soak, mesh, queue_soak
+from harness import rivals as rivals_module
+from harness.mesh import CONNECTING, LISTENING, Tally, announce, side, timed
+from harness.rivals import RIVALS, Rival, RivalMissing, measure_rival
+from harness.runner import (
     CURVE,
     STALL_S,
     START_S,
@@ -59,12 +59,10 @@ from _harness import (
     run_interleaved,
     run_script,
 )
-from _mesh import CONNECTING, LISTENING, Tally, announce, side, timed
-from _rivals import RIVALS, Rival, RivalMissing, measure_rival
 from throughput import run_one_way
 
 import zmesh
-from zmesh.storage.journal import Journal
+from zmesh.base.sqlite.journal import Journal
 
 # -- the sides ---------------------------------------------------------------------------------------------------------
 
@@ -333,15 +331,15 @@ def parse(argv: list[str]) -> argparse.Namespace:
 
 def main(argv: list[str]) -> int:
     """Run the cases asked for and show them."""
-    if play_role(argv, ROLES | _rivals.ROLES | _durable_soak.ROLES | _queue_soak.ROLES | _mesh.ROLES):
+    if play_role(argv, ROLES | rivals_module.ROLES | durable_soak.ROLES | queue_soak.ROLES | mesh.ROLES):
         return 0
     options = parse(argv)
     loops, ways = loop_names(options.loop), options.way or WAYS
     if options.soak or options.messages:
         limits = (options.soak or math.inf, options.messages or math.inf)
-        return _durable_soak.run(*limits, options.seed, loops[0])
+        return durable_soak.run(*limits, options.seed, loops[0])
     if options.queue:
-        return _queue_soak.run(options.queue, options.seed, loops[0])
+        return queue_soak.run(options.queue, options.seed, loops[0])
     if options.profile:
         profile(options.scale, loops[0])
         return 0

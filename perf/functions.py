@@ -11,22 +11,22 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-import _functions_rivals
-from _harness import Channel, Job, Role, play_role, run_script
+from harness import functions_rivals
+from harness.runner import Channel, Job, Role, play_role, run_script
 
 
 def play_ours(channel: Channel, job: Job) -> None:
     """A side of zmesh. The other systems' sides do not import it, so their garbage collectors do not visit it."""
-    import _functions_ours
+    from harness import functions_ours
 
-    _functions_ours.ROLES[job.role](channel, job)
+    functions_ours.ROLES[job.role](channel, job)
 
 
 def main(argv: list[str]) -> int:
     """Play a side, or do what the command line says."""
-    if play_role(argv, defaultdict[str, Role](lambda: play_ours, _functions_rivals.ROLES)):
+    if play_role(argv, defaultdict[str, Role](lambda: play_ours, functions_rivals.ROLES)):
         return 0
-    from _functions_run import run
+    from harness.functions_run import run
 
     return run(argv)
 

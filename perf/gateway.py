@@ -26,7 +26,7 @@ from typing import Any, Final
 
 import msgspec
 import uvicorn
-from _harness import (
+from harness.runner import (
     RUN_S,
     STALL_S,
     Channel,
@@ -50,9 +50,9 @@ from starlette.routing import WebSocketRoute
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
 import zmesh
+from zmesh.base.model import now_ms
+from zmesh.base.process.memory import rare_collections
 from zmesh.gateway.server import COLLECT_AFTER, ServerSettings, serving
-from zmesh.model import now_ms
-from zmesh.process.memory import rare_collections
 from zmesh.security import Tokens
 
 STILL: Final = 10  # clients that never read

@@ -13,22 +13,22 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-import _jobs_rivals
-from _harness import Channel, Job, Role, play_role, run_script
+from harness import jobs_rivals
+from harness.runner import Channel, Job, Role, play_role, run_script
 
 
 def play_ours(channel: Channel, job: Job) -> None:
     """A side of zmesh. The other systems' sides do not import it."""
-    import _jobs_ours
+    from harness import jobs_ours
 
-    _jobs_ours.ROLES[job.role](channel, job)
+    jobs_ours.ROLES[job.role](channel, job)
 
 
 def main(argv: list[str]) -> int:
     """Play a side, or do what the command line says."""
-    if play_role(argv, defaultdict[str, Role](lambda: play_ours, _jobs_rivals.ROLES)):
+    if play_role(argv, defaultdict[str, Role](lambda: play_ours, jobs_rivals.ROLES)):
         return 0
-    from _jobs_run import run
+    from harness.jobs_run import run
 
     return run(argv)
 

@@ -17,9 +17,8 @@ from contextlib import ExitStack
 from functools import partial
 from itertools import product
 
-import _baselines
-import _mesh
-from _harness import (
+from harness import baselines, mesh
+from harness.runner import (
     CURVE,
     RUN_S,
     UNIX,
@@ -110,7 +109,7 @@ CASES = {ONE_AT_A_TIME: one_at_a_time, MANY_IN_FLIGHT: many_in_flight}
 
 def main(argv: list[str]) -> int:
     """Run the cases asked for and show them."""
-    if play_role(argv, _baselines.ROLES | _mesh.ROLES):
+    if play_role(argv, baselines.ROLES | mesh.ROLES):
         return 0
     options = benchmark_parser("Latency of zmesh beside raw pyzmq: two processes on one machine.").parse_args(argv)
     loops = loop_names(options.loop)

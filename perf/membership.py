@@ -15,35 +15,24 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
-from _harness import Contender, Measured, Results, at_least, benchmark_parser, run_interleaved, run_script
-from _real_mesh import real_idle, real_join, real_kill
+from harness.real_mesh import real_idle, real_join, real_kill
+from harness.runner import Contender, Measured, Results, at_least, benchmark_parser, run_interleaved, run_script
 from msgspec.structs import replace
 
 from tests.subjects.membership import MembershipMesh, MembershipProcess
-from zmesh.config import PRESETS, MembershipSettings
-from zmesh.core.membership.detector import FailureDetector
-from zmesh.core.membership.machine import Membership
-from zmesh.core.membership.messages import (
-    Accusation,
-    Alive,
-    Charge,
-    Departure,
-    Heartbeat,
-    MemberEventKind,
-    MembershipMessage,
-    ProbeOutcome,
-    Proposal,
-    SendToNode,
-    signed,
-)
-from zmesh.core.membership.view import RecordStore
+from zmesh.base.config import PRESETS, MembershipSettings
+from zmesh.base.records import Accusation, Alive, Charge, Departure, MemberEventKind
+from zmesh.registry.protocol.codec import encode_membership
+from zmesh.registry.protocol.failure_detector import FailureDetector
+from zmesh.registry.protocol.membership import Membership
+from zmesh.registry.protocol.messages import Heartbeat, MembershipMessage, ProbeOutcome, Proposal, SendToNode, signed
+from zmesh.registry.protocol.view import RecordStore
 from zmesh.testing import EVERYONE, LAN, Conditions, Rule, World, between
-from zmesh.wire.control import encode_membership
 
 # -- the simulated mesh: who was told what when, and what was sent -----------------------------------------------------
 
-# Frames have the size that ``zmesh.wire.control`` encodes, plus what ZMTP and CURVE add. What TCP and IP add depends on
-# how the kernel packs them; ``TCP_IP_BYTES`` is for one packet a frame.
+# Frames have the size that ``zmesh.registry.protocol.codec`` encodes, plus what ZMTP and CURVE add. What TCP and IP add
+# depends on how the kernel packs them; ``TCP_IP_BYTES`` is for one packet a frame.
 
 ZMTP_CURVE_BYTES: Final = 35  # flags and length, the command's name, the nonce, the authenticator, one byte of flags
 TCP_IP_BYTES: Final = 104  # IPv4 and TCP with timestamps, for the frame and for the acknowledgement

@@ -17,7 +17,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from _harness import above_zero, at_least, file_to_write, run_script
+from harness.runner import above_zero, at_least, file_to_write, run_script
 
 import zmesh
 

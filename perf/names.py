@@ -15,10 +15,10 @@ import time
 from collections import defaultdict
 from pathlib import Path
 
-from _harness import at_least, file_to_write, run_script
+from harness.runner import at_least, file_to_write, run_script
 
 import zmesh
-from zmesh.core.broadcast import PatternIndex
+from zmesh.base.wildcards import PatternIndex
 
 CASES = [(names, how) for names in (1, 10, 100, 1000) for how in ("name", "pattern")]
 BASE = (1, "name")

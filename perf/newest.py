@@ -17,7 +17,8 @@ from contextlib import ExitStack
 from functools import partial
 from itertools import product
 
-from _harness import (
+from harness.mesh import LISTENING, announce, side
+from harness.runner import (
     OURS,
     RUN_S,
     START_S,
@@ -37,7 +38,6 @@ from _harness import (
     run_interleaved,
     run_script,
 )
-from _mesh import LISTENING, announce, side
 
 import zmesh
 

@@ -21,12 +21,12 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from _harness import at_least, run_script
+from harness.runner import at_least, run_script
 
 import zmesh
-from tests.core.membership.mesh import NEAR, Mesh
-from tests.namespaces import Machine, make_machines
+from tests.registry.protocol.membership.mesh import NEAR, Mesh
 from tests.subjects.healing import Work, cut_and_heal, shapes_of
+from tests.support.namespaces import Machine, make_machines
 
 POLL_S: Final = 0.05
 PATIENCE_S: Final = 120.0

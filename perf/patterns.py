@@ -14,8 +14,8 @@ from dataclasses import replace
 from functools import partial
 
 import zmq
-from _baselines import RawSocket, bind, connect, opened
-from _harness import (
+from harness.baselines import RawSocket, bind, connect, opened
+from harness.runner import (
     RUN_S,
     STALL_S,
     TCP,
@@ -34,7 +34,7 @@ from _harness import (
     run_interleaved,
     run_script,
 )
-from _servers import free_port
+from harness.servers import free_port
 
 from zmesh import patterns
 

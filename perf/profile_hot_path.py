@@ -18,25 +18,25 @@ from time import monotonic
 from types import SimpleNamespace
 from typing import Any, NamedTuple, cast
 
-import _mesh
 import zmq
-from _harness import Job, at_least, loop_names, play_role, run_on_loop, run_script
+from harness import mesh
+from harness.runner import Job, at_least, loop_names, play_role, run_on_loop, run_script
 from throughput import ONE_WAY, run_one_way
 
-from zmesh.core.delivery import ReceiveSession, SendSession
+from zmesh.base.limits import FRAME_BYTES, RECORD_OVERHEAD_BYTES, WIRE_VERSION
+from zmesh.base.model import AgentMessage, MessagePriority, MessageType, Overflow, now_ms
+from zmesh.base.process.loop import LoopThread
+from zmesh.base.process.timers import Alarms
+from zmesh.base.statistics import Counters
 from zmesh.messaging.agent import Agent
-from zmesh.messaging.batches import Batch
-from zmesh.messaging.handlers import EagerStarter
 from zmesh.messaging.losses import Losses
-from zmesh.messaging.mailbox import DEFAULT_LIMIT, Mailbox, MailboxLimits, ParkedBytes, RunningHandlers
+from zmesh.messaging.mailboxes.batches import Batch
+from zmesh.messaging.mailboxes.handlers import EagerStarter
+from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT, Mailbox, MailboxLimits, ParkedBytes, RunningHandlers
 from zmesh.messaging.outbox import Origin, Outbox, Route, received_messages
+from zmesh.messaging.protocol.frames import Frame, Kind, NodeNote, Run, decode_frame, encode
+from zmesh.messaging.protocol.session import ReceiveSession, SendSession
 from zmesh.messaging.tracing import Tracing
-from zmesh.model import AgentMessage, MessagePriority, MessageType, Overflow, now_ms
-from zmesh.process.alarms import Alarms
-from zmesh.process.loop import LoopThread
-from zmesh.statistics import Counters
-from zmesh.wire.data import Frame, Kind, NodeNote, Run, decode_frame, encode
-from zmesh.wire.limits import FRAME_BYTES, RECORD_OVERHEAD_BYTES, WIRE_VERSION
 
 # -- the stages --------------------------------------------------------------------------------------------------------
 
@@ -299,7 +299,7 @@ def whole_run(count: int, loop: str) -> Iterator[tuple[str, str, float]]:
 
 def main(argv: list[str]) -> int:
     """Measure and print."""
-    if play_role(argv, _mesh.ROLES):
+    if play_role(argv, mesh.ROLES):
         return 0
     parser = argparse.ArgumentParser(description="Nanoseconds a message, stage by stage, of one-way/64.")
     parser.add_argument(

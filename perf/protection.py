@@ -14,14 +14,14 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from _harness import run_script
+from harness.runner import run_script
 
-from zmesh.model import now_ms
+from zmesh.base.model import now_ms
+from zmesh.base.sqlite.journal import Journal
+from zmesh.messaging.durable.tables import MESSAGES_FILE, OutboxTable, StoredRun
 from zmesh.security import AuditEntry, AuditEvent, Keystore, Verifier
-from zmesh.security.audit import AuditLog
-from zmesh.security.sealing import Sealer
-from zmesh.storage.journal import Journal
-from zmesh.storage.messages import MESSAGES_FILE, OutboxTable, StoredRun
+from zmesh.security.auditing.log import AuditLog
+from zmesh.security.crypto.sealing import Sealer
 
 ROUNDS = 5
 ENTRIES = 20_000

@@ -18,7 +18,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
-from _harness import (
+from harness.runner import (
     TLS,
     Contender,
     Goal,
@@ -32,8 +32,8 @@ from _harness import (
     run_script,
 )
 
-from tests.integration.residents import Resident, Residents, both_ways, soon
-from tests.routers import FIRST_PORT, Internet
+from tests.support.residents import Resident, Residents, both_ways, soon
+from tests.support.routers import FIRST_PORT, Internet
 
 REQUESTS, REQUEST_BYTES = 3_000, 64
 MESSAGES, MESSAGE_BYTES = 5_000, 65_536

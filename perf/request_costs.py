@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import cliffs
-from _harness import ROLE_FLAG, run_script
+from harness.runner import ROLE_FLAG, run_script
 
 if __name__ == "__main__":
     run_script(lambda argv: cliffs.main(argv if ROLE_FLAG in argv else ["--case", "requests/100", *argv]))

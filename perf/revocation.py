@@ -17,11 +17,11 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from _harness import at_least, run_script
+from harness.runner import at_least, run_script
 
 import zmesh
 from tests.subjects.revocation import RevocationMesh
-from zmesh.config import MembershipSettings
+from zmesh.base.config import MembershipSettings
 from zmesh.security import Keystore
 from zmesh.testing.conditions import Conditions, Delay
 from zmesh.testing.world import World

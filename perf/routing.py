@@ -15,7 +15,8 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack
 from functools import partial
 
-from _harness import (
+from harness.mesh import Tally, announce, send_all, side, timed
+from harness.runner import (
     RUN_S,
     START_S,
     Channel,
@@ -33,7 +34,6 @@ from _harness import (
     run_interleaved,
     run_script,
 )
-from _mesh import Tally, announce, send_all, side, timed
 from throughput import measure_one_way
 
 import zmesh

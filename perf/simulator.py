@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
-from _harness import Contender, Measured, Results, benchmark_parser, run_interleaved, run_script
+from harness.runner import Contender, Measured, Results, benchmark_parser, run_interleaved, run_script
 
 from zmesh.testing import Host, Process, World, draw_scenario, run_trial
 from zmesh.testing.trials import SUBJECTS, resolve

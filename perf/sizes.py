@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from functools import partial
 
 import compare
-from _harness import (
+from harness.runner import (
     CURVE,
     OURS,
     ROLE_FLAG,
@@ -59,8 +59,8 @@ def main(argv: list[str]) -> int:
     """Play a side, or run the cases asked for and show them."""
     if argv[:1] == [ROLE_FLAG]:
         return compare.main(argv)
-    from _compare_run import install, made_identity  # not at the top: the sides do without
-    from _rivals import RivalMissing
+    from harness.compare_run import install, made_identity  # not at the top: the sides do without
+    from harness.rivals import RivalMissing
 
     parser = benchmark_parser("zmesh beside Zenoh at many sizes: two processes on loopback.")
     parser.add_argument("--kind", choices=list(WAYS), help="these cases alone (default: both kinds)")

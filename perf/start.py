@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from _harness import SideFailed, at_least, file_to_write, run_script
+from harness.runner import SideFailed, at_least, file_to_write, run_script
 
 HERE = Path(__file__).parents[1]
 BARE = "print('python')"

@@ -29,9 +29,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import _rivals
-import _state_nodes
-from _harness import (
+from durable import thread_ns
+from harness import rivals as rivals_module
+from harness import state_nodes
+from harness.rivals import BUILD, RIVALS, Rival, RivalMissing, connect, put_all
+from harness.runner import (
     RUN_S,
     START_S,
     TCP,
@@ -51,10 +53,8 @@ from _harness import (
     run_interleaved,
     run_script,
 )
-from _rivals import BUILD, RIVALS, Rival, RivalMissing, connect, put_all
-from _servers import free_port
-from _state_nodes import LEADER, OUTSIDE, PLACES, VOTERS, Group, asks, cpu_ns, crowd, node, own_member, writing
-from durable import thread_ns
+from harness.servers import free_port
+from harness.state_nodes import LEADER, OUTSIDE, PLACES, VOTERS, Group, asks, cpu_ns, crowd, node, own_member, writing
 
 import zmesh
 
@@ -525,7 +525,7 @@ def parse(argv: list[str]) -> argparse.Namespace:
 
 def main(argv: list[str]) -> int:
     """Run the cases asked for and show them."""
-    if play_role(argv, ROLES | _state_nodes.ROLES | _rivals.ROLES):
+    if play_role(argv, ROLES | state_nodes.ROLES | rivals_module.ROLES):
         return 0
     options = parse(argv)
     loops = loop_names(options.loop)

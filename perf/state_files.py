@@ -18,13 +18,13 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from _harness import at_least, run_script
+from harness.runner import at_least, run_script
 
-from zmesh.core.crdt import SHARDS
-from zmesh.storage.files import PAGE_BYTES
-from zmesh.storage.journal import Journal
-from zmesh.storage.raft_log import RAFT_FILE, RaftLog, StoredEntries
-from zmesh.storage.shards import SHARDS_FILE, ShardChange, Shards
+from zmesh.base.sqlite.files import PAGE_BYTES
+from zmesh.base.sqlite.journal import Journal
+from zmesh.state.protocol.crdt import SHARDS
+from zmesh.state.strong.tables import RAFT_FILE, RaftLog, StoredEntries
+from zmesh.state.weak.tables import SHARDS_FILE, ShardChange, Shards
 
 Write = Callable[[int, Callable[[Any, Any], None]], None]
 KEYS = 100_000

@@ -28,8 +28,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
-from _harness import START_S, Job, Process, SideFailed, above_zero, at_least, loop_names, play_role, run_script
-from _soak_clients import LEADER, ROLES, Called, calls_in, now, steps
+from harness.runner import START_S, Job, Process, SideFailed, above_zero, at_least, loop_names, play_role, run_script
+from harness.soak_clients import LEADER, ROLES, Called, calls_in, now, steps
 
 from zmesh.testing.histories import (
     UNKNOWN,
@@ -49,7 +49,7 @@ from zmesh.testing.histories import (
 # -- a network namespace for each node, with a cable that can be pulled ------------------------------------------------
 
 # Namespaces need root and the program ``ip`` (Debian: iproute2); without them all nodes are on loopback.
-# ``tests/namespaces.py`` does the same for tests.
+# ``tests/support/namespaces.py`` does the same for tests.
 
 PORT: Final = 7650
 IP: Final = shutil.which("ip", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin")

@@ -14,8 +14,9 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack
 from functools import partial
 
-import _mesh
-from _harness import (
+from harness import mesh
+from harness.mesh import CONNECTING, LISTENING, announce, side, timed
+from harness.runner import (
     RUN_S,
     START_S,
     Channel,
@@ -32,7 +33,6 @@ from _harness import (
     run_interleaved,
     run_script,
 )
-from _mesh import CONNECTING, LISTENING, announce, side, timed
 from throughput import measure_one_way
 
 import zmesh
@@ -107,7 +107,7 @@ ROLES: dict[str, Role] = {
     "streams.produce": produce,
     "streams.take": take,
     "streams.cancel": cancel,
-    **_mesh.ROLES,
+    **mesh.ROLES,
 }
 
 

@@ -17,9 +17,8 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import product
 
-import _baselines
-import _mesh
-from _harness import (
+from harness import baselines, mesh
+from harness.runner import (
     CURVE,
     RUN_S,
     TCP,
@@ -171,7 +170,7 @@ def parse(argv: list[str]) -> argparse.Namespace:
 
 def main(argv: list[str]) -> int:
     """Run the cases asked for and show them."""
-    if play_role(argv, _baselines.ROLES | _mesh.ROLES):
+    if play_role(argv, baselines.ROLES | mesh.ROLES):
         return 0
     options = parse(argv)
     loops = loop_names(options.loop)

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 
-import _mesh
 import latency
 import throughput
-from _harness import (
+from harness import mesh
+from harness.runner import (
     CURVE,
     TLS,
     Contender,
@@ -51,7 +51,7 @@ def contenders(case: str, scale: float, loop: str) -> Iterator[Contender]:
 
 def main(argv: list[str]) -> int:
     """Run the cases asked for and show them."""
-    if play_role(argv, _mesh.ROLES):
+    if play_role(argv, mesh.ROLES):
         return 0
     options = benchmark_parser("zmesh over TLS and over ZeroMQ: two processes on loopback.").parse_args(argv)
     results = Results((), options)

@@ -16,8 +16,18 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
-from _harness import OURS, Contender, Goal, Measured, Results, at_least, benchmark_parser, run_interleaved, run_script
-from _whole_mesh import HEARD, PATIENCE_S, Host, WholeMesh, enrolled
+from harness.runner import (
+    OURS,
+    Contender,
+    Goal,
+    Measured,
+    Results,
+    at_least,
+    benchmark_parser,
+    run_interleaved,
+    run_script,
+)
+from harness.whole_mesh import HEARD, PATIENCE_S, Host, WholeMesh, enrolled
 
 import zmesh
 

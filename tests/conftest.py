@@ -24,10 +24,15 @@ import zmq
 from hypothesis import HealthCheck, settings
 from zmq.utils import garbage
 
-from perf._servers import release_ports
-from tests.run import COMPUTING
+from perf.harness.servers import release_ports
+from tests.run import only_computes
 
-pytest_plugins = ["tests.namespaces", "tests.routers", "tests.strangers"]
+pytest_plugins = [
+    "tests.support.directories",
+    "tests.support.namespaces",
+    "tests.support.routers",
+    "tests.support.strangers",
+]
 
 GRACE_S = 5.0
 POLL_S = 0.01
@@ -91,7 +96,7 @@ _remember_abandoned_tasks()
 @pytest.hookimpl(tryfirst=True)  # before ``-m`` chooses
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
-        if item.nodeid.removeprefix("tests/").partition("/")[0] in COMPUTING:
+        if only_computes(item.path):
             item.add_marker("computes")
         if NEED_ROOT.intersection(item.fixturenames):
             item.add_marker("system")

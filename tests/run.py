@@ -15,9 +15,15 @@ from xml.etree import ElementTree
 
 ROOT = Path(__file__).parents[1]
 CHOSEN = {"quick": "not slow and not system", "rest": "slow or system"}
-COMPUTING = ("core", "security", "storage", "testing", "wire")  # all tests of these folders have the marker `computes`
+COMPUTING = {"protocol", "security", "simulated", "sqlite", "testing"}  # folders whose tests have the marker `computes`
 CORES = min(len(os.sched_getaffinity(0)), 8)  # each worker collects all tests, so more would gain little
 NO_TESTS = 5  # pytest's exit code
+
+
+def only_computes(path):
+    """Whether the folder of this test file says that its tests keep no deadline in real time."""
+    folders = set(path.relative_to(ROOT).parts) if path.is_relative_to(ROOT) else set()
+    return "real" not in folders and not COMPUTING.isdisjoint(folders)
 
 
 def pytest(title, markers, workers, arguments):
@@ -50,7 +56,7 @@ def main(part, *arguments):
         said.seek(0)
         if checks := said.read():
             print(f"\n== lint and types\n{checks}", end="", flush=True)
-    ignored = [f"--ignore=tests/{folder}" for folder in COMPUTING]
+    ignored = [f"--ignore={path}" for path in ROOT.glob("tests/**/test_*.py") if only_computes(path)]
     counts += pytest("tests in real time", f"({chosen}) and not computes", 2 * CORES, [*ignored, *arguments])
     if checking.returncode:
         counts["failed"] += 1

@@ -16,29 +16,29 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import zmesh
-import zmesh.tools.assistant
-import zmesh.tools.authority
-import zmesh.tools.backup
-import zmesh.tools.completion
-import zmesh.tools.dead_letters
-import zmesh.tools.doctor
-import zmesh.tools.functions
-import zmesh.tools.invitations
-import zmesh.tools.jobs
-import zmesh.tools.machines
-import zmesh.tools.members
-import zmesh.tools.messages
-import zmesh.tools.monitoring
-import zmesh.tools.policy
-import zmesh.tools.raft
-import zmesh.tools.state
-import zmesh.tools.stored
-import zmesh.tools.token  # these modules are imported for their commands
-from zmesh.config import CLIENT_SETTINGS, LISTEN, NetworkConfig
+import zmesh.tools.admin.authority
+import zmesh.tools.admin.backup
+import zmesh.tools.admin.invitations
+import zmesh.tools.admin.machines
+import zmesh.tools.admin.policy
+import zmesh.tools.admin.raft
+import zmesh.tools.admin.token  # these modules are imported for their commands
+import zmesh.tools.commands.completion
+import zmesh.tools.commands.dead_letters
+import zmesh.tools.commands.doctor
+import zmesh.tools.commands.functions
+import zmesh.tools.commands.jobs
+import zmesh.tools.commands.mcp
+import zmesh.tools.commands.members
+import zmesh.tools.commands.messages
+import zmesh.tools.commands.monitoring
+import zmesh.tools.commands.state
+import zmesh.tools.commands.state_files
+from zmesh.base.config import CLIENT_SETTINGS, LISTEN, NetworkConfig
 from zmesh.errors import Refused, RequestTimeout, UnknownAgent, UsageError
-from zmesh.tools.audit import noted
-from zmesh.tools.commands import CommandContext
-from zmesh.tools.console import (
+from zmesh.tools.admin.audit import noted
+from zmesh.tools.framework.command_socket import silent_node
+from zmesh.tools.framework.console import (
     Console,
     ExitCode,
     NoSuchMessage,
@@ -48,8 +48,8 @@ from zmesh.tools.console import (
     read_input,
     run_program,
 )
-from zmesh.tools.door_socket import silent_node
-from zmesh.tools.options import (
+from zmesh.tools.framework.context import CommandContext
+from zmesh.tools.framework.options import (
     GROUPS,
     ClientChoice,
     Command,
@@ -62,7 +62,7 @@ from zmesh.tools.options import (
     listed_commands,
     local_addresses,
 )
-from zmesh.tools.terminal import StopRequest, cancelled, stop_on_signals
+from zmesh.tools.framework.terminal import StopRequest, cancelled, stop_on_signals
 
 if TYPE_CHECKING:
     from zmesh import AgentNetwork, Incident

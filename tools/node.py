@@ -20,18 +20,26 @@ from typing import TYPE_CHECKING, Any
 import zmesh
 import zmesh.gateway
 import zmesh.security
-import zmesh.tools.policy  # imported for its commands
-from zmesh.config import NODE_SETTINGS, NetworkConfig, nearest, parse_http_address, user_path
+import zmesh.tools.admin.policy  # imported for its commands
+from zmesh.base.config import NODE_SETTINGS, NetworkConfig, nearest, parse_http_address, user_path
+from zmesh.base.model import AgentMessage, MeshStatus, now_ms
+from zmesh.base.process.portability import abstract_address, is_output_of_container
+from zmesh.base.process.startup_watchdog import starting
 from zmesh.errors import InvitationError, NetworkError, UsageError
-from zmesh.gateway.rights import Permit
-from zmesh.model import AgentMessage, MeshStatus, now_ms
-from zmesh.process.starts import starting
-from zmesh.process.system import abstract_address, is_output_of_container
-from zmesh.tools.commands import CommandContext
-from zmesh.tools.console import Console, ExitCode, Incomplete, Report, logging_to, output_lost, read_input, run_program
-from zmesh.tools.door_server import open_door
-from zmesh.tools.offers import Offer, echo_offer, load_offers, offered, start_offer
-from zmesh.tools.options import (
+from zmesh.gateway.services.authorization import Permit
+from zmesh.tools.command_server import open_door
+from zmesh.tools.framework.console import (
+    Console,
+    ExitCode,
+    Incomplete,
+    Report,
+    logging_to,
+    output_lost,
+    read_input,
+    run_program,
+)
+from zmesh.tools.framework.context import CommandContext
+from zmesh.tools.framework.options import (
     COMMANDS,
     DEFAULTS,
     GROUPS,
@@ -48,9 +56,10 @@ from zmesh.tools.options import (
     local_addresses,
     network_command,
 )
-from zmesh.tools.output import (
+from zmesh.tools.framework.output import (
     INVITATION_S,
     RELAYS,
+    UNREACHED,
     RegistryReports,
     banner,
     hidden_authority,
@@ -58,8 +67,8 @@ from zmesh.tools.output import (
     mesh_report,
     message_report,
 )
-from zmesh.tools.reach import UNREACHED
-from zmesh.tools.terminal import Lines, StopRequest, is_interactive, piped_lines, stop_on_signals, typed_lines
+from zmesh.tools.framework.terminal import Lines, StopRequest, is_interactive, piped_lines, stop_on_signals, typed_lines
+from zmesh.tools.node_agents import Offer, echo_offer, load_offers, offered, start_offer
 
 if TYPE_CHECKING:
     from zmesh import AgentNetwork, NearbyMesh
@@ -393,7 +402,7 @@ def enrolling_report(config: NetworkConfig) -> Report | None:
     """Tell which addresses will be asked; None if there is no need. Raises ``InvitationError``, ``KeystoreError``."""
     if config.join is None:
         return None
-    from zmesh.control.planes import ENROL_TIMEOUT_S  # imports the network modules
+    from zmesh.node.real_environment import ENROL_TIMEOUT_S  # imports the network modules
 
     invitation = zmesh.security.parse_join_string(config.join)
     keystore = zmesh.security.Keystore(config.home, config.mesh or invitation.mesh)

@@ -8,9 +8,9 @@ import signal
 import sys
 from collections.abc import Iterator
 
+from zmesh.base.version import __version__
 from zmesh.errors import ConfigurationError
-from zmesh.tools.loading import loading
-from zmesh.version import __version__
+from zmesh.tools.framework.interrupts import loading
 
 
 def zmesh() -> int:
@@ -18,8 +18,8 @@ def zmesh() -> int:
     if _told_version():
         return 0
     with _loading("zmesh"):
-        from zmesh.tools.console import ExitCode
-        from zmesh.tools.door import main
+        from zmesh.tools.framework.console import ExitCode
+        from zmesh.tools.main import main
     try:
         return main()
     except KeyboardInterrupt:  # a second one, while the first was handled

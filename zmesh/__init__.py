@@ -13,17 +13,17 @@ zmesh.run(main())
 import sys as _sys
 from typing import TYPE_CHECKING
 
-from zmesh.lazy import load as _load
-from zmesh.moved import add_former_modules
-from zmesh.version import __version__ as __version__
+from zmesh.base.lazy import load as _load
+from zmesh.base.moved import add_former_modules
+from zmesh.base.version import __version__ as __version__
 
 add_former_modules()
 
 if TYPE_CHECKING:
     from zmesh.api import *
 elif _sys.platform == "win32":
-    from zmesh.process.windows import public_name as __getattr__
-    from zmesh.process.windows import refuse_other_modules as _refuse_other_modules
+    from zmesh.base.process.windows import public_name as __getattr__
+    from zmesh.base.process.windows import refuse_other_modules as _refuse_other_modules
 
     _refuse_other_modules()
 else:

@@ -2,13 +2,31 @@
 
 from typing import TYPE_CHECKING
 
-from zmesh.blocking.client import BlockingClient, connect
-from zmesh.blocking.remotes import BlockingJob, BlockingNamedRemote, BlockingRemote, BlockingRemoteStream
-from zmesh.config import NetworkConfig, Timings
-from zmesh.coordinator.coordinator import Unfinished
-from zmesh.coordinator.dial_check import DialCheck
-from zmesh.coordinator.pairing import JoinRequest, NearbyMesh
-from zmesh.core.life import Loss, LossCause
+from zmesh.base.config import NetworkConfig, Timings
+from zmesh.base.incidents import Incident, IncidentKind
+from zmesh.base.lazy import find
+from zmesh.base.model import (
+    AgentMessage,
+    AgentNode,
+    Capability,
+    Choice,
+    ConsistencyLevel,
+    DistributedState,
+    MeshStatus,
+    MessagePriority,
+    MessageState,
+    MessageType,
+    MissedMessages,
+    MissingNode,
+    NodeInfo,
+    NodeStatus,
+    Overflow,
+)
+from zmesh.base.process.loop import event_loop_name, run
+from zmesh.base.sqlite.files import JournalLoss
+from zmesh.base.statistics import Durations, NodeActivity, Statistics
+from zmesh.base.version import __version__
+from zmesh.coordinator.drain import Unfinished
 from zmesh.errors import (
     AddressInUse,
     AgentExists,
@@ -41,60 +59,42 @@ from zmesh.errors import (
     UsageError,
     WrongJobState,
 )
-from zmesh.functions.calls import CallOptions, NamedCall, NamedRemote, Remote, RemoteStream
+from zmesh.functions.decorator import function
 from zmesh.functions.encoding import pack, unpack
-from zmesh.functions.marking import function
+from zmesh.functions.remote import CallOptions, NamedCall, NamedRemote, Remote, RemoteStream
 from zmesh.functions.signatures import FunctionInfo
-from zmesh.incidents import Incident, IncidentKind
-from zmesh.lazy import find
 from zmesh.messaging.agent import Agent
-from zmesh.messaging.delivery_status import Receipt
-from zmesh.messaging.durable.messages import StoredDeadLetters, once
-from zmesh.messaging.groups.retentions import Retention
-from zmesh.messaging.handlers import resumable
-from zmesh.messaging.requester import RequestOptions
-from zmesh.messaging.requests import without_deadline
-from zmesh.messaging.routing import RouteInfo
-from zmesh.messaging.streams import Stream
-from zmesh.messaging.why import Explanation, NodeAccount, why_in_journal
-from zmesh.model import (
-    AgentMessage,
-    AgentNode,
-    Capability,
-    Choice,
-    ConsistencyLevel,
-    DistributedState,
-    MeshStatus,
-    MessagePriority,
-    MessageState,
-    MessageType,
-    MissedMessages,
-    MissingNode,
-    NodeInfo,
-    NodeStatus,
-    Overflow,
-)
-from zmesh.network import AgentNetwork, Context
-from zmesh.node import AuthorityMember, NetworkInfo
-from zmesh.process.loop import event_loop_name, run
+from zmesh.messaging.durable.service import StoredDeadLetters, once
+from zmesh.messaging.durable.tables import DeadLetter
+from zmesh.messaging.explain import Explanation, NodeAccount, why_in_journal
+from zmesh.messaging.groups.retention import Retention
+from zmesh.messaging.links.receipts import Receipt
+from zmesh.messaging.mailboxes.handlers import resumable
+from zmesh.messaging.pending_requests import without_deadline
+from zmesh.messaging.protocol.frames import Progress
+from zmesh.messaging.protocol.loss_log import Loss, LossCause
+from zmesh.messaging.routes.router import RouteInfo
+from zmesh.messaging.rpc.requester import RequestOptions
+from zmesh.messaging.rpc.streams import Stream
+from zmesh.node.admin.connectivity import DialCheck
+from zmesh.node.admin.pairing import JoinRequest, NearbyMesh
+from zmesh.node.assembly import AuthorityMember, NetworkInfo
+from zmesh.node.blocking.client import BlockingClient, connect
+from zmesh.node.blocking.remotes import BlockingJob, BlockingNamedRemote, BlockingRemote, BlockingRemoteStream
+from zmesh.node.network import AgentNetwork, Context
 from zmesh.registry.health import HealthCheck
 from zmesh.registry.registry import Registry, RegistryEvent, RegistryEventKind, RegistryView
-from zmesh.statistics import Durations, NodeActivity, Statistics
-from zmesh.storage.files import JournalLoss
-from zmesh.storage.messages import DeadLetter
-from zmesh.version import __version__
-from zmesh.wire.data import Progress
 
 if TYPE_CHECKING:
     from zmesh.coordinator.coordination import Coordination, Holder
-    from zmesh.coordinator.keyed import KeyedAgents
-    from zmesh.coordinator.keyed_runner import KeyedAgent
+    from zmesh.coordinator.keyed.client import KeyedAgents
+    from zmesh.coordinator.keyed.runner import KeyedAgent
     from zmesh.coordinator.singletons import Singleton
-    from zmesh.core.strong import KeyValue
     from zmesh.functions.jobs.handle import Job
     from zmesh.functions.jobs.records import JobCounts, JobState, JobStatus, JobStep
     from zmesh.functions.jobs.service import Jobs
     from zmesh.state.backup import back_up_state, back_up_strong_state, restore_state, restore_strong_state
+    from zmesh.state.protocol.kv_store import KeyValue
     from zmesh.state.state import State
     from zmesh.state.strong.store import (
         ElectedLeader,
@@ -110,21 +110,21 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        """The names above, of shared state, coordination and jobs, are loaded late: see ``zmesh/state/late.py``."""
+        """Shared state, coordination and jobs are imported on first use: see ``zmesh/state/lazy_start.py``."""
         if name not in __all__:
             raise AttributeError(f"module 'zmesh' has no attribute {name!r}")
         return find(name, _LATE_MODULES)
 
 
 _LATE_MODULES = (
-    "zmesh.core.strong",
+    "zmesh.state.protocol.kv_store",
     "zmesh.state.strong.store",
     "zmesh.state.values",
     "zmesh.state.state",
     "zmesh.state.backup",
     "zmesh.coordinator.singletons",
-    "zmesh.coordinator.keyed_runner",
-    "zmesh.coordinator.keyed",
+    "zmesh.coordinator.keyed.runner",
+    "zmesh.coordinator.keyed.client",
     "zmesh.coordinator.coordination",
     "zmesh.functions.jobs.records",
     "zmesh.functions.jobs.handle",

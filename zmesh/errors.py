@@ -28,7 +28,7 @@
     │   ├── HandlerFailed           the remote handler raised; has the error's name and text
     │   ├── MessageFailed           a message was not handled and never will be; has the cause
     │   ├── Refused                 authentication or authorisation failed
-    │   │   ├── CertificateRefused      (zmesh.core.trust) has a code for the reason
+    │   │   ├── CertificateRefused      (zmesh.security) has a code for the reason
     │   │   └── MessageRefused          the policy of the mesh does not allow the message; a MessageFailed too
     │   └── ProtocolViolation       bytes that the wire specification forbids
     └── InternalError               zmesh is at fault: please report it
@@ -299,3 +299,11 @@ def check(condition: object, what: str) -> None:
     """
     if not condition:
         raise InternalError(f"{what} (this is a bug in zmesh, please report it)")
+
+
+class LeaseGone(MinorityPartition):
+    """The lease does not exist. If ``is_repeated``, an earlier attempt may have found it and taken effect."""
+
+    def __init__(self, is_repeated: bool = False) -> None:
+        super().__init__("the lease is over: this node stood still, or was cut off, for longer than it lasts")
+        self.is_repeated = is_repeated

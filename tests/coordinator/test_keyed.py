@@ -6,8 +6,8 @@ import pytest
 
 import zmesh
 from tests.coordinator.test_singletons import TRUSTING, hub_of
-from tests.testing.directed import directed
-from zmesh.coordinator.keyed_table import SLOTS
+from tests.support.directed import directed
+from zmesh.coordinator.keyed.table import SLOTS
 from zmesh.coordinator.singletons import TRUST_S
 
 pytestmark = pytest.mark.computes

@@ -12,9 +12,9 @@ import pytest
 import zmesh
 from tests.coordinator.test_keyed import ask
 from tests.coordinator.test_singletons import hub_of
-from tests.testing.directed import directed
-from zmesh.coordinator.keyed_runner import HELD_UP_S, STOP_S, RunningKey
-from zmesh.coordinator.keyed_table import SLOTS, slot_of
+from tests.support.directed import directed
+from zmesh.coordinator.keyed.runner import HELD_UP_S, STOP_S, RunningKey
+from zmesh.coordinator.keyed.table import SLOTS, slot_of
 
 pytestmark = pytest.mark.computes
 

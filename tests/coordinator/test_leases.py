@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from tests.testing.directed import directed
+from tests.support.directed import directed
 from zmesh.coordinator.leases import TrustNotes
-from zmesh.core.strong import GRACE, KeyValue
+from zmesh.state.protocol.kv_store import GRACE, KeyValue
 
 pytestmark = pytest.mark.computes
 

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 import zmesh
-from tests.testing.directed import directed
-from zmesh.coordinator.coordinator import ANSWER_S
+from tests.support.directed import directed
+from zmesh.coordinator.drain import ANSWER_S
 
 pytestmark = pytest.mark.computes
 

@@ -7,7 +7,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zmesh.coordinator.keyed_table import Host, HostEntry, plan
+from zmesh.coordinator.keyed.table import Host, HostEntry, plan
 
 SLOTS = 32
 

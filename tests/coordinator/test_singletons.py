@@ -6,7 +6,7 @@ from itertools import pairwise
 import pytest
 
 import zmesh
-from tests.testing.directed import directed
+from tests.support.directed import directed
 from zmesh.coordinator.periodic import parse_interval
 from zmesh.coordinator.singletons import TRUST_S, trust_s_of, with_term
 

@@ -11,9 +11,9 @@ from collections.abc import AsyncIterator, Iterator
 import pytest
 
 import zmesh
-from tests.integration.meshes import node_of
-from tests.testing.directed import directed
-from zmesh.core.membership.messages import Via
+from tests.support.directed import directed
+from tests.support.real_meshes import node_of
+from zmesh.base.records import Via
 from zmesh.functions.catalog import hash_of
 
 ANNOUNCED_S = 1.0

@@ -10,7 +10,7 @@ import urllib.request
 
 import pytest
 
-from perf._servers import free_port, node_port
+from perf.harness.servers import free_port, node_port
 from tests.tools.programs import PATIENCE_S, ROOT, Program, command, environment, example
 
 NAMES = ("planner", "web_app", "telemetry", "web_jobs", "agent_loop")

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 import zmesh
-from zmesh.functions.threads import Threads
-from zmesh.incidents import IncidentLog
+from zmesh.base.incidents import IncidentLog
+from zmesh.functions.thread_pool import Threads
 
 PATIENCE_S = 20.0
 

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 import zmesh
-from tests.testing.directed import directed
+from tests.support.directed import directed
 
 
 class Worker:

@@ -6,9 +6,9 @@ import msgpack
 import pytest
 
 import zmesh
-from tests.testing.directed import directed
-from tests.wire.vectors import accepted, refused
-from zmesh.functions.raising import own_error
+from tests.support.directed import directed
+from tests.support.wire.vectors import accepted, refused
+from zmesh.functions.exceptions import own_error
 
 
 @zmesh.function(raises=LookupError)

@@ -12,12 +12,12 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 
 import zmesh
-from tests.gateway.gateways import new_token, shown
-from tests.gateway.press import deliver, report
-from tests.gateway.shop import FUNCTIONS, Line, Size
-from tests.gateway.simulated import Exchange, at_desk
+from tests.gateway.support.gateways import new_token, shown
+from tests.gateway.support.press import deliver, report
+from tests.gateway.support.shop import FUNCTIONS, Line, Size
+from tests.gateway.support.simulated import Exchange, at_desk
 from tests.tools.programs import PATIENCE_S, config_of, start_node
-from zmesh.gateway.a2a_messages import Reason
+from zmesh.gateway.a2a.messages import Reason
 from zmesh.gateway.limits import Limits
 
 CARD = "/.well-known/agent-card.json"

@@ -14,18 +14,18 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 
 import zmesh
-from tests.gateway.gateways import gateway, new_token, served, shown
-from tests.gateway.simulated import at_desk
-from tests.integration.meshes import PATIENCE_S, Mesh, config, in_loop, until
+from tests.gateway.support.gateways import gateway, new_token, served, shown
+from tests.gateway.support.simulated import at_desk
+from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, until
+from zmesh.base.model import now_ms
 from zmesh.gateway import app
-from zmesh.gateway.access import MAX_SPEAKERS, VALID_S
+from zmesh.gateway.http.context import MAX_SPEAKERS, VALID_S
+from zmesh.gateway.http.dashboard import FILES
+from zmesh.gateway.http.rest import PART_S
 from zmesh.gateway.limits import Limits, Load, TooMuch
-from zmesh.gateway.page import FILES
-from zmesh.gateway.rest import PART_S
 from zmesh.gateway.server import IDLE_STRANGERS, IdleConnections, ServerSettings, serving
-from zmesh.model import now_ms
 from zmesh.security import Token
-from zmesh.security.keys import save
+from zmesh.security.crypto.keys import save
 from zmesh.security.tokens import TokenFile
 
 POLICY = b"""

@@ -10,22 +10,22 @@ from contextlib import aclosing
 
 import pytest
 
-from tests.gateway.clients import Client
-from tests.gateway.office import report as durable
-from tests.gateway.press import report as pausing
-from tests.gateway.simulated import at_desk
-from tests.gateway.test_mcp import call_of, told
-from tests.gateway.test_mcp_jobs import with_tasks
+from tests.gateway.mcp.test_mcp import call_of, told
+from tests.gateway.mcp.test_mcp_jobs import with_tasks
+from tests.gateway.support.clients import Client
+from tests.gateway.support.office import report as durable
+from tests.gateway.support.press import report as pausing
+from tests.gateway.support.simulated import at_desk
 from zmesh import Capability, NetworkError
-from zmesh.gateway import protocol
-from zmesh.gateway.a2a import METHODS
-from zmesh.gateway.assistant import TOOLS
-from zmesh.gateway.mcp import TASK_METHODS
-from zmesh.gateway.rights import LOOK_S, Permit
+from zmesh.gateway.a2a.endpoint import METHODS
+from zmesh.gateway.mcp.assistant import TOOLS
+from zmesh.gateway.mcp.jsonrpc import TASK_METHODS
+from zmesh.gateway.services.authorization import LOOK_S, Permit
+from zmesh.gateway.websocket import messages as protocol
 from zmesh.tools.cli import shell_parser
-from zmesh.tools.commands import CommandContext
+from zmesh.tools.framework.context import CommandContext
+from zmesh.tools.framework.options import COMMANDS
 from zmesh.tools.node import run_line
-from zmesh.tools.options import COMMANDS
 
 MOMENT_S = 0.1
 RIGHTS = ("ask shout", "ask slow", "publish to news", "subscribe to news", "read door", "write door", "read metrics")

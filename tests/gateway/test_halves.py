@@ -7,9 +7,9 @@ import json
 import msgspec
 import pytest
 
-from zmesh.gateway import mcp
-from zmesh.gateway.halves import decode_json
-from zmesh.gateway.protocol import JsonCodec, RequestOp
+from zmesh.gateway.json_input import decode_json
+from zmesh.gateway.mcp import jsonrpc as mcp
+from zmesh.gateway.websocket.messages import JsonCodec, RequestOp
 
 
 @pytest.mark.parametrize(

@@ -14,11 +14,11 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 import zmesh
-from tests.gateway.gateways import gateway, new_token, shown
-from tests.integration.meshes import Mesh, agents, in_loop, node_of, until
+from tests.gateway.support.gateways import gateway, new_token, shown
+from tests.support.real_meshes import Mesh, agents, in_loop, node_of, until
+from zmesh.base.model import now_ms
 from zmesh.gateway import metrics
 from zmesh.gateway.metrics import MeshCollector
-from zmesh.model import now_ms
 
 
 def samples(text: bytes) -> dict[str, float]:

@@ -18,12 +18,12 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 import zmesh
-from tests.gateway.gateways import new_token, shown
-from tests.gateway.simulated import at_desk
-from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, until
+from tests.gateway.support.gateways import new_token, shown
+from tests.gateway.support.simulated import at_desk
+from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, until
 from zmesh.gateway.server import BACKLOG, CertificateFiles, Renewal, ServerSettings, serving
 from zmesh.security import Keystore
-from zmesh.security.tls_certificates import WebAuthority
+from zmesh.security.crypto.tls_certificates import WebAuthority
 
 OTHER = WebAuthority(b"another mesh", "other", "0" * 32)
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from zmesh.messaging.handlers import EagerStarter
+from zmesh.messaging.mailboxes.handlers import EagerStarter
 
 pytestmark = pytest.mark.computes
 USER = contextvars.ContextVar("user", default="")

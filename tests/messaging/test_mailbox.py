@@ -10,16 +10,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.integration.meshes import until
-from zmesh.incidents import IncidentLog
-from zmesh.messaging.batches import Batch
-from zmesh.messaging.dispatcher import RecordDispatcher
-from zmesh.messaging.local import LocalOutbox
-from zmesh.messaging.mailbox import Mailboxes
+from tests.support.real_meshes import until
+from zmesh.base.incidents import IncidentLog
+from zmesh.base.model import AgentMessage, Overflow
+from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.links.dispatcher import RecordDispatcher
+from zmesh.messaging.links.loopback import LocalOutbox
+from zmesh.messaging.mailboxes.batches import Batch
+from zmesh.messaging.mailboxes.mailbox import Mailboxes
 from zmesh.messaging.outbox import ReceivedMessage
-from zmesh.messaging.requests import Requests
-from zmesh.messaging.runtime import NodeRuntime
-from zmesh.model import AgentMessage, Overflow
+from zmesh.messaging.pending_requests import Requests
 
 AGENT = 7
 WAITS, RETURNS = b"waits", b"returns"

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.testing.meshes import SimulatedMesh, simulated
+from tests.support.meshes import SimulatedMesh, simulated
 from zmesh import AgentMessage, Capability, MessagePriority, MessageType
 
 HIGH, NORMAL = MessagePriority.HIGH, MessagePriority.NORMAL

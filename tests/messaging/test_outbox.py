@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from tests.integration.meshes import until
-from zmesh.core.life import PriorityQueue
+from tests.support.real_meshes import until
 from zmesh.messaging.outbox import FullMailboxes, PriorityLock, SendQueue
-from zmesh.wire.data import PaceNote
+from zmesh.messaging.protocol.backpressure import PriorityQueue
+from zmesh.messaging.protocol.frames import PaceNote
 
 
 class Window(SendQueue):

@@ -16,7 +16,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 import zmesh
 from tests.messaging.test_message_routes import DESTINATIONS, seven_and_nine
-from tests.testing.meshes import SimulatedMesh, simulated
+from tests.support.meshes import SimulatedMesh, simulated
 
 UNSAMPLED = {"traceparent": f"00-{7:032x}-{7:016x}-00"}
 Sdk = Callable[[sampling.Sampler], InMemorySpanExporter]

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import zmq
 
-from perf._servers import free_port
+from perf.harness.servers import free_port
 
 ROOT = Path(__file__).parents[2]
 PATIENCE_MS = 20_000  # longer than anything takes on a busy machine

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import zmesh.patterns
-from perf._servers import free_port
+from perf.harness.servers import free_port
 from tests.patterns.peers import end, start_file
 from zmesh.errors import NetworkError
 from zmesh.patterns.binary_star import STATES as BINARY_STAR

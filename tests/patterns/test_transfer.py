@@ -10,11 +10,11 @@ from typing import Any, ClassVar
 import pytest
 import zmq
 
-from tests.integration.meshes import PATIENCE_S
 from tests.patterns.peers import end, endpoint_of, free_endpoint, raw_socket, start
 from tests.patterns.simulated import PatternProcess, seeds
-from zmesh.core.streams import StreamSource
+from tests.support.real_meshes import PATIENCE_S
 from zmesh.errors import ConfigurationError, Refused, RequestTimeout, UsageError
+from zmesh.messaging.protocol.streams import StreamSource
 from zmesh.patterns import AsyncTransferClient, AsyncTransferServer, TransferClient, TransferServer, Window
 from zmesh.patterns.machine import ReportError
 from zmesh.patterns.transfer import CLIENTS, SERVER, Chunk, TransferClientMachine, TransferServerMachine

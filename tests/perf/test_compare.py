@@ -11,11 +11,10 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "perf"))
 
-import _compare_rivals
-import _compare_run
-from _compare_page import BEGIN, CASES, END, SYSTEMS, page, put_into, standings
-from _compare_run import PACKAGES, Records
-from _harness import Job
+from harness import compare_rivals, compare_run
+from harness.compare_page import BEGIN, CASES, END, SYSTEMS, page, put_into, standings
+from harness.compare_run import PACKAGES, Records
+from harness.runner import Job
 
 
 def rows(variant: str, value: float, delivered_percent: float = 100, **ratios: float) -> list[dict[str, Any]]:
@@ -80,7 +79,7 @@ def test_every_case_has_a_reason_ready() -> None:
 
 def test_who_is_compared_can_be_fetched_and_run() -> None:
     fetched = {key: system.package for key, system in SYSTEMS.items() if system.package}
-    assert set(fetched) == set(_compare_rivals.LINES)
+    assert set(fetched) == set(compare_rivals.LINES)
     assert set(fetched.values()) == set(PACKAGES)
 
 
@@ -96,9 +95,9 @@ class Told:
 
 @pytest.mark.parametrize("heard", [3, 5])
 def test_what_a_rival_does_not_deliver_is_missing(monkeypatch: pytest.MonkeyPatch, heard: int) -> None:
-    monkeypatch.setattr(_compare_rivals, "QUIET_S", 0.05)
+    monkeypatch.setattr(compare_rivals, "QUIET_S", 0.05)
     told = Told()
-    count = _compare_rivals.Count(told, Job("rival.receive", 5, 64, 2))
+    count = compare_rivals.Count(told, Job("rival.receive", 5, 64, 2))
     for size in (63, 63, *[64] * heard):
         count.take(size)
     assert told.values == {"warm": 1}
@@ -108,8 +107,8 @@ def test_what_a_rival_does_not_deliver_is_missing(monkeypatch: pytest.MonkeyPatc
 
 def test_cases_stay_until_the_versions_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     versions = {"nats-py": "2"}
-    monkeypatch.setattr(_compare_run, "_versions", lambda _packages: versions)
-    monkeypatch.setattr(_compare_run, "_busy_percent", lambda: 0)
+    monkeypatch.setattr(compare_run, "_versions", lambda _packages: versions)
+    monkeypatch.setattr(compare_run, "_busy_percent", lambda: 0)
     for case in ("one-way/64", "one-way/1024"):
         records = Records(tmp_path / "record.json")
         records.describe(["nats-py"])

@@ -7,7 +7,7 @@ import socket
 import pytest
 import zmq
 
-from perf._servers import free_port
+from perf.harness.servers import free_port
 from tests.patterns.peers import raw_socket
 
 

@@ -12,7 +12,7 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "perf"))
 
-from _durable_soak import CROWD, NUMBER_BYTES, PROCESS_BITS, Ledger, Numbers
+from harness.durable_soak import CROWD, NUMBER_BYTES, PROCESS_BITS, Ledger, Numbers
 
 SECOND = 1 << PROCESS_BITS  # the first number of the second process
 

@@ -12,7 +12,7 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "perf"))
 
-from _soak_clients import GUARDED, Guarded, Records
+from harness.soak_clients import GUARDED, Guarded, Records
 from state_soak import Judge, verdicts
 
 

@@ -15,15 +15,15 @@ import zmesh
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "perf"))
 
-import _compare_run
 import durable
 import latency
 import state
 import throughput
 import ways
-from _compare_page import CASES
-from _harness import CURVE, TLS, UNIX, WAYS, Job, Results, SideFailed
-from _mesh import WrongWay, config_of, timed
+from harness import compare_run
+from harness.compare_page import CASES
+from harness.mesh import WrongWay, config_of, timed
+from harness.runner import CURVE, TLS, UNIX, WAYS, Job, Results, SideFailed
 
 LOOPS = ["asyncio"]
 PATIENCE_S = 60
@@ -33,7 +33,7 @@ PAYLOAD = bytes(20_000)
 
 CONTENDERS = {
     **{
-        f"compare {case.name}": _compare_run.contenders(case, list(_compare_run.PACKAGES), 1, LOOPS[0], "identity")
+        f"compare {case.name}": compare_run.contenders(case, list(compare_run.PACKAGES), 1, LOOPS[0], "identity")
         for case in CASES
     },
     "latency, one": latency.one_at_a_time(1, LOOPS),

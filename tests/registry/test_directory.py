@@ -1,10 +1,10 @@
-"""What ``AgentIndex`` says where nobody can be chosen. Who is chosen: tests/integration/test_health.py."""
+"""What ``AgentIndex`` says where nobody can be chosen. Who is chosen: tests/registry/real/test_health.py."""
 
 from __future__ import annotations
 
 import pytest
 
-from zmesh.core.membership.messages import AgentRecord
+from zmesh.base.records import AgentRecord
 from zmesh.errors import UnknownAgent
 from zmesh.registry.registry import NAMED_IDLERS, AgentIndex
 

@@ -12,11 +12,11 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from zmesh.core.membership.messages import AgentRecord, MemberEvent, MemberEventKind, NodeRecord
+from zmesh.base.records import AgentRecord, MemberEvent, MemberEventKind, NodeRecord
 from zmesh.errors import NetworkError
 from zmesh.registry.registry import EventStream, Registry, RegistryEvent, RegistryView
 from zmesh.registry.registry import RegistryEventKind as Kind
-from zmesh.testing.planes import make_record
+from zmesh.testing.environment import make_record
 
 NAMES = ("a", "b", "c")  # a is this node
 TURNS = 4  # of the loop, within which a task that has what it waited for goes on

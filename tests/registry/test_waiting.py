@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from tests.integration.meshes import until
 from tests.registry.test_registry_watch import new_registry
-from tests.testing.meshes import simulated
+from tests.support.meshes import simulated
+from tests.support.real_meshes import until
+from zmesh.base.model import Capability
 from zmesh.errors import NotJoined, RequestTimeout, UnknownAgent, UsageError
-from zmesh.model import Capability
 from zmesh.registry.registry import MEETING_S, PATIENCE_S, Registry, StartupPeers
 
 

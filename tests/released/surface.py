@@ -125,8 +125,8 @@ def _options(parser: argparse.ArgumentParser, command: str) -> Iterator[tuple[st
 
 def variables() -> dict[str, list[str]]:
     """By reader: the variables of the environment."""
-    from zmesh.config import CLIENT_SETTINGS, NODE_SETTINGS
-    from zmesh.storage.encryption import KEY_VARIABLE
+    from zmesh.base.config import CLIENT_SETTINGS, NODE_SETTINGS
+    from zmesh.base.sqlite.encryption import KEY_VARIABLE
 
     return {
         "zmesh": sorted(setting.variable for setting in CLIENT_SETTINGS),
@@ -160,7 +160,7 @@ def _routes(routes: list[object]) -> Iterator[str]:
 def routes() -> dict[str, list[str]]:
     """By HTTP route: its parameters, and the status and the fields of its answer."""
     from zmesh.gateway import app
-    from zmesh.gateway.operations import OPERATIONS
+    from zmesh.gateway.http.operations import OPERATIONS
 
     async def served() -> list[str]:
         return list(_routes(app(zmesh.AgentNetwork(zmesh.NetworkConfig())).routes))
@@ -175,7 +175,7 @@ def routes() -> dict[str, list[str]]:
 
 def operations() -> dict[str, list[str]]:
     """By operation of the WebSocket: its fields."""
-    from zmesh.gateway import protocol
+    from zmesh.gateway.websocket import messages as protocol
 
     from_clients = protocol.FromClient.__args__
     every = [each for name, each in vars(protocol).items() if re.fullmatch(r"[A-Z]\w+Op", name)]

@@ -42,7 +42,7 @@ def unpack(tmp_path, monkeypatch):
         real = time.time_ns
         ahead_ns = (int(max(member.mtime for member in members)) + days * DAY_S) * 10**9 - real()
         monkeypatch.setattr(time, "time_ns", lambda: real() + ahead_ns)
-        monkeypatch.setattr("zmesh.transport.carrier.time_ns", time.time_ns)
+        monkeypatch.setattr("zmesh.transport.connections.time_ns", time.time_ns)
         return tmp_path
 
     return unpacked

@@ -15,13 +15,13 @@ from msgspec.structs import replace
 
 import zmesh
 from tests.security.makers import NOW, YEAR_MS, founded, small_disk
+from zmesh.base.sqlite.journal import Journal
 from zmesh.errors import KeystoreError, ProtocolViolation
+from zmesh.messaging.durable.tables import MESSAGES_FILE
 from zmesh.security import AuditEntry, AuditEvent, AuditFiles, AuditQuery, AuditVerdict, IdentityLock, Keystore
-from zmesh.security.audit import MAX_PENDING, MAX_TEXT, AuditLog, LogEnd
-from zmesh.security.audit_check import Checkpoint, countersign, read_checkpoint
-from zmesh.storage.journal import Journal
-from zmesh.storage.messages import MESSAGES_FILE
-from zmesh.storage.shards import SHARDS_FILE
+from zmesh.security.auditing.log import MAX_PENDING, MAX_TEXT, AuditLog, LogEnd
+from zmesh.security.auditing.verify import Checkpoint, countersign, read_checkpoint
+from zmesh.state.weak.tables import SHARDS_FILE
 
 Claim = Callable[..., IdentityLock]
 

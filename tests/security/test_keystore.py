@@ -30,7 +30,7 @@ from tests.security.makers import (
 from zmesh import NetworkConfig
 from zmesh.errors import ConfigurationError, KeystoreError, UsageError
 from zmesh.security import IdentityLock, Keystore, NodeKeys, RunningNode, default_node_name, parse_join_string
-from zmesh.security.keys import IdentityFile, save, signing_public_of
+from zmesh.security.crypto.keys import IdentityFile, save, signing_public_of
 
 ROOT = Path(__file__).parents[2]
 HOST = default_node_name()

@@ -21,7 +21,6 @@ from tests.security.makers import (
     joined,
     verifier_of,
 )
-from zmesh.core.rulings import Standing
 from zmesh.errors import KeystoreError, ProtocolViolation, UsageError
 from zmesh.security import (
     BroadcastSigner,
@@ -34,9 +33,10 @@ from zmesh.security import (
     key_label,
     revocations,
 )
-from zmesh.security.certificates import SHARE_LIFE_MS
-from zmesh.security.policy.order import PolicyOrder, sign_policy
-from zmesh.security.rulings import MAX_REFUSED, Rulings, encode_ruling, read_ruling, signed_part
+from zmesh.security.ca.authority import SHARE_LIFE_MS
+from zmesh.security.policy.signed import PolicyOrder, sign_policy
+from zmesh.security.protocol.rulings import Standing
+from zmesh.security.rulings_file import MAX_REFUSED, Rulings, encode_ruling, read_ruling, signed_part
 
 
 class Machines:

@@ -11,7 +11,7 @@ import pytest
 
 from zmesh import KeystoreError, UsageError
 from zmesh.security import Token, Tokens
-from zmesh.security.keys import save
+from zmesh.security.crypto.keys import save
 from zmesh.security.tokens import MAX_TOKENS, TokenFile
 
 

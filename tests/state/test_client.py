@@ -8,13 +8,13 @@ from contextlib import aclosing
 
 import pytest
 
-from tests.integration.meshes import PATIENCE_S, in_loop
-from zmesh.core.strong import Get, KeyValue, KeyValueStore, Put, Txn
+from tests.support.real_meshes import PATIENCE_S, in_loop
 from zmesh.errors import MinorityPartition
+from zmesh.state.protocol.kv_codec import CancelWatch, CommandResults, KeyEvents, NotLeader, SubmitCommands, WatchKeys
+from zmesh.state.protocol.kv_store import Get, KeyValue, KeyValueStore, Put, Txn
 from zmesh.state.strong import client as module
 from zmesh.state.strong.client import GroupRequests, MemberRequest, WatchClient
-from zmesh.state.strong.member import WatchServer
-from zmesh.wire.strong import CancelWatch, CommandResults, KeyEvents, NotLeader, SubmitCommands, WatchKeys
+from zmesh.state.strong.replica import WatchServer
 
 
 async def _asked_when_the_leader_is_lost(answers: int) -> list[str]:

@@ -10,13 +10,13 @@ from contextlib import aclosing
 import pytest
 from aiohttp import web
 
-from tests.integration.meshes import PATIENCE_S, in_loop, run, until
-from zmesh import etcd
-from zmesh.config import parse_etcd_address
-from zmesh.core.strong import Get
+from tests.support.real_meshes import PATIENCE_S, in_loop, run, until
+from zmesh.base import etcd_client as etcd
+from zmesh.base.config import parse_etcd_address
+from zmesh.base.etcd_client import MemberUnavailable, failure_of
 from zmesh.errors import MinorityPartition, PeerError, PeerLost, Refused
-from zmesh.etcd import MemberUnavailable, failure_of
-from zmesh.state.etcd import EtcdStore
+from zmesh.state.protocol.kv_store import Get
+from zmesh.state.strong.etcd_store import EtcdStore
 
 ENDED = '"code":16,"message":"etcdserver: invalid auth token"'
 

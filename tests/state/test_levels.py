@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from zmesh.errors import ProtocolViolation
-from zmesh.state.levels import CAUSES_BYTES, NOTE_BYTES, CausalPast, decode_causes, encode_causes, notes_of
+from zmesh.state.consistency import CAUSES_BYTES, NOTE_BYTES, CausalPast, decode_causes, encode_causes, notes_of
 
 VECTORS = st.dictionaries(
     st.integers(0, 63), st.dictionaries(st.text("ab~1", min_size=1, max_size=9), st.integers(1, 1 << 62)), max_size=5

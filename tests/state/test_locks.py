@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from zmesh.core.strong import GrantLease, KeyValue, KeyValueStore, Range, ReadResult, RevokeLease, TxnDone
+from zmesh.state.protocol.kv_store import GrantLease, KeyValue, KeyValueStore, Range, ReadResult, RevokeLease, TxnDone
 from zmesh.state.strong import store
 
 PREFIX = "lock/printer/"

@@ -8,12 +8,9 @@ from typing import Self
 
 import pytest
 
-from tests.integration.meshes import PATIENCE_S, in_loop, until
-from zmesh.core.strong import KeyValueStore, Put, Txn
+from tests.support.real_meshes import PATIENCE_S, in_loop, until
 from zmesh.errors import PeerLost
-from zmesh.state.strong import store as module
-from zmesh.state.strong.client import GroupRequests, MemberRequest, StrongClient, WatchClient
-from zmesh.wire.strong import (
+from zmesh.state.protocol.kv_codec import (
     CommandResults,
     LeasesRenewed,
     RenewLeases,
@@ -23,6 +20,9 @@ from zmesh.wire.strong import (
     decode_command,
     encode_result,
 )
+from zmesh.state.protocol.kv_store import KeyValueStore, Put, Txn
+from zmesh.state.strong import store as module
+from zmesh.state.strong.client import GroupRequests, MemberRequest, StrongClient, WatchClient
 
 
 class Group:

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.testing.directed import directed
+from tests.support.directed import directed
 from zmesh import MinorityPartition
 from zmesh.testing.storage import SimulatedMemberDisk
 

@@ -6,8 +6,22 @@ from collections.abc import Mapping
 
 import pytest
 
-from zmesh.core.membership.messages import AgentRecord
-from zmesh.core.strong import (
+from zmesh.base.records import AgentRecord
+from zmesh.errors import Refused
+from zmesh.security.crypto.sealing import MAGIC
+from zmesh.security.policy.enforcer import AccessControl
+from zmesh.security.policy.parser import read_policy
+from zmesh.security.policy.rules import Act
+from zmesh.state.protocol.kv_codec import (
+    GroupAction,
+    ManageGroup,
+    RenewLeases,
+    SubmitCommands,
+    SubmitReads,
+    WatchKeys,
+    encode_command,
+)
+from zmesh.state.protocol.kv_store import (
     Compare,
     CompareTarget,
     Delete,
@@ -20,22 +34,8 @@ from zmesh.core.strong import (
     SessionCommand,
     Txn,
 )
-from zmesh.errors import Refused
-from zmesh.security.access import AccessControl
-from zmesh.security.policy.file import read_policy
-from zmesh.security.policy.rules import Act
-from zmesh.security.sealing import MAGIC
-from zmesh.state.strong.guard import PLACING, StrongGuard, needs_of
+from zmesh.state.strong.access_check import PLACING, StrongGuard, needs_of
 from zmesh.state.strong.store import enter
-from zmesh.wire.strong import (
-    GroupAction,
-    ManageGroup,
-    RenewLeases,
-    SubmitCommands,
-    SubmitReads,
-    WatchKeys,
-    encode_command,
-)
 
 READ, WRITE, LOCK = Act.READ, Act.WRITE, Act.LOCK
 POLICY = read_policy(

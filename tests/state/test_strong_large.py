@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from tests.testing.directed import directed
-from zmesh.core.strong import KeyValueStore
-from zmesh.state.strong.member import APPLIED_AT_ONCE
+from tests.support.directed import directed
+from zmesh.state.protocol.kv_store import KeyValueStore
+from zmesh.state.strong.replica import APPLIED_AT_ONCE
 
 pytestmark = pytest.mark.computes
 

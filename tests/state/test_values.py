@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from tests.core.crdt.reference import join
-from zmesh.core import crdt
-from zmesh.core.crdt import ItemKind, Items, Shard
+from tests.state.protocol.crdt.reference import join
+from zmesh.state.protocol import crdt
+from zmesh.state.protocol.crdt import ItemKind, Items, Shard
 from zmesh.state.values import PartsView, decode_value, encode_value
 
 KEY = "key"

@@ -8,11 +8,11 @@ from collections.abc import Mapping, Sequence
 
 import pytest
 
-from zmesh.core.membership.messages import Tenure
-from zmesh.core.raft import Configuration
-from zmesh.core.strong import Put, Txn
+from zmesh.base.records import Tenure
 from zmesh.security.policy.rules import ANYTHING, Act
-from zmesh.state.strong.guard import needs_of
+from zmesh.state.protocol.kv_store import Put, Txn
+from zmesh.state.protocol.raft import Configuration
+from zmesh.state.strong.access_check import needs_of
 from zmesh.state.strong.voters import (
     CHOICE_PREFIX,
     AvailableNode,

@@ -6,7 +6,10 @@ from collections.abc import Mapping
 
 import pytest
 
-from zmesh.core.anti_entropy import (
+from zmesh.base.records import AgentRecord
+from zmesh.security.policy.enforcer import AccessControl
+from zmesh.security.policy.parser import read_policy
+from zmesh.state.protocol.anti_entropy import (
     Digest,
     KeyListing,
     Message,
@@ -17,11 +20,8 @@ from zmesh.core.anti_entropy import (
     ShardDigest,
     ShardPage,
 )
-from zmesh.core.crdt import Context, Dot, Item, ItemKind, KeyDelta, Shard
-from zmesh.core.membership.messages import AgentRecord
-from zmesh.security.access import AccessControl
-from zmesh.security.policy.file import read_policy
-from zmesh.state.weak_guard import HAND_OVER_S, WeakGuard
+from zmesh.state.protocol.crdt import Context, Dot, Item, ItemKind, KeyDelta, Shard
+from zmesh.state.weak.access_check import HAND_OVER_S, WeakGuard
 
 POLICY = read_policy(
     b"""

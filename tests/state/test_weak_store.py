@@ -7,11 +7,11 @@ import asyncio
 import pytest
 
 import zmesh
-from tests.testing.directed import directed
-from zmesh.core.anti_entropy import Digest, Push, ReadRequest, ShardDigest
-from zmesh.core.crdt import Context, shard_of
-from zmesh.core.placement import NodePlace, Placement
-from zmesh.state.set_back import IncompleteShards
+from tests.support.directed import directed
+from zmesh.state.protocol.anti_entropy import Digest, Push, ReadRequest, ShardDigest
+from zmesh.state.protocol.crdt import Context, shard_of
+from zmesh.state.protocol.placement import NodePlace, Placement
+from zmesh.state.weak.rollback_detection import IncompleteShards
 
 pytestmark = pytest.mark.computes
 

@@ -1,6 +1,6 @@
 """Broadcast on one topic in the simulator: publish channels that drop, notes that come late, handlers that stop.
 
-Nodes do here what ``zmesh.messaging.groups.publishing`` does. The publish channel to a subscriber is a stream that
+Nodes do here what ``zmesh.messaging.groups.publisher`` does. The publish channel to a subscriber is a stream that
 breaks and may drop single frames (PUB/SUB over its high-water mark). Notes and repairs go over streams of their own,
 which last, as the sessions of the data plane do: so they overtake the publish channel and are overtaken by it.
 """
@@ -15,7 +15,7 @@ from typing import Any, ClassVar
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from zmesh.core.broadcast import (
+from zmesh.messaging.protocol.topics import (
     LAG_LIMIT_S,
     Deliver,
     Lost,

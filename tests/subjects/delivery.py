@@ -1,7 +1,7 @@
 """Delivery sessions in the simulator: two nodes, each with both halves of a session, over connections that break.
 
-A node does here what ``zmesh.messaging.link`` does: it commits while there is credit, sends again when a connection
-stands, answers when an ack is due. Its user sends bursts; its handlers let go of frames when they like.
+A node does here what ``zmesh.messaging.links.link`` does: it commits while there is credit, sends again when a
+connection stands, answers when an ack is due. Its user sends bursts; its handlers let go of frames when they like.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 
 from msgspec import Struct, field
 
-from zmesh.core.delivery import ReceiveSession, Resend, SendSession, UnacknowledgedFrame, Verdict
+from zmesh.messaging.protocol.session import ReceiveSession, Resend, SendSession, UnacknowledgedFrame, Verdict
 from zmesh.testing.scenario import Begin, Draw, Fault, Scenario, Settings, Subject, names_of
 from zmesh.testing.world import Checker, Host, Process, Stream, World
 

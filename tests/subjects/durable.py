@@ -15,7 +15,7 @@ from typing import Any, ClassVar
 from msgspec import Struct
 
 from tests.subjects.faults import faults_with_disks
-from zmesh.core.durable import (
+from zmesh.messaging.protocol.durable import (
     Cause,
     DeleteMessages,
     DeliverRun,

@@ -30,10 +30,10 @@ from typing import ClassVar, Final
 import msgspec
 from msgspec import Struct
 
-from tests.gateway.clients import Client
-from tests.gateway.simulated import Desk
+from tests.gateway.support.clients import Client
+from tests.gateway.support.simulated import Desk
 from zmesh import AgentMessage, AgentNetwork, Capability, NetworkConfig
-from zmesh.config import PLAIN_SETTINGS
+from zmesh.base.config import PLAIN_SETTINGS
 from zmesh.errors import InternalError, NetworkError, UsageError
 from zmesh.security import Act, Tokens
 from zmesh.testing.scenario import Draw, Settings, Subject

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 import zmesh
 from tests.subjects.work import LEAVE_S, Leaver, WorkSubject
 from zmesh import JobState
-from zmesh.functions.jobs.run import current_scope
+from zmesh.functions.jobs.execution import current_scope
 from zmesh.testing.scenario import Draw, Fault, Settings, names_of
 from zmesh.testing.simulation import Place
 from zmesh.testing.world import Host, World

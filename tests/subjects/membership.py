@@ -7,18 +7,14 @@ from typing import Any, ClassVar, Final
 
 from msgspec.structs import replace
 
-from zmesh.config import MembershipSettings
-from zmesh.core.membership.machine import Membership
-from zmesh.core.membership.messages import (
-    Accusation,
-    Alive,
-    Contact,
+from zmesh.base.config import MembershipSettings
+from zmesh.base.records import Accusation, Alive, Contact, Left, MemberEventKind, Removal
+from zmesh.registry.protocol.membership import Membership
+from zmesh.registry.protocol.messages import (
     Heartbeat,
     HeartbeatAnswer,
     Hello,
     JoinRefusal,
-    Left,
-    MemberEventKind,
     MembershipEffect,
     NotifyMember,
     NotifyRecord,
@@ -28,7 +24,6 @@ from zmesh.core.membership.messages import (
     RecordRequest,
     Records,
     Refutation,
-    Removal,
     Renumber,
     ReportIncident,
     RulingNews,
@@ -39,9 +34,9 @@ from zmesh.core.membership.messages import (
     ViewRequest,
     ViewUpdate,
 )
-from zmesh.core.membership.rulings import RulingKeeper
-from zmesh.core.membership.view import ViewStore
-from zmesh.testing.planes import SimulatedNotary, SimulatedSignatures
+from zmesh.registry.protocol.ruling_gossip import RulingKeeper
+from zmesh.registry.protocol.view import ViewStore
+from zmesh.testing.environment import SimulatedNotary, SimulatedSignatures
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, Subject, names_of
 from zmesh.testing.world import Checker, Host, MachineProcess, World
 

@@ -10,7 +10,7 @@ from zlib import crc32
 from msgspec import Struct
 from msgspec.structs import replace
 
-from zmesh.core.raft import (
+from zmesh.state.protocol.raft import (
     Apply,
     ChangeResult,
     Compact,

@@ -14,8 +14,8 @@ from typing import Any, ClassVar, Final
 from msgspec import Struct, field
 
 from tests.subjects.faults import faults_with_disks
-from zmesh.core import crdt
-from zmesh.core.anti_entropy import (
+from zmesh.state.protocol import crdt
+from zmesh.state.protocol.anti_entropy import (
     Acked,
     AntiEntropy,
     AntiEntropySettings,
@@ -26,12 +26,7 @@ from zmesh.core.anti_entropy import (
     Send,
     Synchronised,
 )
-from zmesh.core.crdt import SHARDS, Commit, Dot, HybridClock, Item, ItemKind, Shard, key_at, put_versioned, shard_of
-from zmesh.core.placement import NodePlace, Placement
-from zmesh.testing.scenario import Begin, Draw, Fault, Settings, Subject, names_of
-from zmesh.testing.storage import CommitLog, Crash, Record
-from zmesh.testing.world import Checker, Host, Process, Stream, World
-from zmesh.wire.anti_entropy import (
+from zmesh.state.protocol.anti_entropy_codec import (
     decode_anti_entropy,
     decode_context,
     decode_items,
@@ -39,6 +34,22 @@ from zmesh.wire.anti_entropy import (
     encode_context,
     encode_items,
 )
+from zmesh.state.protocol.crdt import (
+    SHARDS,
+    Commit,
+    Dot,
+    HybridClock,
+    Item,
+    ItemKind,
+    Shard,
+    key_at,
+    put_versioned,
+    shard_of,
+)
+from zmesh.state.protocol.placement import NodePlace, Placement
+from zmesh.testing.scenario import Begin, Draw, Fault, Settings, Subject, names_of
+from zmesh.testing.storage import CommitLog, Crash, Record
+from zmesh.testing.world import Checker, Host, Process, Stream, World
 
 # -- the disk ----------------------------------------------------------------------------------------------------------
 

@@ -18,8 +18,8 @@ from tests.subjects.membership import (
     MembershipSubject,
     WideMembershipSubject,
 )
-from zmesh.core.introduction import AdmissionDelay
-from zmesh.core.membership.messages import (
+from zmesh.registry.protocol.handshake import AdmissionDelay
+from zmesh.registry.protocol.messages import (
     MembershipEffect,
     NotifyMember,
     RulingNews,
@@ -27,7 +27,7 @@ from zmesh.core.membership.messages import (
     SendToAll,
     SendToNode,
 )
-from zmesh.core.rulings import KeyNames, Ruling, RulingBook, SignedRuling, Standing
+from zmesh.security.protocol.rulings import KeyNames, Ruling, RulingBook, SignedRuling, Standing
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings
 from zmesh.testing.world import Host, World
 

@@ -11,8 +11,8 @@ from typing import Any, ClassVar, Final
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from zmesh.base.model import ConsistencyLevel
 from zmesh.errors import InternalError, NetworkError, UsageError
-from zmesh.model import ConsistencyLevel
 from zmesh.state.strong.store import Lock, StrongValue
 from zmesh.state.strong.store import Transaction as Running
 from zmesh.testing.histories import (

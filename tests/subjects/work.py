@@ -16,9 +16,9 @@ from typing import ClassVar, Final
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from zmesh.coordinator.keyed import KeyedAgents
+from zmesh.base.model import AgentMessage
+from zmesh.coordinator.keyed.client import KeyedAgents
 from zmesh.errors import LockLost, MinorityPartition, PeerError, UnknownAgent
-from zmesh.model import AgentMessage
 from zmesh.state.strong.store import Lock, StrongValue
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, Subject, names_of
 from zmesh.testing.simulation import CoroutineProcess, Main, Place

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.namespaces import Machine, MachineFactory
+from tests.support.namespaces import Machine, MachineFactory
 from tests.systems.imitation import on_a_mac
 from tests.tools.programs import PATIENCE_S, Program, Terminal, command, environment
 

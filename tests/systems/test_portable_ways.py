@@ -1,4 +1,7 @@
-"""The ways of ``zmesh/process/system.py`` that Linux does not take. Functions of macOS's C library are written out."""
+"""The ways of ``zmesh/base/process/portability.py`` that Linux does not take.
+
+Functions of macOS's C library are written out.
+"""
 
 import ctypes
 import errno
@@ -16,12 +19,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from zmesh.discovery import addresses
-from zmesh.discovery.interfaces import LOOPBACK, POINT_TO_POINT, family_of, is_useful
-from zmesh.process import system
-from zmesh.process.open_files import raise_file_limit
-from zmesh.process.system import READABLE, WRITABLE, PeerProcess
-from zmesh.storage.files import SETTINGS, connect
+from zmesh.base.process import portability as system
+from zmesh.base.process.network_interfaces import LOOPBACK, POINT_TO_POINT, family_of, is_useful
+from zmesh.base.process.open_files import raise_file_limit
+from zmesh.base.process.portability import READABLE, WRITABLE, PeerProcess
+from zmesh.base.sqlite.files import SETTINGS, connect
+from zmesh.registry.discovery import addresses
 from zmesh.transport.tls import ListenerContext
 
 

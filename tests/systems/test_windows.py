@@ -9,9 +9,9 @@ import pytest
 
 from tests.systems.imitation import on_windows
 from tests.tools.programs import PATIENCE_S, ROOT, environment, slow
+from zmesh.base.process.windows import USE_WSL
 from zmesh.errors import UsageError
 from zmesh.patterns import AsyncLazyPirateClient
-from zmesh.process.windows import USE_WSL
 
 EVERY_WAY_IN = """
 import zmesh

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from tests.testing.bugs import BuggySubject, FineSubject
+from zmesh.base.version import __version__
 from zmesh.testing import World, assert_holds
 from zmesh.testing.__main__ import main
 from zmesh.testing.scenario import draw_scenario, from_json, to_json
 from zmesh.testing.trials import SUBJECTS, TrialRow, name_of, resolve, run_seed, soak
-from zmesh.version import __version__
 
 ROOT = Path(__file__).parents[2]
 BUGGY, FINE = "tests.testing.bugs:BuggySubject", "tests.testing.bugs:FineSubject"

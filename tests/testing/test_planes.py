@@ -23,12 +23,12 @@ from zmesh import (
     RequestTimeout,
     UsageError,
 )
-from zmesh.core.delivery import ReceiveSession, Verdict
-from zmesh.messaging import link
-from zmesh.messaging.link import Link, LinkTable
-from zmesh.messaging.runtime import SDK
+from zmesh.messaging.context import SDK
+from zmesh.messaging.links import link
+from zmesh.messaging.links.link import Link, LinkTable
+from zmesh.messaging.protocol.session import ReceiveSession, Verdict
 from zmesh.testing import Draw, LivenessFailure, Place, Simulation, direct
-from zmesh.testing.planes import DataFrame
+from zmesh.testing.environment import DataFrame
 
 FOR_EVER_S = 1e6
 HOUR_S = 3600.0

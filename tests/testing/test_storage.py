@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from zmesh.base.sqlite.files import JournalLoss
 from zmesh.errors import JournalError
-from zmesh.storage.files import JournalLoss
 from zmesh.testing import Host, Process, World
 from zmesh.testing.storage import CommitLog, SimulatedJournal
 

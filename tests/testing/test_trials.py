@@ -14,12 +14,12 @@ import pytest
 from msgspec.structs import replace
 
 from tests.testing.bugs import BuggySubject
+from zmesh.base.version import __version__
 from zmesh.errors import UsageError
 from zmesh.testing import trials
 from zmesh.testing.__main__ import main
 from zmesh.testing.scenario import Outcome, Scenario, draw_scenario, from_json, run_trial, to_json
 from zmesh.testing.trials import SUBJECTS, digests, replay, revision_of, revision_of_subject, shrink
-from zmesh.version import __version__
 
 
 @pytest.mark.slow

@@ -36,10 +36,12 @@ from unittest import mock
 
 import pytest
 
-from perf._servers import node_port
-from zmesh.config import NetworkConfig
-from zmesh.tools import cli, door, door_server, node
-from zmesh.tools.terminal import StopRequest
+from perf.harness.servers import node_port
+from zmesh.base.config import NetworkConfig
+from zmesh.tools import cli, node
+from zmesh.tools import command_server as door_server
+from zmesh.tools import main as door
+from zmesh.tools.framework.terminal import StopRequest
 
 PATIENCE_S = 90.0  # for what takes a second or two on an idle machine
 POLL_S = 0.05
@@ -73,7 +75,7 @@ def config_of(home: Path, **more: Any) -> NetworkConfig:
 
 def command(program: str, *arguments: str) -> list[str]:
     """The command line of ``zmesh-node`` or ``zmesh``."""
-    module = {"zmesh-node": "zmesh.tools.node", "zmesh": "zmesh.tools.door"}[program]
+    module = {"zmesh-node": "zmesh.tools.node", "zmesh": "zmesh.tools.main"}[program]
     return [sys.executable, "-m", module, *arguments]
 
 

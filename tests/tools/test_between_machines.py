@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.namespaces import Machine, MachineFactory
+from tests.support.namespaces import Machine, MachineFactory
 from tests.tools.programs import DEFAULT_TIMES, PATIENCE_S, Program, Terminal, command, through_door
 
 SECOND_LINK = "mesh1"

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from perf._servers import node_port
+from perf.harness.servers import node_port
 from tests.tools.programs import (
     DEFAULT_TIMES,
     PATIENCE_S,
@@ -36,7 +36,7 @@ from tests.tools.programs import (
     statuses,
     through_door,
 )
-from zmesh.model import now_ms
+from zmesh.base.model import now_ms
 from zmesh.security import Keystore
 
 

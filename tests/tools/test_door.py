@@ -31,7 +31,7 @@ from tests.tools.programs import (
     start_node,
     through_door,
 )
-from zmesh.process.system import socket_path
+from zmesh.base.process.portability import socket_path
 
 VARYING = ("time_ms", "last_heartbeat", "message_id", "wall_ms", "connection")
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from perf._servers import node_port
+from perf.harness.servers import node_port
 from tests.tools.programs import (
     DEFAULT_TIMES,
     NEWER_PYTHON,
@@ -37,10 +37,10 @@ from tests.tools.programs import (
     through_door,
 )
 from zmesh import AgentMessage, Capability, ConfigurationError, UsageError
-from zmesh.control.planes import ENROL_TIMEOUT_S
-from zmesh.tools.messages import parse_destination
+from zmesh.node.real_environment import ENROL_TIMEOUT_S
+from zmesh.tools.commands.messages import parse_destination
 from zmesh.tools.node import MOST_SHOWN, help_lines, parse_line
-from zmesh.tools.offers import Offer, echo_offer, load_offers
+from zmesh.tools.node_agents import Offer, echo_offer, load_offers
 
 # -- what can be typed at the prompt, and what a typing error gets -----------------------------------------------------
 

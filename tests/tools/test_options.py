@@ -11,8 +11,8 @@ import pytest
 
 import zmesh
 from zmesh import ConfigurationError
-from zmesh.config import CLIENT_SETTINGS, LISTEN, NODE_SETTINGS, Setting, ValueKind, read_settings_file
-from zmesh.tools.options import ClientChoice, NodeChoice, Parser, add_flags, choose
+from zmesh.base.config import CLIENT_SETTINGS, LISTEN, NODE_SETTINGS, Setting, ValueKind, read_settings_file
+from zmesh.tools.framework.options import ClientChoice, NodeChoice, Parser, add_flags, choose
 
 
 def node_choice(argv: list[str], environment: dict[str, str] | None = None) -> NodeChoice:
@@ -315,7 +315,7 @@ def test_a_directory_is_not_a_file(tmp_path: Path) -> None:
         read_settings_file(str(tmp_path))
 
 
-@pytest.mark.parametrize("program", ["zmesh.tools.door", "zmesh.tools.node"])
+@pytest.mark.parametrize("program", ["zmesh.tools.main", "zmesh.tools.node"])
 def test_help_and_version_do_not_load_the_network(program: str) -> None:
     code = f"import json, sys, {program} as it; it.main(sys.argv[1:]); json.dump([*sys.modules], sys.stderr)"
     for flag in ("--help", "--version"):

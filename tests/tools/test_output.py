@@ -35,10 +35,10 @@ from zmesh import (
     UsageError,
     __version__,
 )
-from zmesh.model import clean, payload_fields
-from zmesh.tools.console import ExitCode, Report, exit_code_of, run_program
-from zmesh.tools.members import agent_row, node_row
-from zmesh.tools.output import (
+from zmesh.base.model import clean, payload_fields
+from zmesh.tools.commands.members import agent_row, node_row
+from zmesh.tools.framework.console import ExitCode, Report, exit_code_of, run_program
+from zmesh.tools.framework.output import (
     SHOWN_CHARACTERS,
     RegistryReports,
     banner,

@@ -20,8 +20,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.tools.programs import node_on_a_terminal, through_door
-from zmesh.tools.console import Console, ConsoleLogHandler, Report, logging_to
-from zmesh.tools.terminal import (
+from zmesh.tools.framework.console import Console, ConsoleLogHandler, Report, logging_to
+from zmesh.tools.framework.terminal import (
     END_OF_INPUT,
     LineEditor,
     cells,

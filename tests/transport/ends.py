@@ -21,18 +21,18 @@ from pathlib import Path
 import pytest
 import zmq
 
-from perf._servers import free_port
-from tests.control.mesh import Mesh
-from zmesh.control.admission import HOLD_S, AllowList, ZapHandler
+from perf.harness.servers import free_port
+from tests.node.control.mesh import Mesh
+from zmesh.base.incidents import Incident, IncidentLog
+from zmesh.base.model import now_ms
+from zmesh.base.process.forks import direct_descriptors
+from zmesh.base.process.tasks import Tasks
+from zmesh.base.statistics import Counters
 from zmesh.errors import ProtocolViolation
-from zmesh.incidents import Incident, IncidentLog
-from zmesh.interfaces import PeerAddress, SharedPlaneState, Transport
-from zmesh.model import now_ms
-from zmesh.process.forks import direct_descriptors
-from zmesh.process.tasks import Tasks
+from zmesh.node.control.admission import HOLD_S, AllowList, ZapHandler
 from zmesh.security import Identity, Verifier
-from zmesh.statistics import Counters
-from zmesh.transport.carrier import RETRY, NodeCarrier
+from zmesh.transport.connections import RETRY, NodeCarrier
+from zmesh.transport.interfaces import PeerAddress, SharedPlaneState, Transport
 from zmesh.transport.tls import TlsConnection, tls_socket
 from zmesh.transport.unix_sockets import UnixConnection
 from zmesh.transport.zeromq import BLOCK_STEP, DealerTransport, bind_port_block

@@ -9,13 +9,13 @@ from itertools import pairwise
 
 import pytest
 
-from tests.control.mesh import deaf_port
-from tests.integration.meshes import in_loop
+from tests.node.control.mesh import deaf_port
+from tests.support.real_meshes import in_loop
 from tests.transport.ends import MOMENT_S, End, cut_all, ends, turns, until
-from zmesh.control.admission import HOLD_S
-from zmesh.incidents import IncidentLog
-from zmesh.process.tasks import Tasks
-from zmesh.transport.carrier import EXIT_S, PATIENCE_S, RETRY, STEADY_S, TLS_PATIENCE_S, PeerTransport
+from zmesh.base.incidents import IncidentLog
+from zmesh.base.process.tasks import Tasks
+from zmesh.node.control.admission import HOLD_S
+from zmesh.transport.connections import EXIT_S, PATIENCE_S, RETRY, STEADY_S, TLS_PATIENCE_S, PeerTransport
 from zmesh.transport.zeromq import NoMoreFiles
 
 

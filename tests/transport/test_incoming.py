@@ -10,16 +10,16 @@ from itertools import pairwise
 import pytest
 import zmq
 
-from tests.integration.meshes import in_loop
+from tests.support.real_meshes import in_loop
 from tests.transport.ends import MIB, PATIENCE_S, ends, turns, until
-from zmesh.control.admission import HOLD_S
-from zmesh.model import now_ms
-from zmesh.process.forks import direct_descriptors
-from zmesh.security.keys import signing_public_of
-from zmesh.transport.incoming import LISTENERS, REVIEW_S, REVIEWS
+from zmesh.base.limits import MAX_PART_BYTES
+from zmesh.base.model import now_ms
+from zmesh.base.process.forks import direct_descriptors
+from zmesh.node.control.admission import HOLD_S
+from zmesh.security.crypto.keys import signing_public_of
+from zmesh.transport.inbound import LISTENERS, REVIEW_S, REVIEWS
 from zmesh.transport.shared_memory import SLOTS
 from zmesh.transport.zeromq import has_input
-from zmesh.wire.limits import MAX_PART_BYTES
 
 all_ways = pytest.mark.parametrize("way", ["unix", "tls", "tcp"])
 direct_ways = pytest.mark.parametrize("way", ["unix", "tls"])

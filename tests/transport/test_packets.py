@@ -10,9 +10,10 @@ from contextlib import closing
 
 import pytest
 
-from tests.control.mesh import no_more_files
-from tests.integration.meshes import in_loop
+from tests.node.control.mesh import no_more_files
+from tests.support.real_meshes import in_loop
 from tests.transport.ends import MIB, on_asyncio, turns
+from zmesh.base.limits import MAX_PART_BYTES
 from zmesh.transport.shared_memory import SLOTS, SharedMemoryReader
 from zmesh.transport.unix_sockets import (
     CHUNK_BYTES,
@@ -25,7 +26,6 @@ from zmesh.transport.unix_sockets import (
     PacketReader,
     PacketWriter,
 )
-from zmesh.wire.limits import MAX_PART_BYTES
 
 
 def header(kind, data_bytes=0, attachment_bytes=0, number=0):

@@ -8,9 +8,9 @@ import os
 import pytest
 import zmq
 
-from tests.integration.meshes import in_loop
+from tests.support.real_meshes import in_loop
 from tests.transport.ends import MIB, cut_all, ends, on_asyncio, turns, until
-from zmesh.transport.carrier import PATIENCE_S, RETRY
+from zmesh.transport.connections import PATIENCE_S, RETRY
 from zmesh.transport.unix_sockets import MAX_WAITING
 
 both_ways = pytest.mark.parametrize("way", ["unix", "tcp"])

@@ -12,22 +12,20 @@ import pytest
 import zmq
 from msgspec.structs import replace
 
-from perf._servers import node_port
-from tests.integration.meshes import PATIENCE_S, in_loop, until
-from tests.security.diallers import CarelessDialler
+from perf.harness.servers import node_port
+from tests.security.crypto.diallers import CarelessDialler
+from tests.support.real_meshes import PATIENCE_S, in_loop, until
 from tests.transport.ends import turns
-from zmesh.core.membership.messages import Contact, Via
-from zmesh.incidents import IncidentLog
-from zmesh.interfaces import ControlAddress
-from zmesh.process.forks import direct_descriptors
-from zmesh.process.tasks import Tasks
-from zmesh.security.proofs import PROOF_BYTES
-from zmesh.transport.relay import pipes, stand_ins
+from zmesh.base.incidents import IncidentLog
+from zmesh.base.process.forks import direct_descriptors
+from zmesh.base.process.tasks import Tasks
+from zmesh.base.records import Contact, Via
+from zmesh.security.crypto.handshake import PROOF_BYTES
+from zmesh.transport.interfaces import ControlAddress
+from zmesh.transport.relay import pipes
+from zmesh.transport.relay import port_forwards as stand_ins
 from zmesh.transport.relay.client import Line, ask_relay
-from zmesh.transport.relay.pipes import Pipes, dial, hear, own, release, say
-from zmesh.transport.relay.server import RelayLimits, RelayRefused
-from zmesh.transport.relay.thread import OwnPorts, RelayThread, relayed_address
-from zmesh.wire.relay import (
+from zmesh.transport.relay.codec import (
     PROTOCOL,
     SIGNAL_BYTES,
     RelayRequest,
@@ -40,6 +38,9 @@ from zmesh.wire.relay import (
     encode_signal,
     name_hash,
 )
+from zmesh.transport.relay.pipes import Pipes, dial, hear, own, release, say
+from zmesh.transport.relay.server import RelayLimits, RelayRefused
+from zmesh.transport.relay.thread import OwnPorts, RelayThread, relayed_address
 
 HOST = "127.0.0.1"
 INCARNATION = 7

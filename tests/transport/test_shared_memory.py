@@ -17,8 +17,8 @@ from pathlib import Path
 
 import pytest
 
+from zmesh.base.process.portability import open_memory_file
 from zmesh.errors import ProtocolViolation
-from zmesh.process.system import open_memory_file
 from zmesh.transport.shared_memory import (
     LARGEST_SLOT_BYTES,
     NO_SLOT,

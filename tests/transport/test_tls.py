@@ -18,22 +18,22 @@ from typing import Self
 
 import pytest
 
-from perf._servers import free_port
-from tests.control.mesh import deaf_port, no_more_files, wait_for
-from tests.integration.meshes import in_loop
-from tests.security.diallers import CarelessDialler
+from perf.harness.servers import free_port
+from tests.node.control.mesh import deaf_port, no_more_files, wait_for
+from tests.security.crypto.diallers import CarelessDialler
+from tests.support.real_meshes import in_loop
 from tests.transport.ends import MOMENT_S, PATIENCE_S, End, turns, until
 from tests.transport.ends import ends as all_ends
-from zmesh.control.admission import HOLD_S
-from zmesh.incidents import IncidentLog
-from zmesh.process.forks import direct_descriptors
+from zmesh.base.incidents import IncidentLog
+from zmesh.base.limits import MAX_PART_BYTES
+from zmesh.base.process.forks import direct_descriptors
+from zmesh.node.control.admission import HOLD_S
 from zmesh.security import Identity
-from zmesh.security.proofs import PROOF_BYTES, ListenerProof, hello_bytes
-from zmesh.security.tls_certificates import fingerprint_of_certificate
+from zmesh.security.crypto.handshake import PROOF_BYTES, ListenerProof, hello_bytes
+from zmesh.security.crypto.tls_certificates import fingerprint_of_certificate
 from zmesh.transport import tls
-from zmesh.transport.carrier import RETRY
+from zmesh.transport.connections import RETRY
 from zmesh.transport.tls import CAUGHT_UP, PROTOCOL, WELCOME, ListenerContext, dialler_context
-from zmesh.wire.limits import MAX_PART_BYTES
 
 ends = partial(all_ends, way="tls")
 

@@ -14,16 +14,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.control.mesh import no_more_files
-from tests.integration.meshes import in_loop
-from tests.security.diallers import CarelessDialler
+from tests.node.control.mesh import no_more_files
+from tests.security.crypto.diallers import CarelessDialler
+from tests.support.real_meshes import in_loop
 from tests.transport.ends import MIB, MOMENT_S, PATIENCE_S, End, ends, turns, until
-from zmesh.process.open_files import raise_file_limit
-from zmesh.process.system import open_memory_file
+from zmesh.base.process.open_files import raise_file_limit
+from zmesh.base.process.portability import open_memory_file
 from zmesh.security import Identity
-from zmesh.security.keys import z85_decode
-from zmesh.security.proofs import PROOF_BYTES
-from zmesh.transport.carrier import RETRY
+from zmesh.security.crypto.handshake import PROOF_BYTES
+from zmesh.security.crypto.keys import z85_decode
+from zmesh.transport.connections import RETRY
 from zmesh.transport.unix_sockets import ACCEPT_AGAIN_S, HANDSHAKE_S, LISTEN_AGAIN_S, MAGIC, WELCOME, abstract_name
 from zmesh.transport.zeromq import NoMoreFiles
 

@@ -15,17 +15,18 @@ from pathlib import Path
 import pytest
 import zmq
 
-from perf._servers import free_port
-from tests.control.mesh import Mesh, Node
-from tests.integration.meshes import in_loop
-from tests.integration.processes import ROOT
-from tests.namespaces import Machine, MachineFactory
+from perf.harness.servers import free_port
+from tests.node.control.mesh import Mesh, Node
+from tests.support.namespaces import Machine, MachineFactory
+from tests.support.processes import ROOT
+from tests.support.real_meshes import in_loop
 from tests.transport.ends import PATIENCE_S, StoppedClock, until
-from zmesh.config import PORTS_PER_NODE
+from zmesh.base.config import PORTS_PER_NODE
+from zmesh.base.limits import MAX_INTRODUCTION_BYTES, MAX_MEMBERSHIP_BYTES
+from zmesh.base.process.forks import listening_ports
 from zmesh.errors import AddressInUse, ConfigurationError
-from zmesh.interfaces import PeerAddress, SharedPlaneState
-from zmesh.process.forks import listening_ports
 from zmesh.security import Identity
+from zmesh.transport.interfaces import PeerAddress, SharedPlaneState
 from zmesh.transport.zeromq import (
     CURVE_BYTES,
     GIVEN_UP_S,
@@ -41,7 +42,6 @@ from zmesh.transport.zeromq import (
     peer_address,
     shut_down,
 )
-from zmesh.wire.control import MAX_INTRODUCTION_BYTES, MAX_MEMBERSHIP_BYTES
 
 
 def test_a_connection_is_duplicated_and_tells_its_peer() -> None:

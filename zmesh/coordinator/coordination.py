@@ -12,22 +12,22 @@ from typing import Final, NamedTuple, Protocol
 
 from msgspec import Struct
 
-from zmesh.coordinator.attempts import Attempts, Work
-from zmesh.coordinator.keyed import IDLE_S, Factory, KeyedAgents
+from zmesh.base.model import MeshStatus, check_timeout
+from zmesh.base.process.loop import LoopThread, finished
+from zmesh.base.process.tasks import Tasks
+from zmesh.coordinator.crash_backoff import Attempts, Work
+from zmesh.coordinator.keyed.client import IDLE_S, Factory, KeyedAgents
 from zmesh.coordinator.partitions import REVIEW_S, Partitions
 from zmesh.coordinator.periodic import Periodic, parse_interval
 from zmesh.coordinator.singletons import QUEUE, Continuous, Duty, Singleton, node_of, trust_s_of, with_term
 from zmesh.errors import NotJoined, UsageError
 from zmesh.messaging.agent import Messenger
-from zmesh.messaging.arguments import check_seconds
-from zmesh.messaging.data_plane import DataPlane
-from zmesh.model import MeshStatus, check_timeout
-from zmesh.process.loop import LoopThread, finished
-from zmesh.process.tasks import Tasks
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.validation import check_seconds
 from zmesh.registry.registry import Registry, RegistryEventKind
-from zmesh.security.access import KEYED
+from zmesh.security.policy.enforcer import KEYED
 from zmesh.security.policy.rules import Act
-from zmesh.state.strong.guard import LOCKS, WORK
+from zmesh.state.strong.access_check import LOCKS, WORK
 from zmesh.state.strong.store import TTL_S, Election, Lock, StrongStore, checked_lock_name, checked_lock_ttl, turn_of
 
 logger = logging.getLogger("zmesh.work")

@@ -15,10 +15,21 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from zmesh.core.strong import GRACE, RENEWALS, Compare, CompareTarget, Delete, KeyValue, Operation, Put, Relation, Txn
+from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.errors import NetworkError
-from zmesh.incidents import IncidentKind, IncidentLog
-from zmesh.state.strong.guard import WORK
+from zmesh.state.protocol.kv_store import (
+    GRACE,
+    RENEWALS,
+    Compare,
+    CompareTarget,
+    Delete,
+    KeyValue,
+    Operation,
+    Put,
+    Relation,
+    Txn,
+)
+from zmesh.state.strong.access_check import WORK
 from zmesh.state.strong.store import ANSWER_S, Lock, StrongStore, lease_of
 
 logger = logging.getLogger("zmesh.work")

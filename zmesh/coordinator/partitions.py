@@ -12,9 +12,9 @@ from typing import Final
 
 from msgspec import Struct
 
-from zmesh.core.membership.messages import MemberEvent, MemberEventKind
-from zmesh.messaging.runtime import NodeRuntime
-from zmesh.model import MeshStatus, MissingNode
+from zmesh.base.model import MeshStatus, MissingNode
+from zmesh.base.records import MemberEvent, MemberEventKind
+from zmesh.messaging.context import NodeRuntime
 from zmesh.registry.registry import EventStream, Registry
 
 REVIEW_S: Final = 0.25

@@ -16,13 +16,13 @@ from typing import Final
 
 import msgspec
 
-from zmesh.coordinator.attempts import REVIEW_S, Attempts, Work, patiently
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.process.tasks import Tasks, is_cancelled
+from zmesh.coordinator.crash_backoff import REVIEW_S, Attempts, Work, patiently
 from zmesh.coordinator.singletons import Singleton
-from zmesh.core.strong import Compare, CompareTarget, Operation, Put, Relation, Txn
 from zmesh.errors import LockLost, MinorityPartition, NetworkError, UsageError
-from zmesh.incidents import IncidentKind, IncidentLog
-from zmesh.process.tasks import Tasks, is_cancelled
-from zmesh.state.strong.guard import WORK
+from zmesh.state.protocol.kv_store import Compare, CompareTarget, Operation, Put, Relation, Txn
+from zmesh.state.strong.access_check import WORK
 from zmesh.state.strong.store import ANSWER_S, Lock, StrongStore, StrongValue, change
 
 logger = logging.getLogger("zmesh.work")

@@ -24,15 +24,15 @@ from functools import partial
 from itertools import takewhile
 from typing import Any, Final, Protocol, TypeVar
 
-from zmesh.coordinator.attempts import Attempts, Work, patiently
+from zmesh.base.backoff import Backoff
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.process.loop import finished
+from zmesh.base.process.tasks import Tasks, is_cancelled
+from zmesh.coordinator.crash_backoff import Attempts, Work, patiently
 from zmesh.coordinator.leases import LeaseTrust
-from zmesh.core.backoff import Backoff
-from zmesh.core.strong import GRACE, Delete, KeyValue, Put, Txn
 from zmesh.errors import LockLost, MinorityPartition, NetworkError, Refused, UsageError
-from zmesh.incidents import IncidentKind, IncidentLog
-from zmesh.process.loop import finished
-from zmesh.process.tasks import Tasks, is_cancelled
-from zmesh.state.strong.guard import WORK
+from zmesh.state.protocol.kv_store import GRACE, Delete, KeyValue, Put, Txn
+from zmesh.state.strong.access_check import WORK
 from zmesh.state.strong.store import (
     ANSWER_S,
     RELEASE_S,

@@ -15,12 +15,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from zmesh.base.model import NodeStatus
 from zmesh.errors import InvalidArguments, NetworkError, RequestTimeout, UnknownFunction, UsageError
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.messaging.agent import Agent
-from zmesh.messaging.requests import without_deadline
-from zmesh.messaging.runtime import NodeRuntime
-from zmesh.model import NodeStatus
+from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.pending_requests import without_deadline
 from zmesh.registry.registry import Registry
 
 logger = logging.getLogger("zmesh.functions")

@@ -9,16 +9,16 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from threading import get_ident
 from typing import Any, Final, ParamSpec, TypeVar, overload
 
+from zmesh.base.model import is_number
 from zmesh.errors import UsageError
 from zmesh.functions.encoding import Mismatch, Reader, name_of, readable, reader_of
 from zmesh.functions.schemas import schema_of
 from zmesh.functions.signatures import ContextParameter
 from zmesh.functions.steps import Step
-from zmesh.functions.threads import Threads
+from zmesh.functions.thread_pool import Threads
 from zmesh.messaging.outbox import ReceivedMessage
-from zmesh.messaging.routing import has_room
-from zmesh.model import is_number
-from zmesh.wire.data import checked_progress, encode_progress
+from zmesh.messaging.protocol.frames import checked_progress, encode_progress
+from zmesh.messaging.routes.router import has_room
 
 MAX_WAITING_REPORTS: Final = 64  # from a thread to the loop; beyond them, the oldest are dropped
 MAX_SLEEP_S: Final = 100 * 365 * 24 * 3600

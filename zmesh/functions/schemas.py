@@ -9,8 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from zmesh.functions.arrays import is_array_type
-from zmesh.functions.encoding import TIME_EXAMPLES, adapter_of
+from zmesh.functions.encoding import TIME_EXAMPLES, adapter_of, is_array_type
 
 
 def schema_of(kind: Any, *, is_result: bool = False) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary
 from zmesh.errors import UsageError
 from zmesh.functions.encoding import Mismatch, Reader, write, write_in_order
 from zmesh.functions.signatures import ContextParameter, result_reader
-from zmesh.messaging.handlers import is_coroutine_function
+from zmesh.messaging.mailboxes.handlers import is_coroutine_function
 
 _KNOWN: Final = WeakKeyDictionary[object, tuple[Reader, bool]]()
 

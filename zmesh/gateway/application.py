@@ -40,13 +40,18 @@ from zmesh import (
     UsageError,
     WrongJobState,
 )
-from zmesh.gateway import a2a, job_api, mcp_http, page, rest, websocket
-from zmesh.gateway.access import Gateway, NoSuchKey, gateway_of
-from zmesh.gateway.functions import problem_of
+from zmesh.gateway.a2a import endpoint as a2a
+from zmesh.gateway.http import dashboard as page
+from zmesh.gateway.http import jobs as job_api
+from zmesh.gateway.http import rest
+from zmesh.gateway.http.context import Gateway, NoSuchKey, gateway_of
+from zmesh.gateway.http.operations import OPERATIONS
 from zmesh.gateway.limits import Limits, TooMuch
-from zmesh.gateway.operations import OPERATIONS
-from zmesh.gateway.rights import NotLetIn, Permit
-from zmesh.gateway.state import ValueChanged
+from zmesh.gateway.mcp import endpoint as mcp_http
+from zmesh.gateway.services.authorization import NotLetIn, Permit
+from zmesh.gateway.services.functions import problem_of
+from zmesh.gateway.services.state import ValueChanged
+from zmesh.gateway.websocket import endpoint as websocket
 
 ROUTES: Final = (rest, job_api, mcp_http, a2a, page, websocket)  # modules with lists ``routes`` and ``open_routes``
 PREFLIGHT_S: Final = 600  # how long browsers cache the permissions of pages from other origins

@@ -17,13 +17,13 @@ from pathlib import Path
 from typing import Final
 
 from zmesh import AgentNetwork, JobCounts, JobState
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.model import NodeStatus, now_ms
+from zmesh.base.process.tasks import Tasks
+from zmesh.base.statistics import Counters, Durations, Statistics
+from zmesh.base.version import __version__
 from zmesh.errors import ConfigurationError, KeystoreError, NetworkError
-from zmesh.incidents import IncidentKind, IncidentLog
-from zmesh.model import NodeStatus, now_ms
-from zmesh.process.tasks import Tasks
 from zmesh.security import Keystore
-from zmesh.statistics import Counters, Durations, Statistics
-from zmesh.version import __version__
 
 try:
     from prometheus_client import REGISTRY, CollectorRegistry

@@ -22,14 +22,14 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIOProtocol
 
 from zmesh import AddressInUse, AgentNetwork, ConfigurationError, IncidentKind
-from zmesh.config import parse_peer_address
-from zmesh.discovery.addresses import is_loopback
-from zmesh.gateway.access import Gateway
+from zmesh.base.config import parse_peer_address
+from zmesh.base.process.memory import rare_collections
+from zmesh.base.process.portability import limit_unacknowledged
+from zmesh.base.process.tasks import Tasks
 from zmesh.gateway.application import app
+from zmesh.gateway.http.context import Gateway
 from zmesh.gateway.limits import BUSY_S, Limits
-from zmesh.process.memory import rare_collections
-from zmesh.process.system import limit_unacknowledged
-from zmesh.process.tasks import Tasks
+from zmesh.registry.discovery.addresses import is_loopback
 from zmesh.security import Keystore
 
 logger = logging.getLogger("zmesh.gateway")

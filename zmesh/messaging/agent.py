@@ -2,7 +2,7 @@
 agents of a node.
 
 The path of a message: ``Agent.send`` appends it to the outbox of its route, which numbers it. Nothing more is needed
-while the route is known (``messaging/message_routes.py``) and there is credit. Otherwise ``Agent.send`` calls
+while the route is known (``messaging/routes/cache.py``) and there is credit. Otherwise ``Agent.send`` calls
 ``Messenger.send``, which finds the route and waits for credit. The outbox (``messaging/outbox.py``) is flushed once in
 each turn of the event loop.
 """
@@ -19,11 +19,32 @@ from random import Random
 from threading import get_ident
 from typing import Any, Concatenate, Final, ParamSpec, Self, Unpack
 
-from zmesh.core.life import LossCause
-from zmesh.core.membership.messages import AgentRecord
+from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES, RECORD_OVERHEAD_BYTES
+from zmesh.base.model import AgentMessage, Capability, MessagePriority, MessageType, MissedMessages, Overflow
+from zmesh.base.process.forks import senders
+from zmesh.base.process.loop import LoopThread
+from zmesh.base.records import AgentRecord
 from zmesh.errors import AgentExists, MessageFailed, NetworkError, NotJoined, PeerLost, UnknownAgent, UsageError
-from zmesh.interfaces import Seal
-from zmesh.messaging.arguments import (
+from zmesh.messaging.durable.recipients import Recipients
+from zmesh.messaging.durable.service import DurableMessages
+from zmesh.messaging.groups.publisher import Groups
+from zmesh.messaging.groups.queue_groups import Queues
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.receipts import Receipt
+from zmesh.messaging.mailboxes.handlers import Answer, Handler, is_streamed, joined_items
+from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT, Mailbox
+from zmesh.messaging.outbox import Label, Outbox, ReceivedMessage, Route
+from zmesh.messaging.pending_requests import DEADLINE, OnProgress
+from zmesh.messaging.protocol.frames import SEALED, Kind
+from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.routes.cache import MessageRoutes, on_terms
+from zmesh.messaging.routes.load_reports import LoadCarrier, LoadReports
+from zmesh.messaging.routes.router import COUNTED, RouteInfo, Router, has_room
+from zmesh.messaging.rpc.requester import Requester, RequestOptions, Terms, terms_of
+from zmesh.messaging.rpc.slot_requests import Turns
+from zmesh.messaging.rpc.slots import PlacesByAgent
+from zmesh.messaging.rpc.streams import Stream
+from zmesh.messaging.validation import (
     check_agent,
     check_agent_id,
     check_ahead,
@@ -40,36 +61,10 @@ from zmesh.messaging.arguments import (
     checked_last,
     checked_payload,
 )
-from zmesh.messaging.data_plane import DataPlane
-from zmesh.messaging.delivery_status import Receipt
-from zmesh.messaging.durable.messages import DurableMessages
-from zmesh.messaging.durable.recipients import Recipients
-from zmesh.messaging.groups.publishing import Groups
-from zmesh.messaging.groups.queues import Queues
-from zmesh.messaging.handlers import Answer, Handler, is_streamed, joined_items
-from zmesh.messaging.loads import LoadCarrier, LoadReports
-from zmesh.messaging.mailbox import DEFAULT_LIMIT, Mailbox
-from zmesh.messaging.message_routes import MessageRoutes, on_terms
-from zmesh.messaging.outbox import Label, Outbox, ReceivedMessage, Route
-from zmesh.messaging.places import PlacesByAgent
-from zmesh.messaging.requester import Requester, RequestOptions, Terms, terms_of
-from zmesh.messaging.requests import DEADLINE, OnProgress
-from zmesh.messaging.routing import (
-    COUNTED,
-    RouteInfo,
-    Router,
-    has_room,
-)
-from zmesh.messaging.streams import Stream
-from zmesh.messaging.turns import Turns
-from zmesh.model import AgentMessage, Capability, MessagePriority, MessageType, MissedMessages, Overflow
-from zmesh.process.forks import senders
-from zmesh.process.loop import LoopThread
 from zmesh.registry.health import HealthCheck, HealthMonitor
 from zmesh.registry.registry import Registry, StartupPeers
-from zmesh.security.sealing import purpose_of_message
-from zmesh.wire.data import SEALED, Kind
-from zmesh.wire.limits import ATTACHMENT_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES, RECORD_OVERHEAD_BYTES
+from zmesh.security.crypto.sealing import purpose_of_message
+from zmesh.transport.interfaces import Seal
 
 logger = logging.getLogger("zmesh.messages")
 

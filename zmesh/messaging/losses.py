@@ -12,12 +12,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from zmesh.core.life import Loss, LossCause, LossLedger, shortened
+from zmesh.base.limits import LAST_CHUNK_BYTES
+from zmesh.base.statistics import Counters
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, answer_route
-from zmesh.messaging.requests import UNKNOWN_AGENT
-from zmesh.statistics import Counters
-from zmesh.wire.data import Kind, RefusalNote, Run, encode_failure, run_length
-from zmesh.wire.limits import LAST_CHUNK_BYTES
+from zmesh.messaging.pending_requests import UNKNOWN_AGENT
+from zmesh.messaging.protocol.frames import Kind, RefusalNote, Run, encode_failure, run_length
+from zmesh.messaging.protocol.loss_log import Loss, LossCause, LossLedger, shortened
 
 logger = logging.getLogger("zmesh.data")
 HANDLED: Final = "handled"

@@ -23,14 +23,12 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from msgspec import Struct
 
-from zmesh.core.broadcast import Record
-from zmesh.core.life import FullMailbox, LossCause, PriorityQueue, TicketQueue
-from zmesh.core.streams import StreamSource
+from zmesh.base.limits import ANSWERS_IN_FRAME, FRAME_BYTES, INLINE_BYTES, RECORD_OVERHEAD_BYTES, RESERVE_BYTES
+from zmesh.base.model import AgentMessage, MessagePriority, MessageType
+from zmesh.base.process.loop import LoopThread
 from zmesh.errors import MessageTooLarge, NetworkError
-from zmesh.messaging.tracing import UnsampledTrace
-from zmesh.model import AgentMessage, MessagePriority, MessageType
-from zmesh.process.loop import LoopThread
-from zmesh.wire.data import (
+from zmesh.messaging.protocol.backpressure import FullMailbox, PriorityQueue, TicketQueue
+from zmesh.messaging.protocol.frames import (
     TRACEPARENT_CHARS,
     Kind,
     NodeNote,
@@ -43,10 +41,13 @@ from zmesh.wire.data import (
     encode_failure,
     encode_node_note,
 )
-from zmesh.wire.limits import ANSWERS_IN_FRAME, FRAME_BYTES, INLINE_BYTES, RECORD_OVERHEAD_BYTES, RESERVE_BYTES
+from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.protocol.streams import StreamSource
+from zmesh.messaging.protocol.topics import Record
+from zmesh.messaging.tracing import UnsampledTrace
 
 if TYPE_CHECKING:
-    from zmesh.wire.data import BroadcastTerms
+    from zmesh.messaging.protocol.frames import BroadcastTerms
 
 
 NORMAL, HIGH, CRITICAL = MessagePriority.NORMAL, MessagePriority.HIGH, MessagePriority.CRITICAL

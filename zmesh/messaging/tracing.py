@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar
 
 from msgspec import Struct
 
-from zmesh.model import AgentMessage, Capability
-from zmesh.version import __version__
-from zmesh.wire.limits import MAX_TRACE_CHARS, MAX_TRACE_HEADERS
+from zmesh.base.limits import MAX_TRACE_CHARS, MAX_TRACE_HEADERS
+from zmesh.base.model import AgentMessage, Capability
+from zmesh.base.version import __version__
 
 if TYPE_CHECKING:
     from opentelemetry import context, propagate, trace  # noqa: TC004  # ``_import_api`` imports them

@@ -1,5 +1,5 @@
 """Component: the nodes of the mesh, and their agents."""
 
-from zmesh.moved import former_names
+from zmesh.base.moved import former_names
 
 __getattr__ = former_names(__name__, "zmesh", "Registry")

@@ -17,9 +17,9 @@ from typing import Final
 
 from msgspec import Struct
 
+from zmesh.base.model import is_number
+from zmesh.base.process.tasks import Tasks
 from zmesh.errors import ConfigurationError
-from zmesh.model import is_number
-from zmesh.process.tasks import Tasks
 
 logger = logging.getLogger("zmesh.registry.health")
 

@@ -1,7 +1,8 @@
 """The agent registry: the nodes and agents of the mesh, and the node that messages for an agent go to.
 
 ``ListedNode.info`` and ``ListedNode.agent`` make the ``NodeInfo`` and the ``AgentNode`` that users get. A new field of
-either begins there and in ``zmesh.model``; ``zmesh members`` and ``zmesh agents`` print it in ``tools/members.py``.
+either begins there and in ``zmesh.base.model``; ``zmesh members`` and ``zmesh agents`` print it in
+``tools/commands/members.py``.
 """
 
 from __future__ import annotations
@@ -20,12 +21,12 @@ from typing import Final, Generic, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from zmesh.core.broadcast import matches
-from zmesh.core.membership.messages import AgentRecord, MemberEvent, MemberEventKind, NodeRecord, Tenure
+from zmesh.base.model import AgentNode, Capability, NodeInfo, NodeStatus, check_timeout
+from zmesh.base.process.loop import LoopThread
+from zmesh.base.records import AgentRecord, MemberEvent, MemberEventKind, NodeRecord, Tenure
+from zmesh.base.wildcards import matches
 from zmesh.errors import NetworkError, NotJoined, PeerLost, RequestTimeout, UnknownAgent, UsageError
-from zmesh.interfaces import endpoint_of
-from zmesh.model import AgentNode, Capability, NodeInfo, NodeStatus, check_timeout
-from zmesh.process.loop import LoopThread
+from zmesh.transport.interfaces import endpoint_of
 
 logger = logging.getLogger("zmesh.registry")
 

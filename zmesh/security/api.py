@@ -1,11 +1,7 @@
 """All public names of ``zmesh.security``."""
 
-from zmesh.core.membership.messages import AuthorityPart
-from zmesh.core.rulings import Ruling, Standing
-from zmesh.core.trust import CertificateRefused, RefusalReason
-from zmesh.security.access import NodePolicy, PolicyStatus, Refusal
-from zmesh.security.administration import Administration, Outcome, UnknownNode, key_label, revocations
-from zmesh.security.audit import (
+from zmesh.base.records import AuthorityPart
+from zmesh.security.auditing.log import (
     AuditEntry,
     AuditEvent,
     AuditFiles,
@@ -16,26 +12,26 @@ from zmesh.security.audit import (
     acting_user,
     note_at_once,
 )
-from zmesh.security.audit_check import AuditProblem, AuditVerdict
-from zmesh.security.certificates import (
+from zmesh.security.auditing.verify import AuditProblem, AuditVerdict
+from zmesh.security.ca.administration import Administration, Outcome, UnknownNode, key_label, revocations
+from zmesh.security.ca.authority import (
     Authority,
-    BroadcastSigner,
     EnrolAnswer,
     Enrolment,
     EnrolRequest,
-    Identity,
     Invitation,
     IssuedCertificate,
-    StatementSigner,
-    VerifiedCertificate,
-    Verifier,
     make_request,
     open_answer,
     parse_join_string,
 )
-from zmesh.security.encrypt import EncryptedFiles
-from zmesh.security.inventory import Inventory, InventoryListing, InvitationStatus, Machine, warnings_about
-from zmesh.security.keys import NodeKeys, fingerprint_of
+from zmesh.security.ca.inventory import Inventory, InventoryListing, InvitationStatus, Machine, warnings_about
+from zmesh.security.crypto.certificates import BroadcastSigner, Identity, StatementSigner, VerifiedCertificate, Verifier
+from zmesh.security.crypto.keys import NodeKeys, fingerprint_of
+from zmesh.security.crypto.pairing_code import parse_code
+from zmesh.security.crypto.sealing import Unsealed
+from zmesh.security.crypto.tls_certificates import WebAuthority
+from zmesh.security.encryption_at_rest import EncryptedFiles
 from zmesh.security.keystore import (
     RENEW_AHEAD_MS,
     Claim,
@@ -46,16 +42,16 @@ from zmesh.security.keystore import (
     StoredNode,
     default_node_name,
 )
-from zmesh.security.pairing import parse_code
-from zmesh.security.policy.changes import compare_policies
-from zmesh.security.policy.file import PolicyError, PolicyProblem, read_policy
-from zmesh.security.policy.order import PolicyOrder
+from zmesh.security.policy.diff import compare_policies
+from zmesh.security.policy.enforcer import NodePolicy, PolicyStatus, Refusal
+from zmesh.security.policy.parser import PolicyError, PolicyProblem, read_policy
 from zmesh.security.policy.rules import Act, Actor, Grant, Party, Policy
 from zmesh.security.policy.sentences import PolicyAnswer, PolicySentence, ask_policy, is_named, parse_sentence
-from zmesh.security.reach import Reach, Unreached, some_of
-from zmesh.security.rulings import Rulings
-from zmesh.security.sealing import Unsealed
-from zmesh.security.tls_certificates import WebAuthority
+from zmesh.security.policy.signed import PolicyOrder
+from zmesh.security.propagation import Reach, Unreached, some_of
+from zmesh.security.protocol.chains import CertificateRefused, RefusalReason
+from zmesh.security.protocol.rulings import Ruling, Standing
+from zmesh.security.rulings_file import Rulings
 from zmesh.security.tokens import Token, Tokens
 
 # Names of the first release.

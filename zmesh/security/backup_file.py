@@ -28,8 +28,8 @@ from msgspec import Struct
 from nacl.exceptions import CryptoError
 from nacl.secret import SecretBox
 
+from zmesh.base.sqlite.encryption import StorageKey
 from zmesh.errors import JournalError
-from zmesh.storage.encryption import StorageKey
 
 T = TypeVar("T")
 

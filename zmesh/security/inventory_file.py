@@ -12,7 +12,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from zmesh.security.keys import FileLock, StoredRecord, load, save
+from zmesh.security.crypto.keys import FileLock, StoredRecord, load, save
 
 MAX_ENTRIES: Final = 16_384  # of machines, some 500 bytes each. Beyond that, the longest silent ones are dropped
 MAX_USED: Final = 8  # invitations that are remembered for one machine

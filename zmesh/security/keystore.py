@@ -9,7 +9,7 @@
         key.msgpack            the founding key: only where the mesh was founded, or the key was restored
         ledger.msgpack         certificates and invitations that this machine has issued
     HOME/MESH/tokens.msgpack   hashes of the tokens for this machine's gateways (tokens.py)
-    HOME/MESH/reserve          space for starting on a full disk (storage/reserve.py)
+    HOME/MESH/reserve          space for starting on a full disk (base/sqlite/reserve.py)
     HOME/MESH/audit/           the audit log of this machine and its nodes (audit.py)
     HOME/MESH/nodes/NAME/
         identity.msgpack       the node's keys and certificate
@@ -42,16 +42,15 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from zmesh.config import ASIDE, JOINED_LAST, parse_peer_address
-from zmesh.core.membership.messages import AuthorityPart
-from zmesh.core.rulings import Standing
-from zmesh.core.trust import MAX_DELEGATED_LIFE_MS, NAME_PATTERN, Certificate, CertificateRefused, RefusalReason
+from zmesh.base.config import ASIDE, JOINED_LAST, parse_peer_address
+from zmesh.base.records import AuthorityPart
+from zmesh.base.sqlite.reserve import HEADROOM_BYTES, keep_shared_reserve, spare_bytes
 from zmesh.errors import ConfigurationError, KeystoreError, UsageError
-from zmesh.security.administration import Administration
-from zmesh.security.audit import AuditFiles
-from zmesh.security.audit_beginning import check_reason, logs_so_far, sign_beginning
-from zmesh.security.audit_check import AuditVerdict, Checkpoint, check_log, end_log
-from zmesh.security.certificates import (
+from zmesh.security.auditing.log import AuditFiles
+from zmesh.security.auditing.reset import check_reason, logs_so_far, sign_beginning
+from zmesh.security.auditing.verify import AuditVerdict, Checkpoint, check_log, end_log
+from zmesh.security.ca.administration import Administration
+from zmesh.security.ca.authority import (
     DAY_MS,
     MAX_NAME_LENGTH,
     MAX_NAMES_TRIED,
@@ -59,21 +58,15 @@ from zmesh.security.certificates import (
     Authority,
     AuthorityStore,
     Enrolment,
-    Identity,
     Invitation,
     IssuedCertificate,
     NameTaken,
     Share,
-    Verifier,
-    decode_chain,
-    encode_chain,
     numbered,
-    prove,
-    sign,
 )
-from zmesh.security.encrypt import EncryptedFiles, check_key, encrypt_mesh
-from zmesh.security.inventory import Inventory, Machine
-from zmesh.security.keys import (
+from zmesh.security.ca.inventory import Inventory, Machine
+from zmesh.security.crypto.certificates import Identity, Verifier, decode_chain, encode_chain, prove, sign
+from zmesh.security.crypto.keys import (
     AuthorityFile,
     FileLock,
     HoldsSecrets,
@@ -100,10 +93,18 @@ from zmesh.security.keys import (
     write_private,
     z85_decode,
 )
-from zmesh.security.policy.observed import split_text
-from zmesh.security.rulings import Rulings
-from zmesh.security.tls_certificates import is_local
-from zmesh.storage.reserve import HEADROOM_BYTES, keep_shared_reserve, spare_bytes
+from zmesh.security.crypto.tls_certificates import is_local
+from zmesh.security.encryption_at_rest import EncryptedFiles, check_key, encrypt_mesh
+from zmesh.security.policy.dry_run import split_text
+from zmesh.security.protocol.chains import (
+    MAX_DELEGATED_LIFE_MS,
+    NAME_PATTERN,
+    Certificate,
+    CertificateRefused,
+    RefusalReason,
+)
+from zmesh.security.protocol.rulings import Standing
+from zmesh.security.rulings_file import Rulings
 
 logger = logging.getLogger("zmesh")
 

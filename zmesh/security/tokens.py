@@ -19,8 +19,8 @@ from typing import Final
 import msgspec
 
 from zmesh.errors import UsageError
-from zmesh.security.certificates import check_roles
-from zmesh.security.keys import FileLock, HoldsSecrets, StoredRecord, explained, load, save
+from zmesh.security.ca.authority import check_roles
+from zmesh.security.crypto.keys import FileLock, HoldsSecrets, StoredRecord, explained, load, save
 from zmesh.security.policy.rules import EVERYONE, Grant, Policy
 from zmesh.security.policy.sentences import SENTENCE_FORM, parse_sentence
 

@@ -17,13 +17,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from zmesh.core.raft import Configuration, EntryKind
-from zmesh.core.strong import KeyValueStore
-from zmesh.errors import JournalError
-from zmesh.security.audit import AuditEvent, note_on_files
-from zmesh.state.strong.disk import load_store
-from zmesh.storage.encryption import KEY_VARIABLE, encrypt_file, find_key, is_plain, looks_encrypted
-from zmesh.storage.files import (
+from zmesh.base.sqlite.encryption import KEY_VARIABLE, encrypt_file, find_key, is_plain, looks_encrypted
+from zmesh.base.sqlite.files import (
     PAGE_BYTES,
     JournalLoss,
     Schema,
@@ -42,11 +37,16 @@ from zmesh.storage.files import (
     with_suffix_added,
     written_atomically,
 )
-from zmesh.storage.journal import Journal, wait_for
-from zmesh.storage.messages import MESSAGES_FILE
-from zmesh.storage.raft_log import RAFT_FILE, RaftLog, StoredLog
-from zmesh.storage.shards import RESTORED, SHARDS_FILE
-from zmesh.wire.strong import decode_command, encode_piece
+from zmesh.base.sqlite.journal import Journal, wait_for
+from zmesh.errors import JournalError
+from zmesh.messaging.durable.tables import MESSAGES_FILE
+from zmesh.security.auditing.log import AuditEvent, note_on_files
+from zmesh.state.protocol.kv_codec import decode_command, encode_piece
+from zmesh.state.protocol.kv_store import KeyValueStore
+from zmesh.state.protocol.raft import Configuration, EntryKind
+from zmesh.state.strong.disk import load_store
+from zmesh.state.strong.tables import RAFT_FILE, RaftLog, StoredLog
+from zmesh.state.weak.tables import RESTORED, SHARDS_FILE
 
 _KINDS: Final = (MESSAGES_FILE, SHARDS_FILE, RAFT_FILE)
 GROUP_ID_BYTES: Final = 16

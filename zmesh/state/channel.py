@@ -12,13 +12,13 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
+from zmesh.base.limits import FRAME_BYTES, INLINE_BYTES
 from zmesh.errors import PeerLost, ProtocolViolation
-from zmesh.messaging.dispatcher import RecordDispatcher
-from zmesh.messaging.link import Link
+from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.links.dispatcher import RecordDispatcher
+from zmesh.messaging.links.link import Link
 from zmesh.messaging.outbox import Outbox, Route
-from zmesh.messaging.runtime import NodeRuntime
-from zmesh.wire.data import Kind, Run
-from zmesh.wire.limits import FRAME_BYTES, INLINE_BYTES
+from zmesh.messaging.protocol.frames import Kind, Run
 
 __all__ = ["Channel", "Service"]
 

@@ -11,13 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from zmesh.config import NetworkConfig
-from zmesh.core.crdt import ItemKind, VectorClock
-from zmesh.core.raft import RaftSettings
-from zmesh.errors import NetworkError, Refused, UsageError
-from zmesh.messaging.data_plane import DataPlane
-from zmesh.messaging.link import Link
-from zmesh.model import (
+from zmesh.base.config import NetworkConfig
+from zmesh.base.model import (
     RESERVED_KEYS,
     ConsistencyLevel,
     DistributedState,
@@ -25,12 +20,14 @@ from zmesh.model import (
     check_timeout,
     is_agent_id,
 )
-from zmesh.planes import NodeCredentials
+from zmesh.errors import NetworkError, Refused, UsageError
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.link import Link
 from zmesh.registry.registry import Registry, StartupPeers
+from zmesh.security.crypto.sealing import FOR_DATA, Sealer, purpose_of_value, sealed_purpose
 from zmesh.security.policy.rules import Act
-from zmesh.security.sealing import FOR_DATA, Sealer, purpose_of_value, sealed_purpose
 from zmesh.state.channel import Channel, Service
-from zmesh.state.levels import (
+from zmesh.state.consistency import (
     Causal,
     CausalPast,
     Eventual,
@@ -41,6 +38,9 @@ from zmesh.state.levels import (
     decode_causes,
     notes_of,
 )
+from zmesh.state.protocol.crdt import ItemKind, VectorClock
+from zmesh.state.protocol.raft import RaftSettings
+from zmesh.state.storage import StateHome
 from zmesh.state.strong.service import Announce, MemberSettings, StrongService
 from zmesh.state.strong.store import (
     TIMEOUT_S,
@@ -64,10 +64,10 @@ from zmesh.state.values import (
     SharedSet,
     Versioned,
 )
-from zmesh.state.weak_store import WeakStore
+from zmesh.state.weak.store import WeakStore
 
 if TYPE_CHECKING:
-    from zmesh.state.etcd import EtcdService
+    from zmesh.state.strong.etcd_store import EtcdService
 
 
 T = TypeVar("T")
@@ -439,7 +439,7 @@ class StateHost:
         self,
         plane: DataPlane,
         registry: Registry,
-        credentials: NodeCredentials,
+        credentials: StateHome,
         config: NetworkConfig,
         link_to: Callable[[str], Link],
         announce: Announce,
@@ -485,14 +485,14 @@ class StateHost:
     def _make_strong(
         self,
         registry: Registry,
-        credentials: NodeCredentials,
+        credentials: StateHome,
         config: NetworkConfig,
         announce: Announce,
         peers: StartupPeers,
     ) -> StrongService | EtcdService:
         runtime = self._runtime
         if config.strong is not None:
-            from zmesh.state.etcd import EtcdService  # it needs aiohttp, which may be missing
+            from zmesh.state.strong.etcd_store import EtcdService  # it needs aiohttp, which may be missing
 
             mesh_id, clock = credentials.identity.mesh_id, runtime.carrier.lease_clock
             return EtcdService(config.strong, mesh_id, self.channel, clock, runtime.incidents, runtime.least_wait_s)

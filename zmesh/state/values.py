@@ -23,8 +23,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
 
 import msgspec
 
-from zmesh.core import crdt
-from zmesh.core.crdt import MAX_SUM, Dot, Item, ItemKind, Items, PartChanges, Shard
+from zmesh.base.model import ConsistencyLevel, DistributedState
 from zmesh.errors import (
     ConcurrentWrites,
     ConfigurationError,
@@ -33,9 +32,10 @@ from zmesh.errors import (
     NetworkError,
     UsageError,
 )
-from zmesh.model import ConsistencyLevel, DistributedState
 from zmesh.security.policy.rules import Act
-from zmesh.state.weak_store import WeakStore
+from zmesh.state.protocol import crdt
+from zmesh.state.protocol.crdt import MAX_SUM, Dot, Item, ItemKind, Items, PartChanges, Shard
+from zmesh.state.weak.store import WeakStore
 
 if TYPE_CHECKING:
     import pycrdt

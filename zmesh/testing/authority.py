@@ -11,10 +11,10 @@ from collections.abc import Iterable
 
 from zmesh.errors import ProtocolViolation
 from zmesh.security import Authority
-from zmesh.security.administration import Administration
-from zmesh.security.keys import signing_public_of
-from zmesh.security.policy.order import PolicyOrder
-from zmesh.security.rulings import Rulings
+from zmesh.security.ca.administration import Administration
+from zmesh.security.crypto.keys import signing_public_of
+from zmesh.security.policy.signed import PolicyOrder
+from zmesh.security.rulings_file import Rulings
 from zmesh.testing.world import Host, World
 
 

@@ -9,12 +9,12 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
-from zmesh.incidents import Incident
-from zmesh.messaging.groups.publishing import Groups
-from zmesh.messaging.link import Link
+from zmesh.base.incidents import Incident
+from zmesh.messaging.groups.publisher import Groups
+from zmesh.messaging.links.link import Link
 from zmesh.messaging.outbox import Outbox
-from zmesh.network import AgentNetwork
-from zmesh.state.weak_store import WeakStore
+from zmesh.node.network import AgentNetwork
+from zmesh.state.weak.store import WeakStore
 
 
 class MailboxSnapshot(Struct, frozen=True, kw_only=True):

@@ -19,7 +19,7 @@ from typing import ClassVar, Final
 import msgspec
 from msgspec import Struct
 
-from zmesh.process.memory import rare_collections
+from zmesh.base.process.memory import rare_collections
 from zmesh.testing.conditions import EVERYONE, Conditions, Delay, Rule, between, stream
 from zmesh.testing.world import Host, LivenessFailure, SimulationFailure, World, WorldStatistics
 

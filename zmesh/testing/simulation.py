@@ -9,13 +9,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
-from zmesh.config import PLAIN_SETTINGS, NetworkConfig
+from zmesh.base.config import PLAIN_SETTINGS, NetworkConfig
+from zmesh.base.model import message_sources
 from zmesh.errors import UsageError
-from zmesh.model import message_sources
-from zmesh.network import AgentNetwork
+from zmesh.node.network import AgentNetwork
 from zmesh.testing.conditions import EVERYONE, LAN, Conditions, Rule, between
+from zmesh.testing.environment import SimulatedPlanes
 from zmesh.testing.loop import VirtualLoop, bury
-from zmesh.testing.planes import SimulatedPlanes
 from zmesh.testing.scenario import Draw, Fault, FaultInjector, draw_faults, rest_of
 from zmesh.testing.world import Host, LivenessFailure, Process, SafetyViolation, SimulationFailure, World
 

@@ -14,8 +14,15 @@ from typing import Any, ClassVar, Final, TypeVar
 
 import msgspec
 
-from zmesh.core.crdt import Commit, Context, Shard
-from zmesh.core.raft import (
+from zmesh.base.sqlite.files import JOURNAL_ID_BYTES, JournalLoss
+from zmesh.base.sqlite.journal import IDLE_S, Done, JournalTask, Row, Sink
+from zmesh.errors import JournalError, KeystoreError, check
+from zmesh.messaging.durable.tables import MESSAGES_FILE
+from zmesh.state.protocol.anti_entropy_codec import encode_context
+from zmesh.state.protocol.crdt import Commit, Context, Shard
+from zmesh.state.protocol.kv_codec import decode_piece, encode_piece
+from zmesh.state.protocol.kv_store import KeyValueStore, SnapshotLoader, StoreSnapshot
+from zmesh.state.protocol.raft import (
     LOG_START,
     Configuration,
     EntryKind,
@@ -29,17 +36,10 @@ from zmesh.core.raft import (
     grouped,
     numbered,
 )
-from zmesh.core.strong import KeyValueStore, SnapshotLoader, StoreSnapshot
-from zmesh.errors import JournalError, KeystoreError, check
-from zmesh.state.set_back import Told as ShardsTold
 from zmesh.state.strong.disk import Told
-from zmesh.state.weak_store import ID_CHARS, changes_of, restore
-from zmesh.storage.files import JOURNAL_ID_BYTES, JournalLoss
-from zmesh.storage.journal import IDLE_S, Done, JournalTask, Row, Sink
-from zmesh.storage.messages import MESSAGES_FILE
+from zmesh.state.weak.rollback_detection import Told as ShardsTold
+from zmesh.state.weak.store import ID_CHARS, changes_of, restore
 from zmesh.testing.world import Host
-from zmesh.wire.anti_entropy import encode_context
-from zmesh.wire.strong import decode_piece, encode_piece
 
 T = TypeVar("T")
 HEADER_BYTES: Final = 8

@@ -24,6 +24,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from zmesh.base.version import __version__
 from zmesh.errors import UsageError
 from zmesh.testing.conditions import require
 from zmesh.testing.scenario import (
@@ -39,7 +40,6 @@ from zmesh.testing.scenario import (
     run_trial,
     to_json,
 )
-from zmesh.version import __version__
 
 
 def assert_holds(subject_class: type[Subject], seed: int | Scenario) -> Outcome:

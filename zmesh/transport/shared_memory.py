@@ -20,9 +20,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from zmesh.base.limits import MAX_PART_BYTES
+from zmesh.base.process.portability import cannot_shrink, open_memory_file, seal_size
 from zmesh.errors import ProtocolViolation
-from zmesh.process.system import cannot_shrink, open_memory_file, seal_size
-from zmesh.wire.limits import MAX_PART_BYTES
 
 KIB: Final = 1024
 # Sizes and numbers of the slots. Each size has room for all frames that a receiver's default window allows in transit,

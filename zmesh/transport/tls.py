@@ -6,8 +6,8 @@ that creates or handles a frame also sends or reads it, and processors have inst
 A node listens with ``TlsListener``, and others connect to it with ``TlsConnection``. TLS only provides secrecy and
 integrity: each process creates its own certificate, which does not prove any identity. Therefore a connection is only
 used after both sides have proved that they hold the secret keys of their mesh certificates, in hashes that include the
-listener's TLS certificate (``zmesh/security/proofs.py``). ZeroMQ's ZAP handler must also admit the key, as for CURVE,
-and is asked again regularly. docs/spec/13-tls.md has the wire format and the threat model.
+listener's TLS certificate (``zmesh/security/crypto/handshake.py``). ZeroMQ's ZAP handler must also admit the key, as
+for CURVE, and is asked again regularly. docs/spec/13-tls.md has the wire format and the threat model.
 """
 
 from __future__ import annotations
@@ -27,19 +27,19 @@ from typing import Any, Final, NoReturn
 
 import zmq
 
-from zmesh.config import PORTS_PER_NODE
+from zmesh.base.config import PORTS_PER_NODE
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.limits import MAX_PART_BYTES
+from zmesh.base.process.forks import direct_descriptors
+from zmesh.base.process.portability import keep_alive, limit_unacknowledged, path_of_bytes, send_at_once
+from zmesh.base.process.tasks import Tasks
+from zmesh.base.process.threads import in_thread, look_up
 from zmesh.errors import ProtocolViolation
-from zmesh.incidents import IncidentKind
-from zmesh.interfaces import DIRECT, Way
-from zmesh.process.forks import direct_descriptors
-from zmesh.process.system import keep_alive, limit_unacknowledged, path_of_bytes, send_at_once
-from zmesh.process.tasks import Tasks
-from zmesh.process.threads import in_thread, look_up
-from zmesh.security.proofs import PROOF_BYTES, DiallerProof, ListenerProof, hello_bytes
-from zmesh.security.tls_certificates import TlsCertificate, fingerprint_of_certificate
-from zmesh.transport.incoming import IncomingConnection, IncomingConnections
+from zmesh.security.crypto.handshake import PROOF_BYTES, DiallerProof, ListenerProof, hello_bytes
+from zmesh.security.crypto.tls_certificates import TlsCertificate, fingerprint_of_certificate
+from zmesh.transport.inbound import IncomingConnection, IncomingConnections
+from zmesh.transport.interfaces import DIRECT, Way
 from zmesh.transport.zeromq import BEHIND_NAT_KEEPALIVE, BLOCK_STEP, UNACKED_MS, CurveKeys, bound_host
-from zmesh.wire.limits import MAX_PART_BYTES
 
 PROTOCOL: Final = b"zmesh tls 1\n"
 WELCOME: Final = b"\x01"

@@ -11,7 +11,7 @@ name or connect to it, so a connection is only used if
 
 - the kernel confirms that both processes have the same user;
 - both have proved that they hold the secret key of their CURVE pair. The hashes include the process ids from the
-  kernel, so no process in between can relay the proofs (``zmesh/security/proofs.py``);
+  kernel, so no process in between can relay the proofs (``zmesh/security/crypto/handshake.py``);
 - ZeroMQ's ZAP handler admits the key, as for a TCP connection. It is asked again regularly.
 
 | from the dialler | from the listener |
@@ -37,16 +37,16 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.limits import MAX_PART_BYTES
+from zmesh.base.process.forks import direct_descriptors
+from zmesh.base.process.portability import PeerProcess, abstract_address, packet_socket
 from zmesh.errors import ProtocolViolation
-from zmesh.incidents import IncidentKind
-from zmesh.interfaces import SubscriberReceiver
-from zmesh.process.forks import direct_descriptors
-from zmesh.process.system import PeerProcess, abstract_address, packet_socket
-from zmesh.security.proofs import PROOF_BYTES, DiallerProof, ListenerProof, hello_bytes
-from zmesh.transport.incoming import IncomingConnection, IncomingConnections
+from zmesh.security.crypto.handshake import PROOF_BYTES, DiallerProof, ListenerProof, hello_bytes
+from zmesh.transport.inbound import IncomingConnection, IncomingConnections
+from zmesh.transport.interfaces import SubscriberReceiver
 from zmesh.transport.shared_memory import NO_SLOT, SharedMemoryReader, SharedMemoryWriter
 from zmesh.transport.zeromq import CurveKeys
-from zmesh.wire.limits import MAX_PART_BYTES
 
 MAGIC: Final = b"zmesh unix 1\n"
 WELCOME: Final = b"welcome"

@@ -18,14 +18,13 @@ from typing import Any, Final, Protocol
 import zmq
 from msgspec import Struct
 
-from zmesh.config import DEFAULT_PORT, PORTS_PER_NODE
+from zmesh.base.config import DEFAULT_PORT, PORTS_PER_NODE
+from zmesh.base.limits import MAX_INTRODUCTION_BYTES, MAX_MEMBERSHIP_BYTES, MAX_PART_BYTES
+from zmesh.base.process.forks import listening_ports, peer_endpoints
+from zmesh.base.process.open_files import file_limit
 from zmesh.errors import AddressInUse, ConfigurationError, ProtocolViolation
-from zmesh.interfaces import DIRECT, FrameReceiver, PeerAddress, SharedPlaneState, SubscriberReceiver, Way
-from zmesh.process.forks import listening_ports, peer_endpoints
-from zmesh.process.open_files import file_limit
 from zmesh.security import Identity
-from zmesh.wire.control import MAX_INTRODUCTION_BYTES, MAX_MEMBERSHIP_BYTES
-from zmesh.wire.limits import MAX_PART_BYTES
+from zmesh.transport.interfaces import DIRECT, FrameReceiver, PeerAddress, SharedPlaneState, SubscriberReceiver, Way
 
 CurveKeys = tuple[bytes, bytes]  # public, secret: Z85
 # Plain integers, because an expression such as ``events & POLLIN`` takes 4,000 ns with pyzmq's enumerations.

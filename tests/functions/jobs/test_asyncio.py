@@ -7,7 +7,7 @@ import pytest
 
 import zmesh
 from tests.functions.jobs.test_resuming import nodes_of, serve, spawn, until
-from tests.testing.directed import directed
+from tests.support.directed import directed
 from zmesh import JobState
 from zmesh.functions.steps import Step
 

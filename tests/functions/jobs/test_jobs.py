@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 import zmesh
-from tests.testing.meshes import simulated
+from tests.support.meshes import simulated
 from zmesh import JobState
-from zmesh.functions.jobs.ledger import Ledger
+from zmesh.functions.jobs.store import Ledger
 
 pytestmark = pytest.mark.computes
 KIB = 1024

@@ -13,10 +13,10 @@ import urllib.request
 import pytest
 
 import zmesh
-from perf._servers import free_port, node_port
+from perf.harness.servers import free_port, node_port
 from tests.functions.test_examples import worker
-from tests.integration.etcds import Etcd, need_etcd
-from tests.integration.meshes import config
+from tests.support.etcds import Etcd, need_etcd
+from tests.support.real_meshes import config
 from tests.tools.programs import PATIENCE_S, ROOT, Program, command, environment, example, soon
 
 # The agent loop, whose process is killed once within each step, and once after it.

@@ -7,12 +7,12 @@ import pytest
 
 import zmesh
 from tests.subjects.jobs import JobsSubject
-from tests.testing.directed import directed
+from tests.support.directed import directed
 from zmesh import JobState
 from zmesh.state.strong.client import StrongClient
 from zmesh.testing import Rule, draw_scenario, run_trial
-from zmesh.tools.commands import CommandContext
-from zmesh.tools.jobs import result as result_command
+from zmesh.tools.commands.jobs import result as result_command
+from zmesh.tools.framework.context import CommandContext
 
 pytestmark = pytest.mark.computes
 

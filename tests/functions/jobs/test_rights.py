@@ -5,12 +5,12 @@ import asyncio
 import pytest
 
 import zmesh
-from tests.integration.meshes import node_of
-from tests.testing.meshes import simulated
-from tests.testing.test_policy_changes_simulated import pair, phone_may, soon
-from zmesh.core.strong import Delete, Put, Range, Txn
+from tests.security.simulated.test_policy_changes import pair, phone_may, soon
+from tests.support.meshes import simulated
+from tests.support.real_meshes import node_of
 from zmesh.functions.jobs.records import read_record
-from zmesh.state.strong.guard import from_caller
+from zmesh.state.protocol.kv_store import Delete, Put, Range, Txn
+from zmesh.state.strong.access_check import from_caller
 
 pytestmark = pytest.mark.computes
 

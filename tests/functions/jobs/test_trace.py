@@ -4,7 +4,7 @@ from opentelemetry.sdk.trace import sampling
 
 from tests.functions.jobs.test_resuming import counting_on, nodes_of
 from tests.messaging.test_tracing import sdk  # noqa: F401  # a fixture
-from tests.testing.directed import directed
+from tests.support.directed import directed
 
 
 @directed

@@ -7,14 +7,14 @@ from contextlib import suppress
 import pytest
 
 import zmesh
-from tests.integration.meshes import node_of
 from tests.messaging.durable.test_outbox import WORK, Sender, Worker, fill_disk, free_disk, numbers, work_at_b
-from tests.testing.directed import directed
-from zmesh.core.durable import COUNTED_AT_START
-from zmesh.messaging.durable.inbox import MAX_UNCOMMITTED, MESSAGE_BYTES, DispatchedRun
-from zmesh.messaging.handlers import CANCEL_PATIENCE_S
-from zmesh.storage.messages import InboxTable
-from zmesh.wire.data import MAX_POSTED, PostNote, SharesNote
+from tests.support.directed import directed
+from tests.support.real_meshes import node_of
+from zmesh.messaging.durable.receiver import MAX_UNCOMMITTED, MESSAGE_BYTES, DispatchedRun
+from zmesh.messaging.durable.tables import InboxTable
+from zmesh.messaging.mailboxes.handlers import CANCEL_PATIENCE_S
+from zmesh.messaging.protocol.durable import COUNTED_AT_START
+from zmesh.messaging.protocol.frames import MAX_POSTED, PostNote, SharesNote
 
 pytestmark = pytest.mark.computes
 

@@ -13,11 +13,11 @@ import pytest
 from msgspec.structs import replace
 
 import zmesh
-from tests.integration.meshes import Mesh, in_loop, until
-from zmesh.core.durable import RUN_BYTES
-from zmesh.messaging.durable.inbox import runs_of
-from zmesh.messaging.durable.messages import PendingPost, PendingPosts, report_from_journal
-from zmesh.wire.data import Post, PostedMessage
+from tests.support.real_meshes import Mesh, in_loop, until
+from zmesh.messaging.durable.receiver import runs_of
+from zmesh.messaging.durable.service import PendingPost, PendingPosts, report_from_journal
+from zmesh.messaging.protocol.durable import RUN_BYTES
+from zmesh.messaging.protocol.frames import Post, PostedMessage
 
 ONE, OTHER = b"one journal's id", b"the other one's."
 

@@ -5,12 +5,12 @@ import asyncio
 import pytest
 
 import zmesh
-from tests.integration.meshes import node_of
-from tests.testing.directed import directed
+from tests.support.directed import directed
+from tests.support.real_meshes import node_of
 from zmesh import MessagePriority, MessageState, MessageType
-from zmesh.core.shared_work import ABSENT_S
-from zmesh.messaging.durable.outbox import CACHED_BYTES, SPARE
-from zmesh.storage.messages import OutboxTable
+from zmesh.messaging.durable.sender import CACHED_BYTES, SPARE
+from zmesh.messaging.durable.tables import OutboxTable
+from zmesh.messaging.protocol.work_queue import ABSENT_S
 
 pytestmark = pytest.mark.computes
 

@@ -5,12 +5,12 @@ import asyncio
 import pytest
 
 import zmesh
-from tests.integration.meshes import node_of
 from tests.messaging.durable.test_outbox import Sender, Worker, numbers
-from tests.testing.directed import directed
+from tests.support.directed import directed
+from tests.support.real_meshes import node_of
 from zmesh import MessageState
-from zmesh.messaging.durable.outbox import LEAST_AHEAD
 from zmesh.messaging.durable.recipients import SEEN_MS
+from zmesh.messaging.durable.sender import LEAST_AHEAD
 
 pytestmark = pytest.mark.computes
 

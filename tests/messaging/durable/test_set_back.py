@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from tests.messaging.durable.test_outbox import WORK, Sender, Worker, fill_disk, free_disk, numbers
-from tests.testing.directed import directed
-from zmesh.messaging.durable import inbox
-from zmesh.storage.epochs import FORGOTTEN, SPARE_EPOCHS, UNKNOWN, Epochs
-from zmesh.wire.data import Post
+from tests.support.directed import directed
+from zmesh.messaging.durable import receiver as inbox
+from zmesh.messaging.durable.sender_epochs import FORGOTTEN, SPARE_EPOCHS, UNKNOWN, Epochs
+from zmesh.messaging.protocol.frames import Post
 
 pytestmark = pytest.mark.computes
 

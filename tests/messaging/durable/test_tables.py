@@ -5,8 +5,16 @@ from contextlib import closing
 
 import pytest
 
-from zmesh.storage.journal import Journal, wait_for
-from zmesh.storage.messages import MESSAGES_FILE, Membership, MemberTable, OutboxTable, StoredRun, open_row, seal
+from zmesh.base.sqlite.journal import Journal, wait_for
+from zmesh.messaging.durable.tables import (
+    MESSAGES_FILE,
+    Membership,
+    MemberTable,
+    OutboxTable,
+    StoredRun,
+    open_row,
+    seal,
+)
 
 
 def message(number, **fields):

@@ -6,12 +6,12 @@ from collections import Counter
 import pytest
 
 import zmesh
-from tests.integration.meshes import node_of
 from tests.messaging.durable.test_outbox import WORK, Sender, Worker, numbers
-from tests.testing.directed import directed
-from tests.testing.meshes import simulated
-from zmesh.core.durable import ALONE_S
+from tests.support.directed import directed
+from tests.support.meshes import simulated
+from tests.support.real_meshes import node_of
 from zmesh.messaging.durable.takeover import STUCK_S, UNATTENDED_S, WAITING_S
+from zmesh.messaging.protocol.durable import ALONE_S
 
 pytestmark = pytest.mark.computes
 

@@ -15,7 +15,7 @@ import tomllib
 from collections.abc import Iterator
 from typing import Any
 
-from zmesh.security.policy.file import PolicyError, read_policy
+from zmesh.security.policy.parser import PolicyError, read_policy
 from zmesh.security.policy.rules import Act, Actor
 
 KEYS = {

@@ -12,13 +12,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.security.test_access import Mesh
-from zmesh.core.membership.messages import AgentRecord
+from tests.security.policy.test_access import Mesh
+from zmesh.base.records import AgentRecord
 from zmesh.errors import Refused
 from zmesh.security import Act, PolicyError, ask_policy, compare_policies, parse_sentence, read_policy
-from zmesh.security.policy.file import MAX_POLICY_BYTES
+from zmesh.security.policy.dry_run import MARK, join_texts, split_text, texts_of
 from zmesh.security.policy.history import MAX_VERSIONS
-from zmesh.security.policy.observed import MARK, join_texts, split_text, texts_of
+from zmesh.security.policy.parser import MAX_POLICY_BYTES
 from zmesh.security.policy.rules import PatternIndex, covers, overlaps, words_of
 
 HUBS = '[hubs]\nroles = ["hub"]\nmay.do = "everything"\n'

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from zmesh.errors import ConfigurationError
-from zmesh.security.policy.file import PolicyError, read_policy
+from zmesh.security.policy.parser import PolicyError, read_policy
 from zmesh.security.policy.rules import Act
 from zmesh.security.policy.sentences import ask_policy, parse_sentence
 

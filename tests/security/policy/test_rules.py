@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.security.policy.reference import compare
-from zmesh.security.policy.file import read_policy
+from zmesh.security.policy.parser import read_policy
 from zmesh.security.policy.rules import EVERYONE, MAX_REMEMBERED, Act, Actor, Grant, Policy, covers, overlaps, words_of
 
 HOME = """

@@ -9,15 +9,15 @@ from typing import Any, Final, Generic, TypeVar
 
 from msgspec.structs import replace
 
+from zmesh.base.model import check_timeout
 from zmesh.errors import HandlerFailed, InvalidArguments, JobCancelled, MinorityPartition, RequestTimeout, UnknownJob
 from zmesh.functions.encoding import Mismatch, as_json, is_json, reader_of, write
-from zmesh.functions.jobs.ledger import Ledger, Look
-from zmesh.functions.jobs.patience import patiently
+from zmesh.functions.exceptions import Classes, own_error
+from zmesh.functions.jobs.execution import current_scope
 from zmesh.functions.jobs.records import JobState, JobStatus, JobStep, Record, checked_id, checked_size
-from zmesh.functions.jobs.run import current_scope
-from zmesh.functions.raising import Classes, own_error
-from zmesh.model import check_timeout
-from zmesh.state.strong.guard import JOB_ARGUMENTS, caller_of
+from zmesh.functions.jobs.retry import patiently
+from zmesh.functions.jobs.store import Ledger, Look
+from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
 
 R = TypeVar("R")
 LOOK_S: Final = 1.0  # for the first look at a job, at least

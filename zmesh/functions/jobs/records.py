@@ -8,9 +8,9 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta, Struct
 
-from zmesh.core.strong import KIB, VALUE_BYTES, Compare, CompareTarget, Delete, Operation, Put, Relation
 from zmesh.errors import MessageTooLarge, UsageError
-from zmesh.state.strong.guard import JOBS
+from zmesh.state.protocol.kv_store import KIB, VALUE_BYTES, Compare, CompareTarget, Delete, Operation, Put, Relation
+from zmesh.state.strong.access_check import JOBS
 
 MAX_VALUE_BYTES: Final = VALUE_BYTES - KIB  # of arguments, a step, an answer or a result; the rest is for its heading
 MAX_ID_CHARS: Final = 200

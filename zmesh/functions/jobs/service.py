@@ -12,16 +12,16 @@ from typing import Any, Final
 
 from zmesh.errors import InvalidArguments, Refused, UnknownJob, UsageError
 from zmesh.functions.catalog import Catalog
+from zmesh.functions.decorator import check_durable_name
 from zmesh.functions.encoding import Mismatch, is_json, read_untyped, reader_of, write_in_order
-from zmesh.functions.jobs.board import Board
-from zmesh.functions.jobs.crew import Crew
+from zmesh.functions.jobs.execution import current_scope
 from zmesh.functions.jobs.handle import Job
-from zmesh.functions.jobs.ledger import Ledger
+from zmesh.functions.jobs.index import Board
 from zmesh.functions.jobs.records import DIRECTORY, JobCounts, JobState, JobStatus, checked_id, checked_size
-from zmesh.functions.jobs.run import current_scope
-from zmesh.functions.marking import check_durable_name
-from zmesh.functions.parts import NodeParts
-from zmesh.functions.serving import Server
+from zmesh.functions.jobs.store import Ledger
+from zmesh.functions.jobs.supervisor import Crew
+from zmesh.functions.node_interface import NodeParts
+from zmesh.functions.server import Server
 from zmesh.security.policy.rules import Act
 
 MAX_LEDGERS: Final = 1024  # callers of a gateway can name any function

@@ -16,13 +16,13 @@ from typing import Final, NoReturn
 
 from msgspec.structs import replace
 
+from zmesh.base.incidents import IncidentKind
 from zmesh.coordinator.coordination import Processes
-from zmesh.core.strong import Get, KeyValue, LeaseGone, Put, Range, Txn
-from zmesh.errors import MinorityPartition, NetworkError
-from zmesh.functions.jobs.patience import ANSWER_S, follow, item, page, patiently
+from zmesh.errors import LeaseGone, MinorityPartition, NetworkError
+from zmesh.functions.jobs.execution import Bench, Run
 from zmesh.functions.jobs.records import JobState, Record, at, read_record
-from zmesh.functions.jobs.run import Bench, Run
-from zmesh.incidents import IncidentKind
+from zmesh.functions.jobs.retry import ANSWER_S, follow, item, page, patiently
+from zmesh.state.protocol.kv_store import Get, KeyValue, Put, Range, Txn
 
 LEASE_S: Final = 60.0  # for which an event loop may be blocked; others end the lease of a dead worker at once
 UNHEARD_S: Final = 5.0  # until a worker counts as dead whose node this one has never heard of

@@ -1,5 +1,5 @@
 """Durable messages: they survive the restart of either node."""
 
-from zmesh.moved import former_names
+from zmesh.base.moved import former_names
 
 __getattr__ = former_names(__name__, "zmesh", "StoredDeadLetters once")

@@ -9,9 +9,9 @@ from operator import attrgetter
 from typing import Final
 from weakref import ref
 
-from zmesh.core.durable import OutboxRun
 from zmesh.errors import MessageFailed, NetworkError
-from zmesh.messaging.delivery_status import Receipt, message_failure
+from zmesh.messaging.links.receipts import Receipt, message_failure
+from zmesh.messaging.protocol.durable import OutboxRun
 
 SPARE: Final = 512  # runs without receipts, or agents without messages, that may collect before they are removed
 HANDLED: Final = "handled"

@@ -15,26 +15,26 @@ from functools import partial
 from itertools import starmap
 from typing import Final, Protocol
 
-from zmesh.core.broadcast import matches
-from zmesh.core.life import LossCause
-from zmesh.core.shared_work import Reachability
+from zmesh.base.limits import ATTACHMENT_BYTES
+from zmesh.base.model import MessagePriority, MessageState
+from zmesh.base.wildcards import matches
 from zmesh.errors import NetworkError, Refused, UnknownAgent, UsageError
-from zmesh.messaging.arguments import checked_payload
-from zmesh.messaging.data_plane import DataPlane
-from zmesh.messaging.delivery_status import Receipt
-from zmesh.messaging.durable.messages import Copy, DurableMessages
-from zmesh.messaging.durable.outbox import AnyOf, GroupQueue, text_of
-from zmesh.messaging.groups.publishing import GROUP_TIMEOUT_S, Groups, check_sealable
+from zmesh.messaging.durable.sender import AnyOf, GroupQueue, text_of
+from zmesh.messaging.durable.service import Copy, DurableMessages
+from zmesh.messaging.durable.tables import Membership, StoredRun
+from zmesh.messaging.groups.publisher import GROUP_TIMEOUT_S, Groups, check_sealable
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.routing import Router
-from zmesh.model import MessagePriority, MessageState
+from zmesh.messaging.protocol.frames import MAX_TOLD, AskMembers, MembersNote, ReportedMember
+from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.protocol.work_queue import Reachability
+from zmesh.messaging.routes.router import Router
+from zmesh.messaging.validation import checked_payload
 from zmesh.registry.registry import Registry
-from zmesh.security.access import NOBODY
+from zmesh.security.crypto.sealing import purpose_of_message
+from zmesh.security.policy.enforcer import NOBODY
 from zmesh.security.policy.rules import Act
-from zmesh.security.sealing import purpose_of_message
-from zmesh.storage.messages import Membership, StoredRun
-from zmesh.wire.data import MAX_TOLD, AskMembers, MembersNote, ReportedMember
-from zmesh.wire.limits import ATTACHMENT_BYTES
 
 MS: Final = 1000
 SEEN_MS: Final = 3_600_000  # how often the journal notes that a member is still present

@@ -15,10 +15,10 @@ from typing import Final
 
 import msgspec
 
-from zmesh.core.durable import InboxRun, StreamKey
-from zmesh.incidents import IncidentKind
-from zmesh.messaging.durable.inbox import SUSPENSION_S, DurableInbox
-from zmesh.messaging.durable.outbox import (
+from zmesh.base.incidents import IncidentKind
+from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.durable.receiver import SUSPENSION_S, DurableInbox
+from zmesh.messaging.durable.sender import (
     LOOK_S,
     MOVED_AT_ONCE,
     DurableOutbox,
@@ -27,8 +27,8 @@ from zmesh.messaging.durable.outbox import (
     may_overtake,
     wanted_of,
 )
-from zmesh.messaging.runtime import NodeRuntime
-from zmesh.storage.messages import StoredRun
+from zmesh.messaging.durable.tables import StoredRun
+from zmesh.messaging.protocol.durable import InboxRun, StreamKey
 
 UNATTENDED_S: Final = (
     5.0  # for a sender to move its jobs itself, or to be found by a node that has started or was cut off

@@ -1,5 +1,5 @@
 """One message for many agents: groups, their queues, and broadcasts."""
 
-from zmesh.moved import former_names
+from zmesh.base.moved import former_names
 
 __getattr__ = former_names(__name__, "zmesh", "Retention")

@@ -1,8 +1,8 @@
 """Broadcasts in a wide mesh travel along trees, over the links between nodes (docs/design/08-broadcast-trees.md).
 
-``BroadcastTrees`` drives the protocol in ``core/plumtree.py``. In a near mesh it is off. It then only keeps this node's
-latest broadcasts, for nodes that already consider the mesh wide. In a wide mesh it is *dormant* until it learns of a
-broadcast: it answers greetings, and connects to nobody by itself.
+``BroadcastTrees`` drives the protocol in ``messaging/protocol/plumtree.py``. In a near mesh it is off. It then only
+keeps this node's latest broadcasts, for nodes that already consider the mesh wide. In a wide mesh it is *dormant* until
+it learns of a broadcast: it answers greetings, and connects to nobody by itself.
 """
 
 from __future__ import annotations
@@ -14,8 +14,19 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
-from zmesh.core.life import LossCause
-from zmesh.core.plumtree import (
+from zmesh.base.limits import INLINE_BYTES
+from zmesh.base.process.timers import PULSE_S, earliest
+from zmesh.errors import PeerLost, ProtocolViolation
+from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.groups.local_members import BROADCAST_TOPIC, LocalMembers, Newcomers, PublishedMessages
+from zmesh.messaging.groups.slow_consumers import Claim
+from zmesh.messaging.links.dispatcher import RecordDispatcher
+from zmesh.messaging.links.link import Link, LinkTable
+from zmesh.messaging.mailboxes.batches import Creditor
+from zmesh.messaging.outbox import Origin, Outbox, Route
+from zmesh.messaging.protocol.frames import Kind, Run, terms_of
+from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.protocol.plumtree import (
     TRY_S,
     BroadcastFrame,
     DeliverBroadcast,
@@ -30,19 +41,8 @@ from zmesh.core.plumtree import (
     TreeEffect,
     TreeMessage,
 )
-from zmesh.errors import PeerLost, ProtocolViolation
-from zmesh.interfaces import Seal
-from zmesh.messaging.batches import Creditor
-from zmesh.messaging.dispatcher import RecordDispatcher
-from zmesh.messaging.groups.laggards import Claim
-from zmesh.messaging.groups.members import BROADCAST_TOPIC, LocalMembers, Newcomers, PublishedMessages
-from zmesh.messaging.link import Link, LinkTable
-from zmesh.messaging.outbox import Origin, Outbox, Route
-from zmesh.messaging.runtime import NodeRuntime
-from zmesh.process.alarms import PULSE_S, earliest
-from zmesh.wire.control import LeaveTree, SignedFrame, decode_tree, encode_tree
-from zmesh.wire.data import Kind, Run, terms_of
-from zmesh.wire.limits import INLINE_BYTES
+from zmesh.messaging.protocol.plumtree_codec import LeaveTree, SignedFrame, decode_tree, encode_tree
+from zmesh.transport.interfaces import Seal
 
 logger = logging.getLogger("zmesh.publish")
 

@@ -16,31 +16,15 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from zmesh.core.broadcast import (
-    TAIL_WAIT,
-    LargeFrame,
-    PastTopic,
-    PatternIndex,
-    PublisherEffect,
-    PublisherNote,
-    Record,
-    RecordPage,
-    RetainedRecords,
-    SendRepair,
-    SubscriberLagging,
-    TellSubscriber,
-    TopicPublisher,
-    matches,
-)
-from zmesh.core.life import LossCause
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.limits import FRAME_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES, RECORD_OVERHEAD_BYTES, WIRE_VERSION
+from zmesh.base.model import MessageType
+from zmesh.base.wildcards import PatternIndex, matches
 from zmesh.errors import NetworkError, UsageError
-from zmesh.incidents import IncidentKind
-from zmesh.interfaces import Outlet
-from zmesh.messaging.batches import NoCredit
-from zmesh.messaging.delivery_status import Receipt
+from zmesh.messaging.context import NodeRuntime
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
-from zmesh.messaging.groups.laggards import Claim
-from zmesh.messaging.groups.members import (
+from zmesh.messaging.groups.conflating_publisher import NewestSubscribers
+from zmesh.messaging.groups.local_members import (
     BROADCAST_TOPIC,
     HIGH,
     NORMAL,
@@ -51,14 +35,14 @@ from zmesh.messaging.groups.members import (
     opened_records,
     retained_batch,
 )
-from zmesh.messaging.groups.newest import NewestSubscribers
-from zmesh.messaging.groups.parcels import LargeMessages, Parcels
-from zmesh.messaging.link import LinkTable
-from zmesh.messaging.mailbox import Mailboxes
+from zmesh.messaging.groups.slow_consumers import Claim
+from zmesh.messaging.groups.unicast import LargeMessages, Parcels
+from zmesh.messaging.links.link import LinkTable
+from zmesh.messaging.links.receipts import Receipt
+from zmesh.messaging.mailboxes.batches import NoCredit
+from zmesh.messaging.mailboxes.mailbox import Mailboxes
 from zmesh.messaging.outbox import AckWaiters, Origin, SendQueue
-from zmesh.messaging.runtime import NodeRuntime
-from zmesh.model import MessageType
-from zmesh.wire.data import (
+from zmesh.messaging.protocol.frames import (
     SEALED,
     BroadcastTerms,
     RankedTopicRun,
@@ -74,13 +58,22 @@ from zmesh.wire.data import (
     encode,
     encode_retained,
 )
-from zmesh.wire.limits import (
-    FRAME_BYTES,
-    INLINE_BYTES,
-    LAST_CHUNK_BYTES,
-    RECORD_OVERHEAD_BYTES,
-    WIRE_VERSION,
+from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.protocol.topics import (
+    TAIL_WAIT,
+    LargeFrame,
+    PastTopic,
+    PublisherEffect,
+    PublisherNote,
+    Record,
+    RecordPage,
+    RetainedRecords,
+    SendRepair,
+    SubscriberLagging,
+    TellSubscriber,
+    TopicPublisher,
 )
+from zmesh.transport.interfaces import Outlet
 
 logger = logging.getLogger("zmesh.publish")
 

@@ -10,9 +10,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from zmesh.errors import KeystoreError
-from zmesh.security.keys import StoredRecord, explained, load, make_directory, save
-from zmesh.security.policy.observed import texts_of
-from zmesh.security.policy.order import PolicyOrder, SignedPolicy
+from zmesh.security.crypto.keys import StoredRecord, explained, load, make_directory, save
+from zmesh.security.policy.dry_run import texts_of
+from zmesh.security.policy.signed import PolicyOrder, SignedPolicy
 
 MAX_VERSIONS: Final = 50  # of up to 256 KiB each
 

@@ -18,7 +18,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from zmesh.core.broadcast import ONE, REST
+from zmesh.base.wildcards import ONE, REST
 
 __all__ = ["EVERYONE", "Act", "Actor", "Grant", "Party", "Policy"]
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from zmesh.core.broadcast import ONE
+from zmesh.base.wildcards import ONE
 from zmesh.errors import UsageError
 from zmesh.security.policy.rules import (
     ANYTHING,

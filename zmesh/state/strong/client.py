@@ -9,42 +9,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from zmesh.config import nearest
-from zmesh.core.backoff import Backoff
-from zmesh.core.strong import (
-    CommandRefused,
-    Delete,
-    GrantLease,
-    HeldLease,
-    KeyValue,
-    LeaseGone,
-    LeaseGranted,
-    Put,
-    Range,
-    Read,
-    Reason,
-    Result,
-    RevokeLease,
-    SessionCommand,
-    Txn,
-    TxnDone,
-)
-from zmesh.errors import MinorityPartition, NetworkError, Refused, UsageError
-from zmesh.incidents import IncidentLog
-from zmesh.process.loop import LoopThread
-from zmesh.security.pauses import Pauses
-from zmesh.state.strong.absence import Attendance, explain_missing
-from zmesh.state.strong.store import (
-    REFUSED_RETRY,
-    TIMEOUT_S,
-    ChangesGone,
-    StrongMember,
-    StrongStatus,
-    StrongStore,
-    unexpected,
-)
-from zmesh.state.strong.voters import ADDED, CHOICE_PREFIX, REMOVED, VOTERS_PREFIX, AvailableNode, Seating, refusal_of
-from zmesh.wire.strong import (
+from zmesh.base.backoff import Backoff
+from zmesh.base.config import nearest
+from zmesh.base.incidents import IncidentLog
+from zmesh.base.process.loop import LoopThread
+from zmesh.errors import LeaseGone, MinorityPartition, NetworkError, Refused, UsageError
+from zmesh.security.policy.enforcer import Pauses
+from zmesh.state.protocol.kv_codec import (
     WRITE_FAILED,
     CancelWatch,
     CommandResults,
@@ -65,6 +36,34 @@ from zmesh.wire.strong import (
     decode_result,
     encode_command,
 )
+from zmesh.state.protocol.kv_store import (
+    CommandRefused,
+    Delete,
+    GrantLease,
+    HeldLease,
+    KeyValue,
+    LeaseGranted,
+    Put,
+    Range,
+    Read,
+    Reason,
+    Result,
+    RevokeLease,
+    SessionCommand,
+    Txn,
+    TxnDone,
+)
+from zmesh.state.strong.availability import Attendance, explain_missing
+from zmesh.state.strong.store import (
+    REFUSED_RETRY,
+    TIMEOUT_S,
+    ChangesGone,
+    StrongMember,
+    StrongStatus,
+    StrongStore,
+    unexpected,
+)
+from zmesh.state.strong.voters import ADDED, CHOICE_PREFIX, REMOVED, VOTERS_PREFIX, AvailableNode, Seating, refusal_of
 
 SESSION_S: Final = 30.0  # how long the store keeps the session of a node that no longer renews it
 SESSION_RETRY_S: Final = 0.01

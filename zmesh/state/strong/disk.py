@@ -8,7 +8,15 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
-from zmesh.core.raft import (
+from zmesh.base.process.loop import called_back
+from zmesh.base.process.threads import in_thread
+from zmesh.base.sqlite.files import JournalLoss, delete_file
+from zmesh.base.sqlite.journal import Journal
+from zmesh.errors import JournalError, check
+from zmesh.security.crypto.keys import explained, is_there, read_private, sync_directory, write_private
+from zmesh.state.protocol.kv_codec import decode_piece, encode_piece
+from zmesh.state.protocol.kv_store import KeyValueStore, StoreSnapshot, load_snapshot
+from zmesh.state.protocol.raft import (
     LOG_START,
     Configuration,
     EntryKind,
@@ -21,15 +29,7 @@ from zmesh.core.raft import (
     StoredState,
     StorePiece,
 )
-from zmesh.core.strong import KeyValueStore, StoreSnapshot, load_snapshot
-from zmesh.errors import JournalError, check
-from zmesh.process.loop import called_back
-from zmesh.process.threads import in_thread
-from zmesh.security.keys import explained, is_there, read_private, sync_directory, write_private
-from zmesh.storage.files import JournalLoss, delete_file
-from zmesh.storage.journal import Journal
-from zmesh.storage.raft_log import RAFT_FILE, RaftLog, StoredEntries, StoredHardState, StoredSnapshot
-from zmesh.wire.strong import decode_piece, encode_piece
+from zmesh.state.strong.tables import RAFT_FILE, RaftLog, StoredEntries, StoredHardState, StoredSnapshot
 
 Told = Callable[[int, Exception | None], None]  # gets the token of a write, and its error if it failed
 
@@ -117,7 +117,7 @@ class MemberStorage(Protocol):
 
 
 class MemberFile:
-    """A member's SQLite file, with the tables of ``zmesh.storage.raft_log``. See ``MemberDisk``."""
+    """A member's SQLite file, with the tables of ``zmesh.state.strong.tables``. See ``MemberDisk``."""
 
     def __init__(
         self,

@@ -13,28 +13,16 @@ from typing import Final, Protocol, Unpack
 
 from msgspec import Struct
 
-from zmesh.core.membership.messages import RecordChanges, StrongPart, Tenure
-from zmesh.core.raft import ChangeResult, Configuration, RaftSettings, RaftStatus
-from zmesh.core.strong import Put, Range, ReadResult, Txn
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.process.tasks import Tasks
+from zmesh.base.process.threads import in_thread
+from zmesh.base.process.timers import Alarms
+from zmesh.base.records import RecordChanges, StrongPart, Tenure
 from zmesh.errors import NetworkError
-from zmesh.incidents import IncidentKind, IncidentLog
-from zmesh.planes import VoterMemory
-from zmesh.process.alarms import Alarms
-from zmesh.process.tasks import Tasks
-from zmesh.process.threads import in_thread
 from zmesh.registry.registry import Registry, StartupPeers
-from zmesh.security.access import AccessControl
-from zmesh.security.pauses import Pauses
+from zmesh.security.policy.enforcer import AccessControl, Pauses
 from zmesh.state.channel import Channel, Service
-from zmesh.state.strong.absence import MEETING_S, Attendance
-from zmesh.state.strong.client import GroupRequests, StrongClient, WatchClient
-from zmesh.state.strong.disk import MemberStorage
-from zmesh.state.strong.guard import PLACING, StrongGuard, needs_of
-from zmesh.state.strong.member import Member, StrongServer
-from zmesh.state.strong.seat import Seat
-from zmesh.state.strong.store import TIMEOUT_S, StrongValue
-from zmesh.state.strong.voters import SENIORS_KEY, VOTERS_PREFIX, AvailableNode, Seating, VoterPlanner, VoterSettings
-from zmesh.wire.strong import (
+from zmesh.state.protocol.kv_codec import (
     WRITE_FAILED,
     CommandResults,
     DescribeGroup,
@@ -57,6 +45,17 @@ from zmesh.wire.strong import (
     encode_command,
     encode_strong,
 )
+from zmesh.state.protocol.kv_store import Put, Range, ReadResult, Txn
+from zmesh.state.protocol.raft import ChangeResult, Configuration, RaftSettings, RaftStatus
+from zmesh.state.storage import VoterMemory
+from zmesh.state.strong.access_check import PLACING, StrongGuard, needs_of
+from zmesh.state.strong.availability import MEETING_S, Attendance
+from zmesh.state.strong.client import GroupRequests, StrongClient, WatchClient
+from zmesh.state.strong.disk import MemberStorage
+from zmesh.state.strong.replica import Member, StrongServer
+from zmesh.state.strong.replica_lifecycle import Seat
+from zmesh.state.strong.store import TIMEOUT_S, StrongValue
+from zmesh.state.strong.voters import SENIORS_KEY, VOTERS_PREFIX, AvailableNode, Seating, VoterPlanner, VoterSettings
 
 logger = logging.getLogger("zmesh.strong")
 

@@ -1,7 +1,7 @@
 """Strong keys, transactions, locks and elections, on any ``StrongStore``.
 
 A ``StrongStore`` is the mesh's own Raft group (``client.StrongClient``), or an etcd that the user runs
-(``zmesh.state.etcd``).
+(``zmesh.state.strong.etcd_store``).
 """
 
 from __future__ import annotations
@@ -20,15 +20,18 @@ from typing import Final, NamedTuple, Self, TypeVar
 
 import msgspec
 
-from zmesh.core.backoff import Backoff
-from zmesh.core.strong import (
+from zmesh.base.backoff import Backoff
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.model import check_state_key, check_timeout
+from zmesh.base.process.tasks import Tasks
+from zmesh.errors import InternalError, LeaseGone, LockLost, MinorityPartition, NetworkError, RequestTimeout, UsageError
+from zmesh.state.protocol.kv_store import (
     Compare,
     CompareTarget,
     Delete,
     Get,
     HeldLease,
     KeyValue,
-    LeaseGone,
     Operation,
     Put,
     Range,
@@ -39,10 +42,6 @@ from zmesh.core.strong import (
     Txn,
     TxnDone,
 )
-from zmesh.errors import InternalError, LockLost, MinorityPartition, NetworkError, RequestTimeout, UsageError
-from zmesh.incidents import IncidentKind, IncidentLog
-from zmesh.model import check_state_key, check_timeout
-from zmesh.process.tasks import Tasks
 
 logger = logging.getLogger("zmesh.strong")
 

@@ -8,9 +8,9 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
-from zmesh.core.membership.messages import NodeRecord, Tenure
-from zmesh.core.raft import Configuration
-from zmesh.core.strong import KeyValue
+from zmesh.base.records import NodeRecord, Tenure
+from zmesh.state.protocol.kv_store import KeyValue
+from zmesh.state.protocol.raft import Configuration
 
 VOTERS_PREFIX: Final = "~voters/"  # the keys of ``Seating``
 SENIORS_KEY: Final = f"{VOTERS_PREFIX}seniors"

@@ -8,14 +8,11 @@ import time
 from contextlib import closing, suppress
 from typing import Final, Protocol
 
-from zmesh.discovery.interfaces import InterfaceNews
-from zmesh.interfaces import ControlAddress
-from zmesh.process.tasks import Tasks
-from zmesh.security.proofs import PROOF_BYTES, DiallerProof
-from zmesh.transport.relay.pipes import Pipes, dial, hear, release, released_on_failure, say
-from zmesh.transport.relay.server import RelayRefused
-from zmesh.transport.zeromq import CurveKeys
-from zmesh.wire.relay import (
+from zmesh.base.process.network_interfaces import InterfaceNews
+from zmesh.base.process.tasks import Tasks
+from zmesh.security.crypto.handshake import PROOF_BYTES, DiallerProof
+from zmesh.transport.interfaces import ControlAddress
+from zmesh.transport.relay.codec import (
     PING,
     PROTOCOL,
     SIGNAL_BYTES,
@@ -26,6 +23,9 @@ from zmesh.wire.relay import (
     decode_signal,
     encode_request,
 )
+from zmesh.transport.relay.pipes import Pipes, dial, hear, release, released_on_failure, say
+from zmesh.transport.relay.server import RelayRefused
+from zmesh.transport.zeromq import CurveKeys
 
 CONNECT_S: Final = 2.5  # then a new attempt begins: TCP's own pauses grow, and the network may be back by now
 REQUEST_S: Final = 12.0  # a call includes the guest's connection and handshake

@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
-from zmesh.process.forks import direct_descriptors
-from zmesh.process.system import keep_alive, limit_unacknowledged, send_at_once
+from zmesh.base.process.forks import direct_descriptors
+from zmesh.base.process.portability import keep_alive, limit_unacknowledged, send_at_once
 from zmesh.transport.zeromq import BEHIND_NAT_KEEPALIVE, UNACKED_MS
 
 CHUNK_BYTES: Final = 256 * 1024  # at one read, and so the most that one direction of a pipe holds

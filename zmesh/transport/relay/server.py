@@ -15,14 +15,11 @@ from contextlib import suppress
 
 from msgspec import Struct
 
-from zmesh.incidents import IncidentKind, IncidentLog
-from zmesh.process.tasks import Tasks
-from zmesh.security.keys import z85_encode
-from zmesh.security.proofs import PROOF_BYTES, ListenerProof, hello_bytes
-from zmesh.transport.relay.pipes import Pipes, accept_all, hear, release, released_on_failure, say
-from zmesh.transport.tls import machine_at
-from zmesh.transport.zeromq import CurveKeys
-from zmesh.wire.relay import (
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.process.tasks import Tasks
+from zmesh.security.crypto.handshake import PROOF_BYTES, ListenerProof, hello_bytes
+from zmesh.security.crypto.keys import z85_encode
+from zmesh.transport.relay.codec import (
     PING,
     PROTOCOL,
     REQUEST_BYTES,
@@ -35,6 +32,9 @@ from zmesh.wire.relay import (
     encode_signal,
     name_hash,
 )
+from zmesh.transport.relay.pipes import Pipes, accept_all, hear, release, released_on_failure, say
+from zmesh.transport.tls import machine_at
+from zmesh.transport.zeromq import CurveKeys
 
 
 class RelayLimits(Struct, frozen=True):

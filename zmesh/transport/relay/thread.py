@@ -17,20 +17,20 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from zmesh.config import PORTS_PER_NODE
-from zmesh.core.membership.messages import Contact, Via
-from zmesh.incidents import IncidentLog
-from zmesh.interfaces import DIRECT, ControlAddress, Way, endpoint_of
-from zmesh.process.loop import loop_factory
-from zmesh.process.open_files import file_limit
-from zmesh.process.tasks import Tasks
+from zmesh.base.config import PORTS_PER_NODE
+from zmesh.base.incidents import IncidentLog
+from zmesh.base.process.loop import loop_factory
+from zmesh.base.process.open_files import file_limit
+from zmesh.base.process.tasks import Tasks
+from zmesh.base.records import Contact, Via
+from zmesh.transport.interfaces import DIRECT, ControlAddress, Way, endpoint_of
 from zmesh.transport.relay.client import Line, ask_relay
+from zmesh.transport.relay.codec import RelayRequest, Wish, name_hash
 from zmesh.transport.relay.pipes import Pipes, dial, own, release, released_on_failure
+from zmesh.transport.relay.port_forwards import LOOPBACK, Called, StandIns
 from zmesh.transport.relay.server import RelayLimits, RelayServer
-from zmesh.transport.relay.stand_ins import LOOPBACK, Called, StandIns
 from zmesh.transport.tls import listen_beside
 from zmesh.transport.zeromq import BLOCK_STEP, CurveKeys
-from zmesh.wire.relay import RelayRequest, Wish, name_hash
 
 _THROUGH: Final = " through "
 FILES_FOR_PIPE: Final = 4  # it has two, and the node keeps half of all for itself

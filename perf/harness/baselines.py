@@ -1,0 +1,407 @@
+"""Raw pyzmq, as well written as one of its users could: what zmesh is compared with.
+
+One message is one ``send`` call, as it is one ``await agent.send`` in zmesh. Queue lengths and copying are those that
+measured fastest; docs/figures.md has the comparison. The ways are ``ipc://``, and ``tcp://`` with or without CURVE.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+import zmq
+
+from harness.runner import (
+    CURVE,
+    STALL_S,
+    UNIX,
+    Channel,
+    Job,
+    Role,
+    Stopwatch,
+    done_or_stalled,
+    latency_values,
+    run_on_loop,
+)
+
+RawSocket = zmq.Socket[bytes]
+
+LARGE_BYTES = 64 * 1024  # from here on send and receive without a copy are the faster ones
+UNBOUNDED = 0
+
+
+class Pattern(NamedTuple):
+    """The socket types of a pattern, and whether the receiving one gets a routing id before each message."""
+
+    sending: int
+    receiving: int
+    routed: bool
+
+
+PATTERNS = {
+    "push-pull": Pattern(zmq.PUSH, zmq.PULL, routed=False),
+    "dealer-router": Pattern(zmq.DEALER, zmq.ROUTER, routed=True),
+}
+
+
+@contextmanager
+def opened(kind: int) -> Iterator[RawSocket]:
+    """A socket in a context of its own, closed on leaving."""
+    context = zmq.Context()
+    socket = context.socket(kind)
+    socket.rcvtimeo = int(STALL_S * 1000)
+    socket.sndtimeo = int(STALL_S * 1000)
+    socket.sndhwm = socket.rcvhwm = UNBOUNDED  # counts are bounded, and bounded queues measured slower or the same
+    try:
+        yield socket
+    finally:
+        context.destroy(linger=0)
+
+
+def bind(socket: RawSocket, job: Job, channel: Channel) -> None:
+    """Listen on the job's way and say where, with a fresh CURVE key if it asks for one."""
+    public, secret = zmq.curve_keypair()
+    if job.way == CURVE:
+        socket.curve_server = True
+        socket.curve_secretkey = secret
+    socket.bind(f"ipc://{job.home}/socket" if job.way == UNIX else "tcp://127.0.0.1:*")
+    channel.tell(address=socket.getsockopt_string(zmq.LAST_ENDPOINT), server_key=public.decode())
+
+
+def connect(socket: RawSocket, job: Job) -> None:
+    """Connect to the other side, with a CURVE key of its own if the job asks for one."""
+    if job.way == CURVE:
+        socket.curve_publickey, socket.curve_secretkey = zmq.curve_keypair()
+        socket.curve_serverkey = job.server_key.encode()
+    socket.connect(job.address)
+
+
+# --- one way -----------------------------------------------------------------------------------------------------
+
+
+def send_one_way(channel: Channel, job: Job) -> None:
+    """The sending side: ``count`` messages as fast as they go, one ``send`` each."""
+    with opened(PATTERNS[job.pattern].sending) as socket:
+        connect(socket, job)
+        for _ in range(job.warmup):
+            socket.send(bytes(job.size - 1))
+        channel.wait()
+        watch = Stopwatch()
+        _send_all(socket, bytes(job.size), job.count)
+        channel.wait()
+        channel.tell(sent=job.count, first_ns=watch.started_ns, **watch.values())
+
+
+def _send_all(socket: RawSocket, payload: bytes, count: int) -> None:
+    send = socket.send
+    if len(payload) >= LARGE_BYTES:
+        for _ in range(count):
+            send(payload, 0, False)
+    else:
+        for _ in range(count):
+            send(payload)
+
+
+def receive_one_way(channel: Channel, job: Job) -> None:
+    """The receiving side of a pattern: counts, and times from the first message to the last."""
+    pattern = PATTERNS[job.pattern]
+    with opened(pattern.receiving) as socket:
+        bind(socket, job, channel)
+        _receive_counted(socket, job, channel, routed=pattern.routed)
+
+
+def _receive_counted(socket: RawSocket, job: Job, channel: Channel, *, routed: bool) -> None:
+    warmed = 0
+    while len(_receive_one(socket, routed)) != job.size:  # the first message of full size starts the clock
+        warmed += 1
+        if warmed == job.warmup:
+            channel.tell(warm=1)
+    watch = Stopwatch()
+    drain = _drain_routed if routed else _drain
+    received = 1 + drain(socket, job.count - 1, job.size < LARGE_BYTES)
+    channel.tell(
+        received=received,
+        first_ns=watch.started_ns,
+        last_ns=time.monotonic_ns(),
+        **watch.values(),
+    )
+
+
+def _receive_one(socket: RawSocket, routed: bool) -> bytes:
+    if routed:
+        socket.recv()
+    return socket.recv()
+
+
+def _drain(socket: RawSocket, count: int, copy: bool) -> int:
+    recv = socket.recv
+    for received in range(count):
+        try:
+            recv(0, copy)
+        except zmq.Again:
+            return received
+    return count
+
+
+def _drain_routed(socket: RawSocket, count: int, copy: bool) -> int:
+    recv = socket.recv
+    for received in range(count):
+        try:
+            recv()
+            recv(0, copy)
+        except zmq.Again:
+            return received
+    return count
+
+
+# --- fan-out -----------------------------------------------------------------------------------------------------
+
+
+def publish(channel: Channel, job: Job) -> None:
+    """PUB, one message a call; before the clock starts, small messages show every subscriber that it is connected."""
+    with opened(zmq.PUB) as socket:
+        bind(socket, job, channel)
+        while not channel.told_within(0.01):
+            socket.send(bytes(job.size - 1))
+        watch = Stopwatch()
+        _send_all(socket, bytes(job.size), job.count)
+        channel.wait()
+        channel.tell(sent=job.count, first_ns=watch.started_ns, **watch.values())
+
+
+def subscribe(channel: Channel, job: Job) -> None:
+    """SUB to everything."""
+    with opened(zmq.SUB) as socket:
+        connect(socket, job)
+        socket.subscribe(b"")
+        _receive_counted(socket, job, channel, routed=False)
+        channel.wait()
+
+
+# -- request and reply -------------------------------------------------------------------------------------------------
+
+# The event loop drives the socket as zmesh does, through ``add_reader`` on its descriptor, because ``zmq.asyncio``
+# takes half as long again. The descriptor signals changes only, and any call on the socket may consume a signal. So
+# each callback reads until ``Again``, and code that sends outside a callback looks at the socket before the loop
+# sleeps.
+
+NOBLOCK = int(zmq.NOBLOCK)  # plain integers: or-ing zmq's enums costs 700 ns a call
+SNDMORE = int(zmq.SNDMORE)
+DEADLINE_S = 10.0
+ID_BYTES = 8  # the number in front of a request of its own
+
+# --- request and reply, one at a time ----------------------------------------------------------------------------
+
+
+def echo_blocking(channel: Channel, job: Job) -> None:
+    """ROUTER that sends back what it gets, with blocking calls."""
+    with opened(zmq.ROUTER) as socket:
+        bind(socket, job, channel)
+        recv, send = socket.recv, socket.send
+        for _ in range(job.warmup + job.count):
+            peer = recv()
+            body = recv()
+            send(peer, SNDMORE)
+            send(body)
+        channel.wait()
+
+
+def request_blocking(channel: Channel, job: Job) -> None:
+    """DEALER that sends the next request when it has the reply to the last."""
+    with opened(zmq.DEALER) as socket:
+        connect(socket, job)
+        _round_trips(socket, job.size, job.warmup)
+        watch = Stopwatch()
+        samples_ns = _round_trips(socket, job.size, job.count)
+        channel.tell(**latency_values(samples_ns), **watch.values())
+
+
+def _round_trips(socket: RawSocket, size: int, count: int) -> list[int]:
+    send, recv, now, payload = socket.send, socket.recv, time.monotonic_ns, bytes(size)
+    samples_ns = []
+    for _ in range(count):
+        started = now()
+        send(payload)
+        recv()
+        samples_ns.append(now() - started)
+    return samples_ns
+
+
+# --- request and reply, many in flight, on an event loop ---------------------------------------------------------
+
+
+def echo_add_reader(channel: Channel, job: Job) -> None:
+    """ROUTER on ``loop.add_reader`` that sends back what it gets, one frame each."""
+    with opened(zmq.ROUTER) as socket:
+        bind(socket, job, channel)
+        run_on_loop(job.loop, _serve_echo(socket, channel))
+
+
+async def _serve_echo(socket: RawSocket, channel: Channel) -> None:
+    recv, send = socket.recv, socket.send
+
+    def on_readable() -> None:
+        try:
+            while True:  # until Again: the descriptor tells of changes only
+                peer = recv(NOBLOCK)
+                body = recv(NOBLOCK)
+                send(peer, SNDMORE)
+                send(body)
+        except zmq.Again:
+            return
+
+    asyncio.get_running_loop().add_reader(socket.fileno(), on_readable)
+    on_readable()
+    await channel.wait_async()
+
+
+def request_window(channel: Channel, job: Job) -> None:
+    """DEALER on ``loop.add_reader`` that keeps ``in_flight`` requests open; nothing awaits any one of them."""
+    with opened(zmq.DEALER) as socket:
+        connect(socket, job)
+        run_on_loop(job.loop, _measure_requests(_WindowClient(socket, job), channel, job))
+
+
+def request_futures(channel: Channel, job: Job) -> None:
+    """The same, with a future, a task and a deadline for every request: what zmesh's caller gets."""
+    with opened(zmq.DEALER) as socket:
+        connect(socket, job)
+        run_on_loop(job.loop, _measure_requests(_FutureClient(socket, job), channel, job))
+
+
+async def _measure_requests(client: _WindowClient | _FutureClient, channel: Channel, job: Job) -> None:
+    client.listen()
+    await client.run(job.warmup)
+    watch = Stopwatch()
+    answered = await client.run(job.count)
+    elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
+    channel.tell(sent=job.count, received=answered, elapsed_s=elapsed_s, **watch.values())
+
+
+class _WindowClient:
+    """Answers are counted, and each makes room for the next request."""
+
+    def __init__(self, socket: RawSocket, job: Job) -> None:
+        self._socket = socket
+        self._payload = bytes(job.size)
+        self._in_flight = job.in_flight
+        self._unsent = 0
+        self._answered = 0
+        self._wanted = 0
+        self._done = asyncio.Event()
+
+    def listen(self) -> None:
+        """Read the socket from the running loop."""
+        asyncio.get_running_loop().add_reader(self._socket.fileno(), self._on_readable)
+
+    async def run(self, count: int) -> int:
+        """Make ``count`` requests; return how many were answered."""
+        self._done.clear()
+        self._answered, self._wanted = 0, count
+        first = min(count, self._in_flight)
+        self._unsent = count - first
+        for _ in range(first):
+            self._socket.send(self._payload)
+        self._on_readable()
+        await done_or_stalled(self._done, lambda: self._answered)
+        return self._answered
+
+    def _on_readable(self) -> None:
+        recv, send, payload = self._socket.recv, self._socket.send, self._payload
+        try:
+            while True:
+                recv(NOBLOCK)
+                self._answered += 1
+                if self._unsent:
+                    self._unsent -= 1
+                    send(payload)
+        except zmq.Again:
+            if self._answered == self._wanted:
+                self._done.set()
+
+
+class _FutureClient:
+    """Each request carries a number; its answer completes the future filed under it.
+
+    All deadlines are equally long, so the futures lie in the order of theirs, and one sweep a second serves them all:
+    ``asyncio.timeout`` around each request costs a third of the throughput.
+    """
+
+    def __init__(self, socket: RawSocket, job: Job) -> None:
+        self._socket = socket
+        self._job = job
+        self._padding = bytes(job.size - ID_BYTES)
+        self._last_id = 0
+        self._waiting: dict[bytes, tuple[float, asyncio.Future[bytes]]] = {}
+        self._look_scheduled = False
+
+    def listen(self) -> None:
+        """Read the socket from the running loop."""
+        self._loop = asyncio.get_running_loop()
+        self._loop.add_reader(self._socket.fileno(), self._on_readable)
+
+    async def run(self, count: int) -> int:
+        """Make ``count`` requests from ``in_flight`` tasks; return how many were answered."""
+        sweeper = asyncio.ensure_future(self._sweep())
+        try:
+            return sum(await asyncio.gather(*(self._request_some(share) for share in self._job.shares(count))))
+        finally:
+            sweeper.cancel()
+
+    async def _sweep(self) -> None:
+        while True:
+            await asyncio.sleep(1.0)
+            for deadline, future in self._waiting.values():
+                if deadline > time.monotonic():
+                    break
+                if not future.done():
+                    future.set_exception(TimeoutError())
+
+    async def _request_some(self, count: int) -> int:
+        answered = 0
+        for _ in range(count):
+            try:
+                await self._request()
+            except TimeoutError:
+                continue
+            answered += 1
+        return answered
+
+    async def _request(self) -> bytes:
+        self._last_id += 1
+        key = self._last_id.to_bytes(ID_BYTES, "little")
+        future: asyncio.Future[bytes] = self._loop.create_future()
+        self._waiting[key] = (time.monotonic() + DEADLINE_S, future)
+        self._socket.send(key + self._padding)
+        if not self._look_scheduled:
+            self._look_scheduled = True
+            self._loop.call_soon(self._on_readable)
+        return await future
+
+    def _on_readable(self) -> None:
+        self._look_scheduled = False
+        recv, pop = self._socket.recv, self._waiting.pop
+        try:
+            while True:
+                answer = recv(NOBLOCK)
+                _, future = pop(answer[:ID_BYTES])
+                if not future.done():
+                    future.set_result(answer)
+        except zmq.Again:
+            return
+
+
+ROLES: dict[str, Role] = {
+    "pyzmq.send_one_way": send_one_way,
+    "pyzmq.receive_one_way": receive_one_way,
+    "pyzmq.publish": publish,
+    "pyzmq.subscribe": subscribe,
+    "pyzmq.echo_blocking": echo_blocking,
+    "pyzmq.request_blocking": request_blocking,
+    "pyzmq.echo_add_reader": echo_add_reader,
+    "pyzmq.request_window": request_window,
+    "pyzmq.request_futures": request_futures,
+}

@@ -1,0 +1,471 @@
+"""The rows of ``cliffs.py``, and the two sides that work them off. Both use the public API alone."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import os
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+import zmesh
+from harness.mesh import announce, config_of, timed
+from harness.runner import START_S, TLS, Channel, Job, Role, run_on_loop
+from zmesh import AgentMessage, Capability, Choice, MessagePriority
+
+PAYLOAD = bytes(64)
+TIMEOUT_S = 60.0
+GROUP_NAMES = [f"rooms.{number}.temp" for number in range(1000)]
+KEYS = [f"user-{number}" for number in range(100)]
+POLICY = b"""
+[sides]
+nodes = ["listening", "side-0"]
+may.send-to = ["sides"]
+may.offer = ["one", "four", "eight"]
+may.ask = ["one", "four", "eight"]
+may.publish-to = ["news"]
+may.subscribe-to = ["news", "jobs"]
+"""
+
+# The agents of the receiver. The eight that share a capability, and the eight members of a queue, count on from theirs.
+METER, PLAIN, COROUTINE, AWAITING, READER, BURST, TRICKLE, ONE_ITEM, LISTENER, WORKER, VIEWER = range(1, 12)
+EIGHT, WORKERS = 100, 200
+SENDER, NEIGHBOUR, MIDDLE = range(1000, 1003)  # those of the sender
+
+# What a pair of sides is started with, since it cannot be undone: the ``pattern`` of their jobs.
+DEFAULT, CROWDED, KEYED = "default", "crowded", "keyed"
+UNDER_POLICY, OWN_LOOP, OVER_TLS = "policy", "asyncio", "tls"
+TRACED = RELAY, UNSAMPLED, SAMPLED = "relay", "unsampled", "sampled"
+SETUPS = {
+    UNDER_POLICY: "under a policy",
+    OWN_LOOP: "on asyncio's own loop",
+    OVER_TLS: "over TLS",
+    RELAY: "after one traced message",
+    UNSAMPLED: "an SDK that samples nothing",
+    SAMPLED: "an SDK that records all",
+}
+
+
+# -- the receiver ------------------------------------------------------------------------------------------------------
+
+
+class Counting:
+    """Handlers of every kind, which count what they get."""
+
+    def __init__(self) -> None:
+        self.handled = 0
+
+    def plain(self, _message: AgentMessage) -> None:
+        """Answers nothing."""
+        self.handled += 1
+
+    async def coroutine(self, message: AgentMessage) -> bytes:
+        """Answers without waiting."""
+        self.handled += 1
+        return message.payload
+
+    async def awaiting(self, message: AgentMessage) -> bytes:
+        """Answers in the next turn of the loop."""
+        await asyncio.sleep(0)
+        self.handled += 1
+        return message.payload
+
+    async def read(self, agent: zmesh.Agent) -> None:
+        """Take the messages of an agent that has no handler."""
+        async for message in agent:
+            self.handled += 1
+            if message.message_type is zmesh.MessageType.QUERY:
+                await agent.reply(message, message.payload)
+
+    async def one_item(self, message: AgentMessage) -> AsyncIterator[bytes]:
+        """The shortest stream."""
+        self.handled += 1
+        yield message.payload
+
+    async def burst(self, message: AgentMessage) -> AsyncIterator[bytes]:
+        """So many items, without waiting."""
+        for _ in range(int(message.payload)):
+            self.handled += 1
+            yield b"token "
+
+    async def trickle(self, message: AgentMessage) -> AsyncIterator[bytes]:
+        """So many items, one in each turn of the loop."""
+        for _ in range(int(message.payload)):
+            await asyncio.sleep(0)
+            self.handled += 1
+            yield b"token "
+
+    async def meter(self, message: AgentMessage) -> bytes:
+        """Wait until so many messages are handled, and tell the processor time that this process has used."""
+        while self.handled < int(message.payload):  # noqa: ASYNC110  # an event would cost each handler more
+            await asyncio.sleep(0.002)
+        return b"%d" % time.process_time_ns()
+
+
+async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    """An agent for each way of taking a message."""
+    counting, register = Counting(), network.register_agent
+
+    class Keyed:
+        def __init__(self, _key: str, _state: object) -> None:
+            self.handle = counting.coroutine
+
+    await register(PLAIN, handler=counting.plain)
+    await register(VIEWER, handler=counting.plain, payload_views=True)
+    await register(COROUTINE, ["one"], counting.coroutine)
+    await register(AWAITING, handler=counting.awaiting)
+    await register(BURST, handler=counting.burst)
+    await register(TRICKLE, handler=counting.trickle)
+    await register(ONE_ITEM, handler=counting.one_item)
+    reading = asyncio.create_task(counting.read(await register(READER)))
+    listener = await register(LISTENER, handler=counting.plain)
+    await listener.join_group("news")
+    await (await register(WORKER, handler=counting.plain)).join_group("jobs", queue="workers")
+    for number in range(8):
+        await register(EIGHT + number, ["eight", "four"] if number < 4 else ["eight"], counting.coroutine)
+    if job.pattern == CROWDED:
+        for _ in range(1000):
+            await register(handler=counting.plain)
+    elif job.pattern == DEFAULT:
+        await listener.join_group("rooms.*.temp")
+        for number in range(8):
+            await (await register(WORKERS + number, handler=counting.plain)).join_group("chores", queue="workers")
+    elif job.pattern == KEYED:
+        await network.coordinator.keyed("keyed", Keyed)
+    await register(METER, handler=counting.meter)
+    announce(network, channel)
+    await channel.until_ended()
+    reading.cancel()
+
+
+# -- the sender's work -------------------------------------------------------------------------------------------------
+
+# A loop passes its options itself where a goal is about them: unpacking ``**options`` costs as much as a send.
+
+
+@dataclass
+class Sender:
+    """What the work of a row sends with."""
+
+    network: zmesh.AgentNetwork
+    agent: zmesh.Agent
+    keyed: Any = None
+
+
+Work = Callable[[Sender, int], Awaitable[None]]  # sends so many messages, one after the other
+
+
+async def _send(sender: Sender, count: int, to: int | Capability = PLAIN, payload: bytes = PAYLOAD) -> None:
+    agent = sender.agent
+    for _ in range(count):
+        await agent.send(to, payload)
+
+
+async def _send_on_terms(
+    sender: Sender,
+    count: int,
+    to: int | Capability = PLAIN,
+    ttl_ms: int = 0,
+    priority: MessagePriority = MessagePriority.NORMAL,
+) -> None:
+    agent = sender.agent
+    for _ in range(count):
+        await agent.send(to, PAYLOAD, ttl_ms=ttl_ms, priority=priority)
+
+
+async def _send_with_changing_ttl(sender: Sender, count: int) -> None:
+    agent = sender.agent
+    for number in range(count):
+        await agent.send(PLAIN, PAYLOAD, ttl_ms=60_000 + number % 5000)
+
+
+async def _send_until_deadline(sender: Sender, count: int) -> None:
+    agent, deadline = sender.agent, time.monotonic() + TIMEOUT_S
+    for _ in range(count):
+        await agent.send(PLAIN, PAYLOAD, ttl_ms=int((deadline - time.monotonic()) * 1000))
+
+
+async def _send_by_new_capability(sender: Sender, count: int, name: str) -> None:
+    agent = sender.agent
+    for _ in range(count):
+        await agent.send(Capability(name), PAYLOAD)
+
+
+async def _send_in_turn(sender: Sender, count: int) -> None:
+    agent = sender.agent
+    for number in range(count):
+        await agent.send(EIGHT + number % 8, PAYLOAD)
+
+
+async def _send_sealed(sender: Sender, count: int) -> None:
+    for _ in range(count):
+        await sender.agent.send(PLAIN, PAYLOAD, sealed=True)
+
+
+async def _send_own_message(sender: Sender, count: int) -> None:
+    network = sender.network
+    for _ in range(count):
+        await network.send_message(AgentMessage(SENDER, PLAIN, PAYLOAD))
+
+
+async def _send_and_yield(sender: Sender, count: int) -> None:
+    agent = sender.agent
+    for _ in range(count):
+        await agent.send(PLAIN, PAYLOAD)
+        await asyncio.sleep(0)
+
+
+async def _send_and_confirm(sender: Sender, count: int, durable: bool = False) -> None:
+    agent = sender.agent
+    for _ in range(count):
+        await (await agent.send(PLAIN, PAYLOAD, durable=durable)).delivered()
+
+
+async def _send_within_node(sender: Sender, count: int, ttl_ms: int = 0) -> None:
+    await _send_on_terms(sender, count - 1, NEIGHBOUR, ttl_ms)
+    await sender.agent.request(NEIGHBOUR)
+
+
+async def _publish(sender: Sender, count: int, groups: list[str]) -> None:
+    agent = sender.agent
+    for group in itertools.islice(itertools.cycle(groups), count):
+        await agent.publish(group, PAYLOAD)
+
+
+async def _publish_rounds(sender: Sender, count: int) -> None:
+    for done in range(0, count, len(GROUP_NAMES)):
+        await _publish(sender, min(count - done, len(GROUP_NAMES)), GROUP_NAMES)
+        await asyncio.sleep(0)
+
+
+async def _read_stream(sender: Sender, count: int, to: int) -> None:
+    async for _ in sender.agent.stream(to, b"%d" % count):
+        pass
+
+
+async def _read_short_streams(sender: Sender, count: int) -> None:
+    for _ in range(count):
+        async for _item in sender.agent.stream(ONE_ITEM, PAYLOAD):
+            pass
+
+
+async def _request_in_time(sender: Sender, count: int, to: int = COROUTINE) -> None:
+    agent = sender.agent
+    for _ in range(count):
+        await agent.request(to, PAYLOAD, timeout_s=TIMEOUT_S)
+
+
+async def _request(sender: Sender, count: int, to: int | Capability = COROUTINE) -> None:
+    agent = sender.agent
+    for _ in range(count):
+        await agent.request(to, PAYLOAD)
+
+
+async def _request_with(sender: Sender, count: int, to: int | Capability = COROUTINE, **options: Any) -> None:
+    agent = sender.agent
+    for _ in range(count):
+        await agent.request(to, PAYLOAD, **options)
+
+
+async def _request_in_session(sender: Sender, count: int, choice: Choice) -> None:
+    session = id(asyncio.current_task())
+    for _ in range(count):
+        await sender.agent.request(Capability("eight", choice, f"user-{session}"), PAYLOAD)
+
+
+async def _request_by_key(sender: Sender, count: int) -> None:
+    first = id(asyncio.current_task()) // 16  # each task begins with another key
+    for number in range(first, first + count):
+        await sender.keyed.request(KEYS[number % len(KEYS)], PAYLOAD)
+
+
+# -- the rows ----------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Use:
+    """One way to use zmesh: a row of a table."""
+
+    name: str
+    work: Work
+    at_most: float | None = None  # the goal, as a multiple of the first row of its table
+    setup: str = DEFAULT
+    tasks: int = 1  # that share the work
+    is_in_handler: bool = False  # the work inherits a deadline that is shorter than its own
+    is_local: bool = False  # nothing reaches the other side
+    first_count: int = 100  # messages of the burst that warms up, and shows how many the next one needs
+
+
+def _in_setups(work: Work, goals: dict[str, float]) -> list[Use]:
+    return [Use(name, work, goals.get(setup), setup) for setup, name in SETUPS.items()]
+
+
+def _sends() -> list[Use]:
+    with_ttl, urgently = partial(_send_on_terms, ttl_ms=60_000), partial(_send_on_terms, priority=MessagePriority.HIGH)
+    durably = partial(_send_and_confirm, durable=True)
+    news, jobs, items = partial(_publish, groups=["news"]), partial(_publish, groups=["jobs"]), _read_stream
+    return [
+        Use("by id", _send),
+        Use("with ttl_ms", with_ttl, 2),
+        Use("with a priority", urgently, 2),
+        Use("with both ttl_ms and a priority", partial(urgently, ttl_ms=60_000)),
+        Use("with the ttl_ms left to a deadline", _send_until_deadline),
+        Use("with another ttl_ms each time", _send_with_changing_ttl),
+        Use("by send_message", _send_own_message, 5),
+        Use("capability of 1", partial(_send_by_new_capability, name="one")),
+        Use("capability of 8", partial(_send_by_new_capability, name="eight")),
+        Use("capability of 8, with ttl_ms", partial(with_ttl, to=Capability("eight"))),
+        Use("capability of 8, with a priority", partial(urgently, to=Capability("eight"))),
+        Use("to 8 agents in turn", _send_in_turn),
+        Use("inside a handler", _send, is_in_handler=True),
+        Use("within one node", _send_within_node, is_local=True),
+        Use("within one node, with ttl_ms", partial(_send_within_node, ttl_ms=60_000), is_local=True),
+        Use("to an async handler", partial(_send, to=COROUTINE)),
+        Use("to a handler that awaits", partial(_send, to=AWAITING), 8),
+        Use("to async for", partial(_send, to=READER)),
+        Use("sealed", _send_sealed),
+        Use("one in each turn of the loop", _send_and_yield),
+        Use("each awaits its receipt", _send_and_confirm),
+        Use("stream items, in a burst", partial(items, to=BURST)),
+        Use("stream items, one in each turn", partial(items, to=TRICKLE)),
+        Use("stream items of 100 streams", partial(items, to=TRICKLE), tasks=100),
+        Use("to a group", news),
+        Use(
+            "to 1,000 group names in turn", partial(_publish, groups=GROUP_NAMES), 10, first_count=2 * len(GROUP_NAMES)
+        ),
+        Use("to 1,000 group names, once in each turn of the loop", _publish_rounds, first_count=2 * len(GROUP_NAMES)),
+        Use("to a queue", jobs, 12),
+        Use("to 8 members of a queue", partial(_publish, groups=["chores"])),
+        Use("to a queue beside 1,000 idle agents", jobs, 12, CROWDED),
+        Use("durable, one at a time", durably),
+        Use("durable, 16 at a time", durably, tasks=16),
+        Use("durable, 1,000 at a time", durably, tasks=1000),
+        *_in_setups(_send, {RELAY: 1.2, UNSAMPLED: 15}),
+        *(Use(f"to a group, {SETUPS[each]}", news, setup=each) for each in (UNDER_POLICY, RELAY, UNSAMPLED)),
+        *(Use(f"stream items, {SETUPS[each]}", partial(items, to=BURST), setup=each) for each in (RELAY, UNSAMPLED)),
+    ]
+
+
+def _requests(tasks: int) -> list[Use]:
+    eight = partial(_request, to=Capability("eight"))
+    by_choice = [
+        Use(f"8 agents, {choice}", partial(_request_in_session, choice=choice))
+        if choice in (Choice.RENDEZVOUS, Choice.STICKY)
+        else Use(f"8 agents, {choice}", partial(_request, to=Capability("eight", choice)))
+        for choice in Choice
+        if choice is not Choice.ROUND_ROBIN
+    ]
+    uses = [
+        Use("by id, with timeout_s", _request_in_time),
+        Use("without timeout_s", _request, 1.1),
+        Use("with a priority", partial(_request_with, priority=MessagePriority.HIGH), 1.5),
+        Use("capability of 1", partial(_request, to=Capability("one")), 1.5),
+        Use("capability of 8", eight, 2),
+        Use("4 agents, least-outstanding", partial(_request, to=Capability("four", Choice.LEAST_OUTSTANDING))),
+        *by_choice,
+        Use("8 agents, idempotent", partial(_request_with, to=Capability("eight"), idempotent=True)),
+        Use("8 agents, with a policy", eight, setup=UNDER_POLICY),
+        Use("with idle_timeout_s", partial(_request_with, idle_timeout_s=TIMEOUT_S)),
+        Use("with on_progress", partial(_request_with, on_progress=print)),
+        Use("a stream of one item", _read_short_streams),
+        Use("inside a handler", _request, is_in_handler=True),
+        Use("to a handler that awaits", partial(_request_in_time, to=AWAITING)),
+        Use("to async for and reply", partial(_request_in_time, to=READER)),
+        Use("to keyed agents", _request_by_key, setup=KEYED),
+        *_in_setups(_request_in_time, {RELAY: 1.2}),
+    ]
+    return [replace(use, tasks=tasks) for use in uses]
+
+
+def _large(size: int) -> list[Use]:
+    work = partial(_send, payload=os.urandom(size))
+    return [Use("by id", work), Use("payload_views", partial(work, to=VIEWER)), Use("over TLS", work, setup=OVER_TLS)]
+
+
+TABLES = {
+    case: {use.name: use for use in uses}
+    for case, uses in {
+        "sends/64": _sends(),
+        "requests/1": _requests(1),
+        "requests/100": _requests(100),
+        "sends/65536": _large(1 << 16),
+        "sends/1048576": _large(1 << 20),
+    }.items()
+}
+
+
+# -- the sender --------------------------------------------------------------------------------------------------------
+
+
+async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    """Work off each burst that the script orders, and tell it the processor time of both ends for one message."""
+    sender = Sender(network, await network.register_agent(SENDER))
+    await _prepare(sender, job.pattern)
+    sent = 0
+
+    async def used_ns() -> tuple[int, int]:
+        answer = await sender.agent.request(METER, b"%d" % sent, timeout_s=TIMEOUT_S)
+        return time.process_time_ns(), int(answer.payload)
+
+    async def burst(case: str, name: str, count: int) -> None:
+        nonlocal sent
+        use = TABLES[case][name]
+        each = max(1, count // use.tasks)
+        before = await used_ns()
+        await asyncio.gather(*(use.work(sender, each) for _ in range(use.tasks)))
+        sent += 0 if use.is_local else each * use.tasks
+        own, other = (
+            (end - begin) / 1000 / each / use.tasks for begin, end in zip(before, await used_ns(), strict=True)
+        )
+        channel.tell(cpu_us_sender=own, cpu_us_receiver=other)
+
+    async def burst_in_handler(message: AgentMessage) -> None:
+        await burst(*json.loads(message.payload))
+
+    await network.register_agent(NEIGHBOUR, handler=Counting().plain)
+    await network.register_agent(MIDDLE, handler=burst_in_handler)
+    channel.tell(ready=1)
+    while order := await channel.order_async():
+        case, name, count = json.loads(order)
+        if TABLES[case][name].is_in_handler:
+            await sender.agent.request(MIDDLE, order.encode(), timeout_s=TIMEOUT_S / 3)
+        else:
+            await burst(case, name, count)
+
+
+async def _prepare(sender: Sender, setup: str) -> None:
+    network = sender.network
+    await network.registry.wait_for_agent(METER, timeout_s=START_S)
+    await sender.agent.request(METER, b"0")
+    if setup == KEYED:
+        sender.keyed = await network.coordinator.keyed("keyed")
+    elif setup == UNDER_POLICY:
+        await network.apply_policy(POLICY, timeout_s=START_S)
+    elif setup == RELAY:  # as the gateway does for an HTTP request with this header
+        with network.continue_trace({"traceparent": f"00-{1:032x}-{1:016x}-01"}):
+            await sender.agent.request(METER, b"0")
+    elif setup == OVER_TLS:
+        async with timed(network, TLS):
+            await sender.agent.request(METER, b"0")
+
+
+def _play(main: Callable[[zmesh.AgentNetwork, Channel, Job], Awaitable[None]], channel: Channel, job: Job) -> None:
+    if job.pattern in (UNSAMPLED, SAMPLED):
+        from opentelemetry import trace
+        from opentelemetry.sdk.trace import TracerProvider, sampling
+
+        sampler = sampling.ALWAYS_ON if job.pattern == SAMPLED else sampling.DEFAULT_OFF
+        trace.set_tracer_provider(TracerProvider(sampler))
+
+    async def joined() -> None:
+        async with zmesh.AgentNetwork(config_of(job, "side-0" if job.address else "listening")) as network:
+            await main(network, channel, job)
+
+    run_on_loop(job.loop, joined())
+
+
+ROLES: dict[str, Role] = {"cliffs.receive": partial(_play, receive), "cliffs.send": partial(_play, send)}

@@ -1,0 +1,241 @@
+"""The zmesh sides of ``perf/functions.py``, through the public API and with its defaults."""
+
+from __future__ import annotations
+
+import asyncio
+import statistics
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+import zmesh
+from harness.functions_rivals import ASYNC, MAX_CHARS, TEXT, Summary, calls_a_second, tell_rates
+from harness.mesh import announce, config_of, side, timed
+from harness.runner import START_S, Channel, Job, Role
+
+# -- beside other systems ----------------------------------------------------------------------------------------------
+
+
+async def shorten(text: str, max_chars: int = 50) -> Summary:
+    return Summary(text[:max_chars], len(text) > max_chars)
+
+
+def shorten_plainly(text: str, max_chars: int = 50) -> Summary:
+    return Summary(text[:max_chars], len(text) > max_chars)
+
+
+@side
+async def serve(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    """The function, in the job's form."""
+    await network.serve(shorten if job.pattern == ASYNC else shorten_plainly, name="shorten")
+    announce(network, channel)
+    await channel.until_ended()
+
+
+@side
+async def call(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    """By name, without options."""
+    await network.registry.wait_for_capability("shorten", timeout_s=START_S)
+    remote = network.remote(shorten)
+    await calls_a_second([remote], 1, 0)
+    async with timed(network, job.way):
+        await tell_rates([remote], channel, job)
+    channel.tell(way=job.way)
+
+
+# -- beside bytes ------------------------------------------------------------------------------------------------------
+
+ECHO, SIZE, METER, TYPED, ARRAY = range(1, 6)  # agents of the serving side
+AGENTS = 4  # that serve one name
+BURSTS = 5  # of each kind of call in one run
+ONE, MANY, LARGE = "cost/1", "cost/500", "cost/1MiB"
+BY_ID, BY_NAME_TO_FOUR, WITH_ARRAY = "async def by id", "async def by name to 4 agents", "an array by id"
+BY_NAME, WITH_CLASS, PLAINLY = "async def by name to 1 agent", "a dataclass each way, by name", "plain def by name"
+BLOCKING, MAP, BLOCKING_MAP = "connect(), async def by name", "map, async def by name", "connect(), map"
+BYTES, TO_BYTES = "bytes by id", "tobytes() by id"
+
+
+class Cost(NamedTuple):
+    """A case of processor time."""
+
+    in_flight: int
+    calls: int  # in a burst
+    kinds: tuple[str, ...]  # all are divided by the first, which so shows the noise
+
+
+COSTS = {
+    ONE: Cost(1, 300, (BYTES, BY_ID, BY_NAME, WITH_CLASS, PLAINLY, BLOCKING)),
+    MANY: Cost(500, 5000, (BYTES, BY_ID, BY_NAME, BY_NAME_TO_FOUR, WITH_CLASS, PLAINLY, MAP, BLOCKING_MAP)),
+    LARGE: Cost(1, 40, (TO_BYTES, WITH_ARRAY)),
+}
+
+
+@dataclass
+class Query:
+    text: str
+    max_chars: int
+
+
+async def echo(text: str, max_chars: int = 50) -> str:  # it does no more than the handler of bytes
+    return text
+
+
+def echo_plainly(text: str, max_chars: int = 50) -> str:  # the same
+    return text
+
+
+async def echo_query(query: Query) -> Query:
+    return query
+
+
+async def size(pixels: NDArray[np.uint8]) -> int:
+    return pixels.size
+
+
+@side
+async def serve_costs(network: zmesh.AgentNetwork, channel: Channel, _job: Job) -> None:
+    """Functions and handlers that answer at once, and an agent that tells the processor time of this side."""
+
+    async def echo_bytes(message: zmesh.AgentMessage) -> bytes:
+        return message.payload
+
+    async def size_of_bytes(message: zmesh.AgentMessage) -> bytes:
+        return b"%d" % len(message.payload)
+
+    await network.register_agent(ECHO, handler=echo_bytes)
+    await network.register_agent(SIZE, handler=size_of_bytes)
+    await network.serve(echo, agent_id=TYPED)
+    await network.serve(size, agent_id=ARRAY)
+    await network.serve(echo_plainly)
+    await network.serve(echo_query)
+    for _ in range(AGENTS):
+        await network.serve(echo, name="several")
+    await network.register_agent(METER, handler=lambda _message: b"%d" % time.process_time_ns())
+    announce(network, channel)
+    await channel.until_ended()
+
+
+Burst = Callable[[Job], Awaitable[None]]
+
+
+def _in_tasks(one_call: Callable[[], Awaitable[object]]) -> Burst:
+    async def some(count: int) -> None:
+        for _ in range(count):
+            await one_call()
+
+    async def burst(job: Job) -> None:
+        await asyncio.gather(*map(some, job.shares(job.count)))
+
+    return burst
+
+
+def _bursts(network: zmesh.AgentNetwork, agent: zmesh.Agent, mesh: zmesh.BlockingClient, job: Job) -> dict[str, Burst]:
+    payload, pixels = zmesh.pack({"text": TEXT, "max_chars": MAX_CHARS}), np.ones((1024, 1024), np.uint8)
+    by_id, by_name, query = network.remote(echo, to=TYPED), network.remote(echo), Query(TEXT, MAX_CHARS)
+    several = network.remote(echo, to=zmesh.Capability("several", zmesh.Choice.LEAST_OUTSTANDING))  # the default
+    plain, with_class = network.remote(echo_plainly), network.remote(echo_query)
+    with_array, blocking = network.remote(size, to=ARRAY), mesh.remote(echo)
+
+    def call_blocking() -> None:
+        for _ in range(job.count):
+            blocking(TEXT, max_chars=MAX_CHARS)
+
+    def map_blocking() -> None:
+        for _ in mesh.remote(echo, ahead=job.in_flight).map([TEXT] * job.count, max_chars=MAX_CHARS):
+            pass
+
+    async def map_all(_job: Job) -> None:
+        async for _ in network.remote(echo, ahead=job.in_flight).map([TEXT] * job.count, max_chars=MAX_CHARS):
+            pass
+
+    if job.pattern == LARGE:
+        return {
+            TO_BYTES: _in_tasks(lambda: agent.request(SIZE, pixels.tobytes())),
+            WITH_ARRAY: _in_tasks(lambda: with_array(pixels)),
+        }
+    return {
+        BYTES: _in_tasks(lambda: agent.request(ECHO, payload)),
+        BY_ID: _in_tasks(lambda: by_id(TEXT, max_chars=MAX_CHARS)),
+        BY_NAME: _in_tasks(lambda: by_name(TEXT, max_chars=MAX_CHARS)),
+        BY_NAME_TO_FOUR: _in_tasks(lambda: several(TEXT, max_chars=MAX_CHARS)),
+        WITH_CLASS: _in_tasks(lambda: with_class(query)),
+        PLAINLY: _in_tasks(lambda: plain(TEXT, max_chars=MAX_CHARS)),
+        MAP: map_all,
+        BLOCKING: lambda _job: asyncio.to_thread(call_blocking),
+        BLOCKING_MAP: lambda _job: asyncio.to_thread(map_blocking),
+    }
+
+
+@side
+async def call_costs(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    """Tell the figures of each kind of call in the case ``job.pattern``. The blocking client joins at its first one."""
+    agent = await network.register_agent()
+    await network.registry.wait_for_agent(METER, timeout_s=START_S)
+
+    async def used_ns() -> int:
+        return int((await agent.request(METER)).payload) + time.process_time_ns()
+
+    async def cost_us(burst: Burst) -> float:
+        before = await used_ns()
+        await burst(job)
+        return (await used_ns() - before) / 1000 / job.count
+
+    with zmesh.connect(config_of(job, "blocking")) as mesh:
+        bursts = _bursts(network, agent, mesh, job)
+        kinds = COSTS[job.pattern].kinds
+        for kind in kinds:
+            pairs = [(await cost_us(bursts[kinds[0]]), await cost_us(bursts[kind])) for _ in range(1 + BURSTS)][1:]
+            channel.tell(
+                cpu_us_per_request=statistics.median(own for _, own in pairs),
+                times_by_id=statistics.median(own / base for base, own in pairs),
+            )
+
+
+# -- a fast and a slow worker ------------------------------------------------------------------------------------------
+
+WORK_S = (0.1, 0.4)  # of one call, by the worker's number
+
+
+@side
+async def work(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    """A worker that takes one call at a time."""
+
+    def wait(number: int) -> int:
+        time.sleep(WORK_S[job.number])
+        return number
+
+    await network.serve(wait, concurrency=1, agent_id=1 + job.number)
+    announce(network, channel)
+    await channel.until_ended()
+
+
+@side
+async def call_map(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    """The time of one ``map``, which is this node's first call."""
+    for number in range(len(WORK_S)):
+        await network.registry.wait_for_agent(1 + number, timeout_s=START_S)
+
+    def wait(number: int) -> int:
+        raise NotImplementedError  # only its signature is used, by ``remote``
+
+    began = time.monotonic()
+    results = [result async for result in network.remote(wait).map(range(job.count))]
+    took_s = time.monotonic() - began
+    assert results == list(range(job.count))
+    fast_s, slow_s = WORK_S
+    best_s = min(max(slow * slow_s, (job.count - slow) * fast_s) for slow in range(job.count + 1))
+    channel.tell(took_s=took_s, times_the_best=took_s / best_s)
+
+
+ROLES: dict[str, Role] = {
+    "zmesh.serve": serve,
+    "zmesh.call": call,
+    "costs.serve": serve_costs,
+    "costs.call": call_costs,
+    "map.work": work,
+    "map.call": call_map,
+}

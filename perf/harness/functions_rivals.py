@@ -1,0 +1,275 @@
+"""The function that ``perf/functions.py`` compares, its load, and its sides in FastAPI, NATS and gRPC.
+
+Everywhere, one process serves ``shorten(text: str, max_chars: int) -> Summary``, and one calls it over TLS. The server
+checks the types of the arguments, and the caller those of the result. Each call has a deadline.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import logging
+import os
+import sys
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from functools import partial
+from itertools import cycle, islice
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from harness.compare_rivals import ASKING_S, library, trusting
+from harness.runner import Channel, Job, Role, run_on_loop
+from harness.servers import SERVERS, free_port
+
+ASYNC, PLAIN = "async-def", "plain-def"  # the forms of the function, in ``job.pattern``
+IN_FLIGHT = (1, 100)
+THREADS = 32  # for a plain function, as in zmesh. FastAPI has 40
+TEXT, MAX_CHARS = "the sea is wide, and deep, and full of fish", 16
+POLL_S = 0.01
+
+Call = Callable[[str, int], Awaitable[Any]]  # returns an object with the fields of ``Summary``
+
+
+class Summary(msgspec.Struct):
+    """The result. FastAPI and gRPC have it in their own kinds of class."""
+
+    text: str
+    is_cut: bool
+
+
+# -- the load, for zmesh too -------------------------------------------------------------------------------------------
+
+
+async def calls_a_second(calls: list[Call], in_flight: int, milliseconds: int) -> float:
+    """Keep so many calls open for so long. The tasks take turns at ``calls``, and check every result."""
+    began = time.monotonic()
+    until, start = began + milliseconds / 1000, TEXT[:MAX_CHARS]
+
+    async def keep_calling(call: Call) -> int:
+        count = 0
+        while not count or time.monotonic() < until:
+            summary = await call(TEXT, MAX_CHARS)
+            assert summary.text == start
+            assert summary.is_cut
+            count += 1
+        return count
+
+    counts = await asyncio.gather(*map(keep_calling, islice(cycle(calls), in_flight)))
+    return sum(counts) / (time.monotonic() - began)
+
+
+async def tell_rates(calls: list[Call], channel: Channel, job: Job) -> None:
+    """One figure for each of ``IN_FLIGHT``. ``job.warmup`` and ``job.count`` are milliseconds."""
+    for in_flight in IN_FLIGHT:
+        await calls_a_second(calls, in_flight, job.warmup)  # every task makes a call, so every connection is open
+        channel.tell(requests_per_second=await calls_a_second(calls, in_flight, job.count))
+
+
+# -- FastAPI on uvicorn with httptools, called by httpx ----------------------------------------------------------------
+
+
+def _web(module: str) -> Any:
+    """These packages were resolved together, so they go before those of the project, such as its pydantic."""
+    if (directory := str(SERVERS / "fastapi")) not in sys.path:
+        sys.path.insert(0, directory)
+    return importlib.import_module(module)
+
+
+def _models() -> tuple[Any, Any]:
+    create = _web("pydantic").create_model
+    return create("Arguments", text=(str, ...), max_chars=(int, 50)), create("Summary", text=str, is_cut=bool)
+
+
+@asynccontextmanager
+async def fastapi_server(job: Job) -> AsyncIterator[str]:
+    """No access log and no optional headers. With a declared result, FastAPI lets pydantic write the JSON."""
+    uvicorn, app = _web("uvicorn"), _web("fastapi").FastAPI()
+    arguments_model, summary_model = _models()
+
+    async def shorten(body: Any) -> Any:
+        return summary_model(text=body.text[: body.max_chars], is_cut=len(body.text) > body.max_chars)
+
+    def shorten_plainly(body: Any) -> Any:
+        return summary_model(text=body.text[: body.max_chars], is_cut=len(body.text) > body.max_chars)
+
+    function = shorten if job.pattern == ASYNC else shorten_plainly
+    function.__annotations__ = {"body": arguments_model, "return": summary_model}
+    app.post("/shorten")(function)
+    lean = {"access_log": False, "proxy_headers": False, "server_header": False, "date_header": False}
+    tls = {"ssl_certfile": job.server_key, "ssl_keyfile": job.server_key}
+    config = uvicorn.Config(
+        app, port=free_port(), http="httptools", log_level="error", timeout_keep_alive=60, **lean, **tls
+    )
+    server = uvicorn.Server(config)
+    serving = asyncio.create_task(server.serve())
+    while not (server.started or serving.done()):  # noqa: ASYNC110  # uvicorn has no event for it
+        await asyncio.sleep(POLL_S)
+    yield str(config.port)
+    server.should_exit = True
+    await serving
+
+
+@asynccontextmanager
+async def fastapi_client(job: Job) -> AsyncIterator[list[Call]]:
+    """Each task has a client with one open connection: a shared pool looks at all its connections for every call."""
+    httpx, trust, url = _web("httpx"), trusting(job.server_key), f"https://127.0.0.1:{job.address}/shorten"
+    read = _models()[1].model_validate_json
+
+    async def call(client: Any, text: str, max_chars: int) -> Any:
+        response = await client.post(url, json={"text": text, "max_chars": max_chars})
+        return read(response.raise_for_status().content)
+
+    limits = httpx.Limits(keepalive_expiry=None)
+    made = partial(httpx.AsyncClient, verify=trust, timeout=ASKING_S, limits=limits, trust_env=False)
+    async with AsyncExitStack() as stack:
+        yield [partial(call, await stack.enter_async_context(made())) for _ in range(max(IN_FLIGHT))]
+
+
+# -- a service of nats-py's micro, through a nats-server ---------------------------------------------------------------
+
+# NATS carries bytes, so it gets the fastest typed encoding that we know, which is zmesh's own: msgspec's MessagePack.
+# A service awaits one call before it begins the next, which saves it a task for each. It has no form with threads.
+
+
+class Arguments(msgspec.Struct):
+    """What a caller sends."""
+
+    text: str
+    max_chars: int = 50
+
+
+@asynccontextmanager
+async def _nats_connection(job: Job) -> AsyncIterator[Any]:
+    logging.getLogger("asyncio").setLevel(logging.ERROR)  # each closed TLS connection is a warning of uvloop's
+    client = await library("nats-py", "nats").connect(f"nats://127.0.0.1:{job.address}", tls=trusting(job.server_key))
+    yield client
+    await client.close()
+
+
+@asynccontextmanager
+async def nats_server(job: Job) -> AsyncIterator[str]:
+    """One service with one endpoint."""
+    read, write = msgspec.msgpack.Decoder(Arguments).decode, msgspec.msgpack.Encoder().encode
+
+    async def shorten(request: Any) -> None:
+        body = read(request.data)
+        await request.respond(write(Summary(body.text[: body.max_chars], len(body.text) > body.max_chars)))
+
+    async with _nats_connection(job) as client:
+        service = await library("nats-py", "nats.micro").add_service(client, name="texts", version="1.0.0")
+        await service.add_endpoint(name="shorten", handler=shorten)
+        await client.flush()  # the server knows of it now
+        yield job.address
+
+
+@asynccontextmanager
+async def nats_client(job: Job) -> AsyncIterator[list[Call]]:
+    """All tasks share one connection."""
+    read, write = msgspec.msgpack.Decoder(Summary).decode, msgspec.msgpack.Encoder().encode
+    async with _nats_connection(job) as client:
+
+        async def call(text: str, max_chars: int) -> Summary:
+            return read((await client.request("shorten", write(Arguments(text, max_chars)), timeout=ASKING_S)).data)
+
+        yield [call]
+
+
+# -- gRPC: unary calls with protobuf's messages ------------------------------------------------------------------------
+
+
+def _grpc() -> Any:
+    os.environ["GRPC_VERBOSITY"] = "ERROR"  # each closed connection is news to it
+    return library("grpcio", "grpc")
+
+
+def _messages() -> tuple[Any, Any]:
+    """The classes that protoc's code would make from the same descriptors, so no compiler is needed."""
+    descriptors = library("protobuf", "google.protobuf.descriptor_pb2")
+    file = descriptors.FileDescriptorProto(name="texts.proto", syntax="proto3")
+    types = {
+        "Arguments": {"text": "TYPE_STRING", "max_chars": "TYPE_INT64"},
+        "Summary": {"text": "TYPE_STRING", "is_cut": "TYPE_BOOL"},
+    }
+    for name, fields in types.items():
+        message = file.message_type.add(name=name)
+        for number, (field, kind) in enumerate(fields.items(), 1):
+            message.field.add(name=field, number=number, type=kind, label="LABEL_OPTIONAL")
+    classes = library("protobuf", "google.protobuf.message_factory").GetMessages([file])
+    return classes["Arguments"], classes["Summary"]
+
+
+@asynccontextmanager
+async def grpc_server(job: Job) -> AsyncIterator[str]:
+    """``grpc.aio.server`` for the ``async def``, and ``grpc.server`` with its pool of threads for the plain one."""
+    grpc, identity, is_async = _grpc(), await asyncio.to_thread(Path(job.server_key).read_bytes), job.pattern == ASYNC
+    arguments_class, summary_class = _messages()
+
+    async def shorten(body: Any, _context: Any) -> Any:
+        return summary_class(text=body.text[: body.max_chars], is_cut=len(body.text) > body.max_chars)
+
+    def shorten_plainly(body: Any, _context: Any) -> Any:
+        return summary_class(text=body.text[: body.max_chars], is_cut=len(body.text) > body.max_chars)
+
+    handler = grpc.unary_unary_rpc_method_handler(
+        shorten if is_async else shorten_plainly, arguments_class.FromString, summary_class.SerializeToString
+    )
+    server = grpc.aio.server() if is_async else grpc.server(ThreadPoolExecutor(THREADS))
+    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("Texts", {"Shorten": handler}),))
+    server.add_registered_method_handlers("Texts", {"Shorten": handler})  # both, as generated code does
+    address = str(server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([(identity, identity)])))
+    if is_async:
+        await server.start()
+        yield address
+        await server.stop(None)
+    else:
+        server.start()
+        yield address
+        server.stop(None)
+
+
+@asynccontextmanager
+async def grpc_client(job: Job) -> AsyncIterator[list[Call]]:
+    """All tasks share one channel and one stub."""
+    grpc, identity = _grpc(), await asyncio.to_thread(Path(job.server_key).read_bytes)
+    arguments_class, summary_class = _messages()
+    async with grpc.aio.secure_channel(f"127.0.0.1:{job.address}", grpc.ssl_channel_credentials(identity)) as channel:
+        await channel.channel_ready()
+        stub = channel.unary_unary(
+            "/Texts/Shorten", arguments_class.SerializeToString, summary_class.FromString, _registered_method=True
+        )
+        yield [lambda text, max_chars: stub(arguments_class(text=text, max_chars=max_chars), timeout=ASKING_S)]
+
+
+# -- the sides ---------------------------------------------------------------------------------------------------------
+
+
+def _serve(server: Callable[[Job], AbstractAsyncContextManager[str]], channel: Channel, job: Job) -> None:
+    async def main() -> None:
+        async with server(job) as address:
+            channel.tell(address=address, server_key=job.server_key)
+            await channel.until_ended()
+
+    run_on_loop(job.loop, main())
+
+
+def _call(client: Callable[[Job], AbstractAsyncContextManager[list[Call]]], channel: Channel, job: Job) -> None:
+    async def main() -> None:
+        async with client(job) as calls:
+            await tell_rates(calls, channel, job)
+
+    run_on_loop(job.loop, main())
+
+
+ROLES: dict[str, Role] = {
+    "fastapi.serve": partial(_serve, fastapi_server),
+    "fastapi.call": partial(_call, fastapi_client),
+    "nats.serve": partial(_serve, nats_server),
+    "nats.call": partial(_call, nats_client),
+    "grpc.serve": partial(_serve, grpc_server),
+    "grpc.call": partial(_call, grpc_client),
+}

@@ -1,0 +1,159 @@
+"""The sides of zmesh in ``perf/jobs.py``. All but the spawner are nodes that carry out orders."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import zmesh
+from harness import jobs_rivals
+from harness.mesh import config_of
+from harness.runner import Channel, Job, Role, run_on_loop
+
+AT_ONCE = 50  # jobs with steps
+SPAWNS = 200  # in flight
+LOOK_S = 0.05
+began_ns = zmesh.function(durable=True)(jobs_rivals.began_ns)
+
+
+async def same(number: int) -> int:
+    return number
+
+
+@zmesh.function(durable=True)
+async def nothing(number: int) -> int:
+    return number
+
+
+@zmesh.function(durable=True, concurrency=AT_ONCE)
+async def steps(context: zmesh.Context, count: int) -> int:
+    return sum([await context.step(same, number) for number in range(count)])
+
+
+@zmesh.function(durable=True)
+async def waits(context: zmesh.Context) -> int:
+    return await context.input("Which number?", int)
+
+
+@zmesh.function(durable=True)
+async def victim(context: zmesh.Context) -> int:
+    """Returns when it has passed its step for the second time."""
+    if await context.step(os.getpid) == os.getpid():
+        context.progress(text="waiting")
+        await asyncio.Event().wait()
+    return time.monotonic_ns()
+
+
+class Orders:
+    """Each method is an order, and returns the answer."""
+
+    def __init__(self, network: zmesh.AgentNetwork) -> None:
+        self._network = network
+        self._held: list[Callable[[], bool]] = []
+        self._victim: zmesh.Job[int] | None = None
+
+    async def serve(self, name: str) -> None:
+        self._served = await self._network.serve(globals()[name])
+
+    async def rest(self) -> None:
+        """Stop serving the last function."""
+        await self._served.close()
+
+    async def voters(self, count: str) -> dict[str, str]:
+        await self._network.state.strong("perf").put(b"")
+        while len((status := await self._network.state.strong_status()).voters) != int(count):  # noqa: ASYNC110  # it has no event
+            await asyncio.sleep(LOOK_S)
+        return {"leader": status.leader}
+
+    async def usage(self) -> dict[str, float]:
+        pages = int(Path("/proc/self/statm").read_text().split()[1])  # noqa: ASYNC240  # it is no disk
+        return {"cpu_us": time.process_time() * 1e6, "megabytes": pages * os.sysconf("SC_PAGE_SIZE") / 1e6}
+
+    async def take_steps(self, count: str) -> None:
+        jobs = await _many(lambda _: self._network.remote(steps).spawn(int(count)), AT_ONCE)
+        assert set(await asyncio.gather(*(job.result() for job in jobs))) == {sum(range(int(count)))}
+
+    async def begin_victim(self) -> None:
+        self._victim = await self._network.remote(victim).spawn()
+        async for status in self._victim.watch():
+            if status.text:
+                return
+
+    async def has_workers(self, count: str) -> None:
+        while sum(each.workers for each in await self._network.jobs.counts()) < int(count):  # noqa: ASYNC110  # as above
+            await asyncio.sleep(LOOK_S)
+
+    async def end_victim(self) -> dict[str, float]:
+        assert self._victim is not None
+        return {"at_ns": await self._victim.result()}
+
+    async def hold(self, name: str) -> None:
+        """Take a lock and a singleton."""
+        lock, terms = self._network.coordinator.lock(name), asyncio.Queue[zmesh.Lock]()
+        await lock.acquire()
+
+        async def work(term: zmesh.Lock) -> None:
+            terms.put_nowait(term)
+            await asyncio.Event().wait()
+
+        await self._network.coordinator.singleton(name, work)
+        term = await terms.get()
+        self._held = [lambda: lock.is_held, lambda: term.is_held and terms.empty()]
+
+    async def lost(self) -> dict[str, float]:
+        return {"lost": sum(not is_held() for is_held in self._held)}
+
+    async def ask(self, count: str) -> None:
+        """Spawn jobs, and wait until each asks."""
+
+        async def one(_: int) -> None:
+            async for status in (await self._network.remote(waits).spawn()).watch():
+                if status.question:
+                    return
+
+        await _many(one, int(count))
+
+    async def queue(self, count: str) -> None:
+        remote = self._network.remote(nothing)
+        self._last = (await _many(remote.spawn, int(count)))[-1]
+
+    async def drain(self) -> None:
+        """One worker takes jobs in their order, so the last ends last."""
+        while not (await self._last.status()).has_ended:  # noqa: ASYNC110  # a watch would hear of every job
+            await asyncio.sleep(LOOK_S)
+
+
+async def _many(call: Callable[[int], Awaitable[Any]], count: int) -> list[Any]:
+    numbers, results = iter(range(count)), []
+
+    async def keep_calling() -> None:
+        for number in numbers:
+            results.append(await call(number))  # in the order of their ends
+
+    await asyncio.gather(*(keep_calling() for _ in range(SPAWNS)))
+    return results
+
+
+async def _obey(channel: Channel, job: Job) -> None:
+    config = config_of(job, f"side-{job.number}").with_changes(voter=job.pattern == "voter")
+    async with zmesh.AgentNetwork(config) as network:
+        orders = Orders(network)
+        channel.tell(address=network.info().addresses[0])
+        while words := (await channel.order_async()).split():
+            channel.tell(**await getattr(orders, words[0])(*words[1:]) or {})
+
+
+def _spawn(channel: Channel, job: Job) -> None:
+    with zmesh.connect(config_of(job, "spawner")) as mesh:
+        remote = mesh.remote(began_ns)
+        jobs_rivals.tell_figures(lambda: remote.spawn().result, channel, job)
+
+
+ROLES: dict[str, Role] = {
+    "zmesh.node": lambda channel, job: run_on_loop(job.loop, _obey(channel, job)),
+    "zmesh.spawn": _spawn,
+}

@@ -1,0 +1,168 @@
+"""The load that ``perf/jobs.py`` compares, and its sides in DBOS and Celery.
+
+Everywhere there is a server that syncs each commit, one worker, and a spawner that uses the blocking calls. They talk
+over Unix sockets. A job is stored before ``spawn`` returns, is run again if its worker dies, and has a stored result.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import os
+import shutil
+import signal
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+from harness.rivals import RIVALS, RivalMissing
+from harness.runner import START_S, Channel, Job, Role, latency_values
+from harness.servers import SERVERS
+
+THREADS = 16  # of the spawner
+POLL_S = 0.005  # of DBOS's queue and results. Its default is 1 s
+Spawn = Callable[[], Callable[[], int]]  # starts a job, and returns what waits for its result
+
+
+def began_ns() -> int:
+    """The job."""
+    return time.monotonic_ns()
+
+
+def tell_figures(spawn: Spawn, channel: Channel, job: Job) -> None:
+    """First the rate of ``job.count`` jobs, then the start of ``job.warmup`` single ones."""
+
+    def many(count: int) -> None:
+        for result in [spawn() for _ in range(count)]:
+            assert result() > 0
+
+    each = max(1, job.count // THREADS)
+    with ThreadPoolExecutor(THREADS) as threads:
+        list(threads.map(many, [4] * THREADS))
+        began = time.monotonic()
+        list(threads.map(many, [each] * THREADS))
+        channel.tell(jobs_per_second=each * THREADS / (time.monotonic() - began))
+    stored, started = [], []
+    for number in range(job.warmup):
+        time.sleep(POLL_S * (1 + number % 7 / 7))  # at any moment of a rival's polling
+        asked_ns = time.monotonic_ns()
+        result = spawn()
+        stored.append(time.monotonic_ns() - asked_ns)
+        started.append(result() - asked_ns)
+    channel.tell(p50_us=latency_values(started)["p50_us"], stored_p50_us=statistics.median(stored) / 1000)
+
+
+def _module(name: str) -> Any:
+    """These packages were resolved together, so they go before those of the project."""
+    sys.path.insert(0, str(SERVERS / name))
+    return importlib.import_module(name)
+
+
+@contextlib.contextmanager
+def _server(command: list[Any], socket: Path, stop: int, **options: Any) -> Iterator[None]:
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, **options) as server:
+        try:
+            deadline = time.monotonic() + START_S
+            while not socket.exists():
+                if server.poll() is not None or time.monotonic() > deadline:
+                    raise RivalMissing(f"{command[0]} does not serve")
+                time.sleep(0.05)
+            yield
+        finally:
+            server.send_signal(stop)
+
+
+# -- DBOS on PostgreSQL ------------------------------------------------------------------------------------------------
+
+
+def postgres_programs() -> Path:
+    """Raises ``RivalMissing``."""
+    found = shutil.which("initdb") or next(Path("/usr/lib/postgresql").glob("*/bin/initdb"), None)
+    if found is None:
+        raise RivalMissing("DBOS needs PostgreSQL's initdb and postgres (Debian: apt-get install postgresql)")
+    return Path(found).resolve().parent
+
+
+@contextlib.contextmanager
+def postgres(home: Path) -> Iterator[str]:
+    """With its defaults, which sync each commit, and more memory. It refuses to run as root."""
+    programs, user = postgres_programs(), "nobody" if os.getuid() == 0 else None
+    if user is not None:
+        shutil.chown(home, user)
+    create: list[str | Path] = [programs / "initdb", "--no-sync", "-A", "trust", "-U", "perf", home / "data"]
+    subprocess.run(create, check=True, capture_output=True, user=user, cwd=home)
+    serve = [programs / "postgres", "-D", home / "data", "-k", home, "-h", "", "-c", "shared_buffers=512MB"]
+    with _server(serve, home / ".s.PGSQL.5432", signal.SIGINT, user=user, cwd=home):
+        subprocess.run([programs / "pg_isready", "-q", "-h", home, "-t", "10"], check=False)
+        yield f"postgresql://perf@/postgres?host={home}"
+
+
+def dbos_work(channel: Channel, job: Job) -> None:
+    dbos = _module("dbos").DBOS
+    dbos(config={"name": "perf", "system_database_url": job.address, "log_level": "ERROR"})
+    dbos.workflow(name="began_ns")(began_ns)
+    dbos.launch()
+    dbos.register_queue("jobs", polling_interval_sec=POLL_S)
+    channel.tell(address=job.address)
+    sys.stdin.read()
+    dbos.destroy()
+
+
+def dbos_spawn(channel: Channel, job: Job) -> None:
+    client = _module("dbos").DBOSClient(system_database_url=job.address, system_database_pool_size=THREADS)
+
+    def spawn() -> Callable[[], int]:
+        handle = client.enqueue({"queue_name": "jobs", "workflow_name": "began_ns"})
+        return lambda: handle.get_result(polling_interval_sec=10 * POLL_S)  # more often would slow its worker down
+
+    tell_figures(spawn, channel, job)
+    client.destroy()
+
+
+# -- Celery on Redis ---------------------------------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def redis(home: Path) -> Iterator[str]:
+    options = {"port": 0, "unixsocket": home / "socket", "dir": home, "appendonly": "yes", "appendfsync": "always"}
+    words = [word for name, value in options.items() for word in (f"--{name}", str(value))]
+    libraries = os.environ | {"LD_LIBRARY_PATH": str(SERVERS / "redis/usr/lib/x86_64-linux-gnu")}
+    with _server([RIVALS["redis"].install(), *words, "--save", ""], home / "socket", signal.SIGTERM, env=libraries):
+        yield str(home / "socket")
+
+
+def _celery(job: Job) -> tuple[Any, Any]:
+    """A large prefetch is what its pages advise for short tasks."""
+    url = f"redis+socket://{job.address}"
+    app = _module("celery").Celery(broker=url, backend=url)
+    app.conf.update(task_acks_late=True, worker_prefetch_multiplier=128, broker_pool_limit=THREADS)
+    app.conf.update(worker_disable_rate_limits=True, worker_enable_remote_control=False)
+    return app, app.task(name="began_ns")(began_ns)
+
+
+def celery_work(channel: Channel, job: Job) -> None:
+    """``job.pattern`` is the pool. The script ends it with SIGTERM."""
+    app, _ = _celery(job)
+    channel.tell(address=job.address)
+    lean = ["--without-gossip", "--without-mingle", "--without-heartbeat", "--loglevel", "ERROR"]
+    os.environ["C_FORCE_ROOT"] = "1"
+    sys.stdout = sys.stderr = Path(os.devnull).open("w")  # noqa: SIM115  # for its banner, until the process ends
+    app.worker_main(["--quiet", "worker", "--pool", job.pattern, *lean])
+
+
+def celery_spawn(channel: Channel, job: Job) -> None:
+    _, task = _celery(job)
+    tell_figures(lambda: task.delay().get, channel, job)
+
+
+ROLES: dict[str, Role] = {
+    "dbos.work": dbos_work,
+    "dbos.spawn": dbos_spawn,
+    "celery.work": celery_work,
+    "celery.spawn": celery_spawn,
+}

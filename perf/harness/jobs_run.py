@@ -1,0 +1,213 @@
+"""What ``perf/jobs.py`` does: fetch the other systems, start the sides, and judge the goals."""
+
+from __future__ import annotations
+
+import argparse
+import importlib.metadata
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from harness.jobs_ours import AT_ONCE
+from harness.jobs_rivals import postgres, postgres_programs, redis
+from harness.rivals import RivalMissing
+from harness.runner import (
+    OURS,
+    RUN_S,
+    Contender,
+    Goal,
+    Job,
+    Measured,
+    Process,
+    Results,
+    SideFailed,
+    benchmark_parser,
+    loop_names,
+)
+from harness.servers import SERVERS, ServerMissing, fetched, from_pypi
+
+RATE, START = "rate", "start"
+JOBS, STARTS, STEPS = 3200, 100, 200
+QUEUED, WAITING, FEW = 100_000, 10_000, 1000
+PACKAGES = {"dbos": ("dbos",), "celery": ("celery", "redis", "hiredis")}
+POOLS = ("prefork", "solo")  # of Celery: its default, and the one with the least work for each task
+GOALS = [
+    Goal(RATE, "jobs_per_second", "dbos", at_least=5),
+    Goal(RATE, "jobs_per_second", "celery", at_least=1),
+    Goal(START, "p50_us", "dbos", at_most=1 / 5),
+    Goal(START, "p50_us", "celery", at_most=1),
+    Goal("step/1", "cpu_us_per_step", "", at_most=200),
+    Goal("step/3", "cpu_us_per_step", "", at_most=500),
+    Goal("killed/worker", "took_s", "", at_most=2),
+    Goal("killed/leader", "took_s", "", at_most=4),
+    Goal("crowd", "lost", "", at_most=0),
+]
+
+
+class Nodes:
+    """Nodes of one machine, each in a process. The first ones vote."""
+
+    def __init__(self, stack: ExitStack, loop: str, voters: int, others: int) -> None:
+        self.job = Job("zmesh.node", 0, 0, 0, loop=loop, home=stack.enter_context(TemporaryDirectory(prefix="zmesh-")))
+        self.all: list[Process] = []
+        for number in range(voters + others):
+            job = replace(self.job, number=number, pattern="voter" if number < voters else "")
+            self.all.append(stack.enter_context(Process(job)))
+            self.job = self.job.towards(self.all[-1].ask())
+        self.leader = self.all[int(order(self.all[-1], f"voters {voters}")["leader"].rpartition("-")[2])]
+
+    def cpu_us(self) -> float:
+        return float(sum(order(node, "usage")["cpu_us"] for node in self.all))
+
+
+def order(node: Process, words: str) -> dict[str, Any]:
+    node.tell(words)
+    return node.ask(5 * RUN_S)
+
+
+def measure_steps(voters: int, loop: str, scale: float) -> Measured:
+    """The worker is a process of its own, and spawns the jobs."""
+    count = max(2, int(STEPS * scale))
+    with ExitStack() as stack:
+        nodes = Nodes(stack, loop, voters, 1)
+        for words in ("serve steps", "take_steps 2"):
+            order(nodes.all[-1], words)
+        before = nodes.cpu_us()
+        order(nodes.all[-1], f"take_steps {count}")
+        return {"cpu_us_per_step": (nodes.cpu_us() - before) / (count * AT_ONCE)}
+
+
+def measure_kill(whom: str, loop: str, _scale: float) -> Measured:
+    with ExitStack() as stack:
+        nodes = Nodes(stack, loop, 3, 1)
+        caller, followers = nodes.all[-1], [node for node in nodes.all[:3] if node is not nodes.leader]
+        doomed = nodes.leader if whom == "leader" else followers[0]
+        for node, words in (
+            (doomed, "serve victim"),
+            (caller, "begin_victim"),
+            (followers[1], "serve victim"),
+            (caller, "has_workers 2"),
+        ):
+            order(node, words)
+        killed_ns = time.monotonic_ns()
+        doomed.kill()
+        return {"took_s": (order(caller, "end_victim")["at_ns"] - killed_ns) / 1e9}
+
+
+def measure_crowd(loop: str, scale: float) -> Measured:
+    """Three voters, a worker and a spawner. The few are measured often enough for their snapshots to count too."""
+    queued, few = max(4, int(QUEUED * scale)), max(2, int(FEW * min(1.0, 10 * scale)))
+
+    def cost_us(nodes: Nodes, count: int, rounds: int) -> tuple[float, list[float]]:
+        worker, caller = nodes.all[-2:]
+        before, megabytes = nodes.cpu_us(), []
+        for _ in range(rounds):
+            order(caller, f"queue {count}")
+            order(worker, "serve nothing")
+            order(caller, "drain")
+            megabytes = [order(node, "usage")["megabytes"] for node in (nodes.leader, worker)]
+            order(worker, "rest")
+        return (nodes.cpu_us() - before) / (count * rounds), megabytes
+
+    with ExitStack() as stack:
+        nodes = Nodes(stack, loop, 3, 2)
+        holders = [nodes.leader, *nodes.all[-2:]]
+        for number, node in enumerate(holders):
+            order(node, f"hold held-{number}")
+        among_few_us, _ = cost_us(nodes, few, max(1, queued // few // 5))
+        order(nodes.all[-2], "serve waits")
+        order(nodes.all[-1], f"ask {max(1, int(WAITING * scale))}")
+        among_many_us, (store, worker) = cost_us(nodes, queued, 1)
+        return {
+            "cpu_us_per_job": among_many_us,
+            "times_the_other": among_many_us / among_few_us,
+            "store_megabytes": store,
+            "worker_megabytes": worker,
+            "lost": sum(order(node, "lost")["lost"] for node in holders),
+        }
+
+
+def measure_system(system: str, variant: str, loop: str, scale: float) -> tuple[Measured, Measured]:
+    """The figures of ``RATE`` and of ``START``."""
+    count, starts = int(JOBS * scale), max(3, int(STARTS * scale))
+    with ExitStack() as stack:
+        if system == OURS:
+            nodes = Nodes(stack, loop, int(variant), 1)
+            order(nodes.all[-1], "serve began_ns")
+            job = nodes.job
+        else:
+            home = Path(stack.enter_context(TemporaryDirectory(prefix="zmesh-")))
+            address = stack.enter_context(postgres(home) if system == "dbos" else redis(home))
+            job = Job(f"{system}.work", 0, 0, 0, pattern=variant, address=address)
+            worker = stack.enter_context(Process(job))
+            worker.ask()
+            if system == "celery":
+                stack.callback(_end_with_children, worker)
+        spawner = stack.enter_context(Process(replace(job, role=f"{system}.spawn", count=count, warmup=starts)))
+        return spawner.ask(RUN_S), spawner.ask(RUN_S)
+
+
+def _end_with_children(worker: Process) -> None:
+    worker.signal(signal.SIGTERM)
+    with suppress(SideFailed):
+        worker.ask()  # until it has ended
+
+
+def fetch(rival: str) -> str:
+    """Fetch a rival if it is not there yet. Returns its versions, in words."""
+    fetched(rival, f"{rival}/__init__.py", from_pypi(*PACKAGES[rival], with_dependencies=True))
+    found = {each.name: each.version for each in importlib.metadata.distributions(path=[str(SERVERS / rival)])}
+    versions = [f"{name} {found[name]}" for name in PACKAGES[rival]]
+    if rival == "dbos":
+        versions.append(subprocess.check_output([postgres_programs() / "postgres", "--version"], text=True).strip())
+    return ", ".join(versions)
+
+
+def compare(results: Results, options: argparse.Namespace, loop: str) -> None:
+    """In rounds that each begin with another system."""
+    wanted = [case for case in (RATE, START) if results.wants(case)]
+    rivals = [rival for rival in PACKAGES if wanted and rival in (options.rival or PACKAGES)]
+    print("", *map(fetch, rivals), sep="\n")
+    systems = [(OURS, "1"), *[("dbos", "queue")] * ("dbos" in rivals), (OURS, "3")]
+    systems += [("celery", pool) for pool in POOLS if "celery" in rivals]
+    for number in range(options.runs if wanted else 0):
+        first = number % len(systems)
+        for system, variant in (*systems[first:], *systems[:first]):
+            name = f"{system},{variant}{'-voters' if system == OURS else ''}"
+            for case, measured in zip((RATE, START), measure_system(system, variant, loop, options.scale), strict=True):
+                results.add(case, Contender(system, name, dict), measured)
+    for case in wanted:
+        results.print_case(case)
+
+
+def run(argv: list[str]) -> int:
+    """Run the cases asked for, and show them."""
+    parser = benchmark_parser("Jobs: their steps, their take-over, a large backlog, and DBOS and Celery beside them.")
+    parser.add_argument("--rival", action="append", choices=[*PACKAGES, "none"], help="only these (default: all)")
+    options = parser.parse_args(argv)
+    results, loop = Results(GOALS, options), loop_names(options.loop)[0]
+    try:
+        compare(results, options, loop)
+    except (RivalMissing, ServerMissing) as error:
+        sys.exit(f"{sys.argv[0]}: {error}. Name the others with --rival, or say --rival none")
+    cases: dict[str, Callable[[str, float], Measured]] = {
+        "step/1": partial(measure_steps, 1),
+        "step/3": partial(measure_steps, 3),
+        "killed/worker": partial(measure_kill, "worker"),
+        "killed/leader": partial(measure_kill, "leader"),
+        "crowd": measure_crowd,
+    }
+    for case, measure in cases.items():
+        if results.wants(case):
+            for _ in range(options.runs):
+                results.add(case, Contender(OURS, loop, dict, loop), measure(loop, options.scale))
+            results.print_case(case)
+    return results.finish()

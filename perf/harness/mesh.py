@@ -1,0 +1,352 @@
+"""The zmesh sides, through the public API alone and with its defaults: what a user of the library would write.
+
+Both sides of a run share one directory of keys, so the second is of the first one's mesh without being invited.
+``job.way`` says how they talk. A node takes whichever way works at the moment, so what is measured stands in a block of
+``timed``, which waits for the job's way and fails the run if its bytes took another.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import os
+import socket
+import struct
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import zmesh
+from harness.runner import (
+    CURVE,
+    STALL_S,
+    START_S,
+    TLS,
+    UNIX,
+    Channel,
+    Job,
+    Role,
+    Stopwatch,
+    done_or_stalled,
+    latency_values,
+    run_on_loop,
+)
+from zmesh.base.process.forks import direct_descriptors
+
+LISTENING = 1  # the agent id of the side that listens for the other's connection
+CONNECTING = 2  # and of the one that connects; subscribers count on from here
+DEADLINE_S = 10.0
+
+Side = Callable[[zmesh.AgentNetwork, Channel, Job], Coroutine[Any, Any, None]]
+
+
+def side(main: Side) -> Role:
+    """Make a role of a coroutine that is given a joined network."""
+
+    @functools.wraps(main)
+    def play(channel: Channel, job: Job) -> None:
+        run_on_loop(job.loop, _joined(main, channel, job))
+
+    return play
+
+
+def config_of(job: Job, node_id: str) -> zmesh.NetworkConfig:
+    """The defaults, on loopback, without the ways that a node would prefer to the job's."""
+    return zmesh.NetworkConfig(
+        mesh="perf",
+        node_id=node_id,
+        home=Path(job.home),
+        listen=job.listen,
+        mdns=False,
+        bootstrap=(job.address,) if job.address else (),
+        unix_sockets=job.way == UNIX,
+        tls=job.way != CURVE,
+    )
+
+
+async def _joined(main: Side, channel: Channel, job: Job) -> None:
+    async with zmesh.AgentNetwork(config_of(job, f"side-{job.number}" if job.address else "listening")) as network:
+        await main(network, channel, job)
+
+
+# -- which way the bytes take ------------------------------------------------------------------------------------------
+
+# The kernel counts the bytes of each TCP connection, so the check costs a run nothing. What the node counts beyond
+# that went over Unix sockets, or over connections that are closed by now.
+
+DATA_PORT, PUBLISH_PORT = 2, 3  # after the first port of a node; the two before them are the control plane's
+TCP_BYTES = struct.Struct("128xQ64xQ")  # tcpi_bytes_received and tcpi_bytes_sent of Linux's ``struct tcp_info``
+STRAY_SHARE, STRAY_BYTES = 0.01, 4096  # may take another way: subscriptions and pings are no part of the work
+POLL_S = 0.01
+
+
+class WrongWay(Exception):
+    """The bytes of a run do not take the way that its figure would be labelled with."""
+
+
+class TcpConnection(NamedTuple):
+    """A TCP connection of the data plane."""
+
+    way: str
+    is_subscription: bool
+    carried_bytes: int  # in both directions
+
+
+@asynccontextmanager
+async def timed(network: zmesh.AgentNetwork, way: str, patience_s: float = START_S) -> AsyncIterator[Stopwatch]:
+    """Start a stopwatch when ``way`` stands, and check afterwards that the block's bytes took it. Raises ``WrongWay``.
+
+    Enter it after a warm-up that was answered or acknowledged: a node connects only when it has something to send.
+    """
+    await _until_way_stands(network, way, patience_s)
+    before, connections = network.statistics(), _tcp_connections(network)
+    yield Stopwatch()
+    after = network.statistics()
+    if after.frames_resent > before.frames_resent:
+        raise WrongWay(f"a connection broke during a run over {way}")
+    carried = Counter[str]()
+    for ports, each in _tcp_connections(network).items():
+        carried[each.way] += each.carried_bytes - (connections[ports].carried_bytes if ports in connections else 0)
+    counted = after.bytes_sent + after.bytes_received - before.bytes_sent - before.bytes_received
+    carried[UNIX if way == UNIX else "Unix sockets, or connections that have ended"] = max(0, counted - carried.total())
+    if carried.total() - carried[way] > STRAY_BYTES + STRAY_SHARE * carried.total():
+        shares = ", ".join(f"{size / carried.total():.0%} over {name}" for name, size in (+carried).most_common())
+        raise WrongWay(f"the bytes of a run over {way} went {shares}")
+
+
+async def _until_way_stands(network: zmesh.AgentNetwork, way: str, patience_s: float) -> None:
+    """Nodes begin over ZeroMQ while the other makes its certificate for TLS, or is slow to answer at its Unix socket.
+
+    They close that connection when they have left it. Subscriptions have no way over TLS.
+    """
+    deadline = time.monotonic() + patience_s
+    while way != CURVE and any(
+        each.way == CURVE and not (each.is_subscription and way == TLS) for each in _tcp_connections(network).values()
+    ):
+        if time.monotonic() > deadline:
+            raise WrongWay(f"after {patience_s:g} s the nodes still talk over ZeroMQ, and not over {way}")
+        await asyncio.sleep(POLL_S)
+
+
+def _tcp_connections(network: zmesh.AgentNetwork) -> dict[tuple[int, int], TcpConnection]:
+    """Those of this process, by the ports of both ends."""
+    first_ports = [node.port for node in network.registry.nodes()]
+    found = {}
+    for descriptor, ports, carried_bytes in _tcp_sockets():
+        offsets = {port - first for port in ports for first in first_ports}
+        if descriptor in direct_descriptors:
+            found[ports] = TcpConnection(TLS, False, carried_bytes)
+        elif offsets & {DATA_PORT, PUBLISH_PORT}:
+            found[ports] = TcpConnection(CURVE, PUBLISH_PORT in offsets, carried_bytes)
+    return found
+
+
+def _tcp_sockets() -> Iterator[tuple[int, tuple[int, int], int]]:
+    for path in Path("/proc/self/fd").iterdir():
+        with suppress(OSError):  # it is closed by now, not of TCP, or not connected
+            if os.readlink(path).startswith("socket:"):
+                with socket.fromfd(int(path.name), socket.AF_INET, socket.SOCK_STREAM) as copy:
+                    counts = TCP_BYTES.unpack(copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_BYTES.size))
+                    yield int(path.name), (copy.getsockname()[1], copy.getpeername()[1]), sum(counts)
+
+
+# -- the sides ---------------------------------------------------------------------------------------------------------
+
+
+class Tally:
+    """A handler that counts messages of full size, and takes the time of the first and the last of them."""
+
+    def __init__(self, channel: Channel, job: Job) -> None:
+        self._channel = channel
+        self._job = job
+        self._size = job.size
+        self._warmed = 0
+        self._received = 0
+        self._mark = 1
+        self._last_ns = 0
+        self._watch = Stopwatch()
+        self._done = asyncio.Event()
+
+    def handle(self, message: zmesh.AgentMessage) -> None:
+        """The agent's handler."""
+        if len(message.payload) == self._size:
+            self._received += 1
+            if self._received == self._mark:
+                self._take_time()
+        else:
+            self._count_warmup()
+
+    async def report(self) -> None:
+        """Wait for the last message, and tell the script what came."""
+        await done_or_stalled(self._done, lambda: self._received + self._warmed)
+        self._channel.tell(
+            received=self._received,
+            first_ns=self._watch.started_ns,
+            last_ns=self._last_ns or time.monotonic_ns(),
+            **self._watch.values(),
+        )
+
+    def _take_time(self) -> None:
+        if self._received == 1:
+            self._watch = Stopwatch()
+            self._mark = self._job.count
+        else:
+            self._last_ns = time.monotonic_ns()
+            self._done.set()
+
+    def _count_warmup(self) -> None:
+        self._warmed += 1
+        if self._warmed == self._job.warmup:
+            self._channel.tell(warm=1)
+
+
+def announce(network: zmesh.AgentNetwork, channel: Channel) -> None:
+    """Tell the script where this side listens."""
+    channel.tell(address=network.info().addresses[0])
+
+
+def policy_of(rules: int) -> bytes:
+    """A policy with so many grants, the last of which lets both sides send to each other."""
+    others = "".join(f'[team-{n}]\nroles = ["team-{n}"]\nmay.publish-to = ["team.{n}.>"]\n' for n in range(1, rules))
+    return f'{others}[sides]\nnodes = ["listening", "side-0"]\nmay.send-to = ["sides"]\n'.encode()
+
+
+@side
+async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    """One way: count what comes."""
+    tally = Tally(channel, job)
+    await network.register_agent(LISTENING, handler=tally.handle)
+    announce(network, channel)
+    await tally.report()
+    await channel.until_ended()
+
+
+@side
+async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    """One way: ``await agent.send`` for each message, then wait until the last is acknowledged."""
+    agent = await network.register_agent(CONNECTING)
+    await network.registry.wait_for_agent(LISTENING, timeout_s=START_S)
+    if job.rules:
+        await network.apply_policy(policy_of(job.rules), timeout_s=START_S)
+    await send_all(network, agent, LISTENING, channel, job)
+
+
+async def send_all(
+    network: zmesh.AgentNetwork, agent: zmesh.Agent, to: int | zmesh.Capability, channel: Channel, job: Job
+) -> None:
+    """Warm up, send the job's messages when the script says so, and tell it how long that took."""
+    await _send_until_delivered(agent, to, bytes(job.size - 1), job.warmup)
+    await channel.wait_async()
+    async with timed(network, job.way) as watch:
+        await _send_until_delivered(agent, to, bytes(job.size), job.count)
+        await channel.wait_async()
+    channel.tell(sent=job.count, first_ns=watch.started_ns, **watch.values())
+
+
+async def _send_until_delivered(agent: zmesh.Agent, to: int | zmesh.Capability, payload: bytes, count: int) -> None:
+    for _ in range(count - 1):
+        await agent.send(to, payload)
+    last = await agent.send(to, payload)
+    await last.delivered(timeout_s=STALL_S)
+
+
+@side
+async def publish(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    """Fan-out: ``await agent.broadcast`` for each message, after warm-ups until every subscriber has heard one."""
+    agent = await network.register_agent(LISTENING)
+    announce(network, channel)
+    go = asyncio.ensure_future(channel.wait_async())
+    while not go.done():
+        await agent.broadcast(bytes(job.size - 1))
+        await asyncio.wait([go], timeout=0.01)
+    payload = bytes(job.size)
+    async with timed(network, job.way) as watch:
+        for _ in range(job.count):
+            await agent.broadcast(payload)
+        await channel.wait_async()
+    channel.tell(sent=job.count, first_ns=watch.started_ns, **watch.values())
+
+
+@side
+async def subscribe(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    """Fan-out: an agent that gets every broadcast."""
+    tally = Tally(channel, job)
+    await network.register_agent(CONNECTING + job.number, handler=tally.handle)
+    await tally.report()
+    await channel.wait_async()
+
+
+@side
+async def echo(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    """Answers every request with its payload."""
+
+    async def handle(message: zmesh.AgentMessage) -> bytes:
+        return message.payload
+
+    await network.register_agent(LISTENING, handler=handle)
+    announce(network, channel)
+    await channel.wait_async()
+
+
+@side
+async def request_one(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    """One request at a time."""
+    agent = await network.register_agent(CONNECTING)
+    await network.registry.wait_for_agent(LISTENING, timeout_s=START_S)
+    await _round_trips(agent, job.size, job.warmup)
+    async with timed(network, job.way) as watch:
+        samples_ns = await _round_trips(agent, job.size, job.count)
+    channel.tell(**latency_values(samples_ns), **watch.values())
+
+
+async def _round_trips(agent: zmesh.Agent, size: int, count: int) -> list[int]:
+    now, payload = time.monotonic_ns, bytes(size)
+    samples_ns = []
+    for _ in range(count):
+        started = now()
+        await agent.request(LISTENING, payload, timeout_s=DEADLINE_S)
+        samples_ns.append(now() - started)
+    return samples_ns
+
+
+@side
+async def request_many(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    """``in_flight`` tasks, each awaiting its own request with its own deadline."""
+    agent = await network.register_agent(CONNECTING)
+    await network.registry.wait_for_agent(LISTENING, timeout_s=START_S)
+    await _request_all(agent, job, job.warmup)
+    async with timed(network, job.way) as watch:
+        answered = await _request_all(agent, job, job.count)
+        elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
+    channel.tell(sent=job.count, received=answered, elapsed_s=elapsed_s, **watch.values())
+
+
+async def _request_all(agent: zmesh.Agent, job: Job, count: int) -> int:
+    payload = bytes(job.size)
+    tasks: list[Awaitable[int]] = [_request_some(agent, payload, share) for share in job.shares(count)]
+    return sum(await asyncio.gather(*tasks))
+
+
+async def _request_some(agent: zmesh.Agent, payload: bytes, count: int) -> int:
+    answered = 0
+    for _ in range(count):
+        try:
+            await agent.request(LISTENING, payload, timeout_s=DEADLINE_S)
+        except zmesh.RequestTimeout:
+            continue  # counted: it is missing from the answered
+        answered += 1
+    return answered
+
+
+ROLES: dict[str, Role] = {
+    "zmesh.receive": receive,
+    "zmesh.send": send,
+    "zmesh.publish": publish,
+    "zmesh.subscribe": subscribe,
+    "zmesh.echo": echo,
+    "zmesh.request_one": request_one,
+    "zmesh.request_many": request_many,
+}

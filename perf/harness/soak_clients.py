@@ -1,0 +1,363 @@
+"""The nodes of ``perf/state_soak.py``, and their clients, which record what they ask and what is answered.
+
+A key is used for ``ROUND_S`` and never written again. So the history falls into parts that can be judged, and what was
+acknowledged early is still looked for at the end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import json
+import os
+import random
+import struct
+import time
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import zmesh
+from harness.runner import Channel, Job, Role, run_on_loop
+from zmesh.state.strong.store import StrongValue, Transaction
+
+# -- the record of each call: a line when it begins, a line when it ends -----------------------------------------------
+
+# Each process has a file of its own, so what it wrote outlives it. A call without an answer has an unknown outcome.
+# Times are of CLOCK_MONOTONIC, which all processes of a machine share.
+
+FILES: Final = "calls-*"
+
+
+def now() -> float:
+    """In microseconds: JSON keeps them exactly."""
+    return time.monotonic_ns() // 1000
+
+
+class Called(NamedTuple):
+    """``seen`` are the times at which it was seen to be still so, for a lock."""
+
+    client: str
+    name: str
+    arguments: list[Any]
+    started_at: float
+    ended_at: float | None
+    result: Any
+    seen: list[float]
+
+
+class Records:
+    """Of one process."""
+
+    def __init__(self, home: Path, name: str) -> None:
+        self._file = os.open(home / FILES.replace("*", name), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+        self._numbers = count()
+
+    def began(self, client: str, name: str, *arguments: Any) -> int:
+        """Before the call is made; its number here."""
+        number = next(self._numbers)
+        self._write("began", number, now(), client, name, arguments)
+        return number
+
+    def ended(self, number: int, result: Any) -> None:
+        """When it has its answer."""
+        self._write("ended", number, now(), result)
+
+    def seen(self, number: int, at: float) -> None:
+        """It was still so then."""
+        self._write("seen", number, at)
+
+    def _write(self, *line: Any) -> None:
+        os.write(self._file, json.dumps(line).encode() + b"\n")
+
+    def close(self) -> None:
+        """No more of it."""
+        os.close(self._file)
+
+
+def calls_in(home: Path) -> Iterator[Called]:
+    """All calls of all processes, each process's in their order."""
+    for path in sorted(home.glob(FILES)):
+        yield from _calls_of(path)
+
+
+def _calls_of(path: Path) -> Iterator[Called]:
+    found: dict[int, Called] = {}
+    for line in path.read_bytes().splitlines(keepends=True):
+        if not line.endswith(b"\n"):
+            break  # its process was killed in the midst of it
+        what, number, at, *rest = json.loads(line)
+        if what == "began":
+            client, name, arguments = rest
+            found[number] = Called(client, name, arguments, at, None, None, [])
+        elif what == "ended":
+            found[number] = found[number]._replace(ended_at=at, result=rest[0])
+        else:
+            found[number].seen.append(at)
+    yield from found.values()
+
+
+# -- a number in a file, guarded by a lock and its fencing tokens ------------------------------------------------------
+
+# The file refuses a token older than the newest that it has seen. The holder of the lock reads the number, then writes
+# it plus one. Two who held the lock at once would write the same number; a writer that was refused has changed nothing.
+
+AGAIN_S: Final = 0.002  # whoever has the file to itself may be stopped: the others' loops go on
+_RECORD: Final = struct.Struct(">QQ?")
+
+
+class Step(NamedTuple):
+    """One access that was let in."""
+
+    token: int
+    number: int
+    is_write: bool
+
+
+class Guarded:
+    """Used by many processes; a line that is there outlives them."""
+
+    def __init__(self, path: Path) -> None:
+        self._file = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
+
+    async def read(self, token: int) -> int | None:
+        """The number; None: refused."""
+        return await self._step(token, None)
+
+    async def write(self, token: int, number: int) -> int | None:
+        """Replace the number; None: refused."""
+        return await self._step(token, number)
+
+    async def _step(self, token: int, number: int | None) -> int | None:
+        while True:
+            try:
+                fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            except BlockingIOError:
+                await asyncio.sleep(AGAIN_S)
+        try:
+            size = os.fstat(self._file).st_size
+            last = Step(*_RECORD.unpack(os.pread(self._file, _RECORD.size, size - _RECORD.size))) if size else None
+            if last is not None and token < last.token:
+                return None
+            present = last.number if last is not None else 0
+            after = present if number is None else number
+            os.write(self._file, _RECORD.pack(token, after, number is not None))
+            return after
+        finally:
+            fcntl.flock(self._file, fcntl.LOCK_UN)
+
+    def close(self) -> None:
+        """No more of it."""
+        os.close(self._file)
+
+
+def steps(path: Path) -> Iterator[Step]:
+    """All that were let in, in order."""
+    data = path.read_bytes() if path.exists() else b""
+    return (Step(*fields) for fields in _RECORD.iter_unpack(data))
+
+
+CLIENTS: Final = 8
+ROUND_S: Final = 5
+KEYS: Final = 4  # of each kind in a round
+PAUSE_S: Final = 0.5  # after a call that has failed: each leaves one whose outcome nobody knows
+THINKING_S: Final = (0.0, 0.02)  # between two calls
+HELD_S: Final = (0.0, 0.3)
+LOCK_TTL_S: Final = 2.0
+LOCK_TIMEOUT_S: Final = 10.0
+TIMEOUT_S: Final = 5.0
+PATIENCE_S: Final = 60.0  # at the end, when all nodes serve
+LOOK_S: Final = 0.5
+VOTERS: Final = 3
+GUARDED, LEADER = "guarded", "leader"  # files in the home
+QUORUM: Final = zmesh.ConsistencyLevel.QUORUM
+
+
+class _Client:
+    """One after the other it asks for something."""
+
+    def __init__(self, network: zmesh.AgentNetwork, name: str, records: Records, guarded: Guarded) -> None:
+        self._network, self._state = network, network.state
+        self._name, self._records, self._guarded = name, records, guarded
+        self._chance = random.Random(name)  # what is asked need not be secret
+        self._written = 0
+        self._seen: dict[str, bytes | None] = {}  # the last value of each key of this round
+        self._work: dict[Callable[[], Awaitable[None]], int] = {
+            self._put: 25,
+            self._get: 25,
+            self._compare_and_set: 15,
+            self._transact: 10,
+            self._put_at_quorum: 10,
+            self._get_at_quorum: 10,
+            self._use_lock: 5,
+        }
+
+    async def run(self, stop: asyncio.Future[None]) -> None:
+        """Until told to stop."""
+        while not stop.done():
+            (work,) = self._chance.choices(list(self._work), list(self._work.values()))
+            try:
+                await work()
+            except zmesh.UsageError:
+                raise
+            except zmesh.NetworkError as error:
+                if isinstance(error, zmesh.InternalError):
+                    raise
+                await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(self._chance.uniform(*THINKING_S))
+
+    def _key(self, kind: str) -> str:
+        return f"{kind}{int(time.monotonic()) // ROUND_S}.{self._chance.randrange(KEYS)}"
+
+    def _value(self) -> str:
+        self._written += 1
+        return f"{self._name}:{self._written}"
+
+    # -- strong keys ---------------------------------------------------------------------------------------------------
+
+    def _strong(self) -> StrongValue:
+        return self._state.strong(self._key("r"), timeout_s=TIMEOUT_S)
+
+    async def _put(self) -> None:
+        key, value = self._strong(), self._value()
+        number = self._records.began(self._name, "put", key.key, value)
+        await key.put(value.encode())
+        self._records.ended(number, None)
+        self._seen = {key.key: value.encode()}
+
+    async def _get(self) -> None:
+        key = self._strong()
+        number = self._records.began(self._name, "get", key.key)
+        found = await key.get()
+        self._records.ended(number, _text(found))
+        self._seen = {key.key: found}
+
+    async def _compare_and_set(self) -> None:
+        key, value = self._strong(), self._value()
+        if key.key not in self._seen:
+            self._seen = {key.key: await key.get()}
+        expected = self._seen[key.key]
+        number = self._records.began(self._name, "compare_and_set", key.key, _text(expected), value)
+        is_set = await key.compare_and_set(expected, value.encode())
+        self._records.ended(number, is_set)
+        self._seen = {key.key: value.encode()} if is_set else {}
+
+    async def _transact(self) -> None:
+        """Read two lists, and append to both."""
+        this_round, element = int(time.monotonic()) // ROUND_S, self._value()
+        keys = [f"t{this_round}.{number}" for number in self._chance.sample(range(KEYS), 2)]
+
+        async def append(transaction: Transaction) -> list[str]:
+            lists = [_text(await transaction.get(key)) or "" for key in keys]
+            for key, before in zip(keys, lists, strict=True):
+                transaction.put(key, f"{before} {element}".strip().encode())
+            return lists
+
+        number = self._records.began(self._name, "transact", keys, element)
+        self._records.ended(number, await self._state.transact(append, timeout_s=TIMEOUT_S))
+
+    # -- quorums -------------------------------------------------------------------------------------------------------
+
+    async def _put_at_quorum(self) -> None:
+        key, value = self._key("q"), self._value()
+        number = self._records.began(self._name, "put", key, value)
+        await self._state.put(key, value.encode(), consistency=QUORUM, timeout_s=TIMEOUT_S)
+        self._records.ended(number, None)
+
+    async def _get_at_quorum(self) -> None:
+        await self.read_at_quorum(self._key("q"), TIMEOUT_S)
+
+    async def read_at_quorum(self, key: str, timeout_s: float) -> None:
+        """What most replicas have."""
+        number = self._records.began(self._name, "get", key)
+        found = await self._state.get(key, consistency=QUORUM, timeout_s=timeout_s)
+        self._records.ended(number, None if found is None else found.data.decode())
+
+    # -- locks ---------------------------------------------------------------------------------------------------------
+
+    async def _use_lock(self) -> None:
+        """Add one to a number, in two steps, for which one needs the lock."""
+        lock = self._network.coordinator.lock("door", ttl_s=LOCK_TTL_S, timeout_s=LOCK_TIMEOUT_S)
+        async with lock:
+            number = self._records.began(self._name, "hold", "door", lock.fencing_token)
+            if (found := await self._guarded.read(lock.fencing_token)) is None:
+                self._records.ended(number, "refused")
+                return
+            await asyncio.sleep(self._chance.uniform(*HELD_S))
+            at = now()
+            if lock.is_held:
+                self._records.seen(number, at)
+            # One that has lost it tries all the same, as one would that was stopped just now: it must be refused.
+            written = await self._guarded.write(lock.fencing_token, found + 1)
+            self._records.ended(number, "refused" if written is None else "written")
+
+    # -- the end -------------------------------------------------------------------------------------------------------
+
+    async def read_all(self, quorum_keys: Sequence[str]) -> None:
+        """Everything that there is, once no faults come any more."""
+        number = self._records.began(self._name, "all")
+        found = await self._state.strong_items(timeout_s=PATIENCE_S)
+        self._records.ended(number, {key: value.decode() for key, value in found.items()})
+        for key in quorum_keys:
+            await self.read_at_quorum(key, PATIENCE_S)
+
+
+def _text(value: bytes | None) -> str | None:
+    return None if value is None else value.decode()
+
+
+# -- a node ------------------------------------------------------------------------------------------------------------
+
+
+def serve(channel: Channel, job: Job) -> None:
+    """One life of a node and of its share of the clients; ``job.count`` is the number of the life."""
+    run_on_loop(job.loop, _serve(channel, job))
+
+
+async def _serve(channel: Channel, job: Job) -> None:
+    home = Path(job.home)
+    config = zmesh.NetworkConfig(
+        mesh="soak",
+        node_id=f"node-{job.number}",
+        home=home,
+        listen=job.listen,
+        bootstrap=tuple(address for address in job.address.split() if address != job.listen),
+        mdns=False,
+    )
+    records, guarded = Records(home, f"{job.number}-{job.count}"), Guarded(home / GUARDED)
+    async with zmesh.AgentNetwork(config) as network:
+        channel.tell(joined=1)
+        make = partial(_Client, network, records=records, guarded=guarded)
+        stop = asyncio.ensure_future(channel.wait_async())
+        names = [f"{number}.{job.count}" for number in range(job.number, CLIENTS, job.subscribers)]
+        noting = asyncio.create_task(_note_leader(network, home / LEADER))
+        await asyncio.gather(*(make(name).run(stop) for name in names))
+        noting.cancel()
+        channel.tell(stopped=1)
+        await channel.wait_async()
+        await make(f"last-{job.number}").read_all((home / "quorum-keys").read_text().split())
+        channel.tell(read=1)
+        await channel.wait_async()
+    records.close()
+    guarded.close()
+
+
+async def _note_leader(network: zmesh.AgentNetwork, path: Path) -> None:
+    """For whoever wants to kill it, once the group has all its voters."""
+    while True:
+        with suppress(zmesh.NetworkError):
+            status = await network.state.strong_status(timeout_s=LOOK_S)
+            if status.role == "leader" and status.node_id == network.node_id and len(status.voters) == VOTERS:
+                beside = path.with_name(f"{path.name}-{os.getpid()}")
+                beside.write_text(status.node_id)
+                beside.replace(path)
+        await asyncio.sleep(LOOK_S)
+
+
+ROLES: dict[str, Role] = {
+    "soak.state": serve,
+}

@@ -1,0 +1,169 @@
+"""A mesh of whole nodes on loopback, for ``whole_nodes.py``: each an ``AgentNetwork`` with its own keys and an agent.
+
+The processes are forked from the script, so they have imported zmesh already. Each runs its nodes on one event loop,
+and carries out orders: an order is an async function of this module or the script, which gets the process's ``Host``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import os
+import signal
+import sys
+import time
+import traceback
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from multiprocessing import Pipe
+from multiprocessing.connection import Connection
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, Final
+
+import zmesh
+from harness.runner import SideFailed
+from zmesh.node.real_environment import take_identity
+from zmesh.state.lazy_start import load_state
+
+PATIENCE_S: Final = 600.0  # for one order
+ENROLLED_AT_ONCE: Final = 4  # processes
+HEARD: Final = b"to all"
+
+Order = Callable[..., Awaitable[Any]]
+
+
+class Host:
+    """The nodes of one process, by number. Node ``n`` has the agent ``n + 1``, and node 0 has founded the mesh."""
+
+    def __init__(self, numbers: Sequence[int], home: Path, settings: Mapping[str, Any]) -> None:
+        self.configs = {
+            number: zmesh.NetworkConfig(home=home / str(number), node_id=f"node-{number}", mdns=False, **settings)
+            for number in numbers
+        }
+        self.networks: dict[int, zmesh.AgentNetwork] = {}
+        self.agents: dict[int, zmesh.Agent] = {}
+        self.heard = {number: asyncio.Event() for number in numbers}
+
+    async def start(self, number: int) -> None:
+        def answer(message: zmesh.AgentMessage) -> bytes:
+            if message.payload == HEARD:
+                self.heard[number].set()
+            return message.payload
+
+        network = self.networks[number] = zmesh.AgentNetwork(self.configs[number])
+        await network.join_network()
+        self.agents[number] = await network.register_agent(number + 1, ["echo"], answer)
+
+
+async def found(host: Host, nodes: int) -> tuple[str, str]:
+    """Start node 0. Returns its address, and a join string for all others."""
+    await host.start(0)
+    return host.networks[0].info().addresses[0], host.networks[0].invite(machines=nodes)
+
+
+async def enrol(host: Host, address: str, join: str) -> None:
+    """Give each node its keys and certificate, as its machine would have them from an earlier start."""
+    for number, config in host.configs.items():
+        take_identity(config.with_changes(join=join)).release()
+        host.configs[number] = config.with_changes(bootstrap=(address,))
+
+
+async def _serve(pipe: Connection, numbers: Sequence[int], home: Path, settings: Mapping[str, Any]) -> None:
+    host, asked = Host(numbers, home, settings), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    while True:
+        loop.add_reader(pipe.fileno(), asked.set)
+        await asked.wait()
+        loop.remove_reader(pipe.fileno())
+        asked.clear()
+        order, arguments = pipe.recv()
+        pipe.send(await order(host, *arguments))
+
+
+class WholeMesh:
+    """The processes of a mesh. The first has only the founder, and the last only one node, which can be killed."""
+
+    def __init__(self, nodes: int) -> None:
+        self.nodes = nodes
+        self.pipes: dict[int, Connection] = {}  # by process id
+
+    def fork(self, numbers: Sequence[int], home: Path, settings: Mapping[str, Any]) -> None:
+        ours, theirs = Pipe()
+        if pid := os.fork():
+            theirs.close()
+            self.pipes[pid] = ours
+            return
+        try:
+            for pipe in (ours, *self.pipes.values()):
+                pipe.close()
+            if len(numbers) > 1:  # as docs/operate.md advises for many nodes in one process
+                sys.setswitchinterval(0.2)
+                gc.set_threshold(100_000)
+            zmesh.run(_serve(theirs, numbers, home, settings))
+        except EOFError:
+            pass  # the script has ended
+        except BaseException:  # noqa: BLE001 - a forked process must not return into the script
+            traceback.print_exc()
+        finally:
+            os._exit(1)
+
+    def ask(self, order: Order, *arguments: object, among: Sequence[int] | None = None) -> list[Any]:
+        """Have all processes, or those ``among``, carry out an order at once. Returns their answers."""
+        pipes = [self.pipes[pid] for pid in (self.pipes if among is None else among)]
+        until = time.monotonic() + PATIENCE_S
+        try:
+            for pipe in pipes:
+                pipe.send((order, arguments))
+            if not all(pipe.poll(max(0.0, until - time.monotonic())) for pipe in pipes):
+                raise SideFailed(f"a process has not finished '{order.__name__}' within {PATIENCE_S:g} s")
+            return [pipe.recv() for pipe in pipes]
+        except (EOFError, OSError):
+            raise SideFailed(f"a process has ended during '{order.__name__}'") from None
+
+    def kill(self, pid: int) -> None:
+        os.kill(pid, signal.SIGKILL)
+        os.waitpid(pid, 0)
+        self.pipes.pop(pid).close()
+
+    def cpu_ms(self) -> dict[str, float]:
+        """The processor time so far, of the event loops, of libzmq's threads, and of all threads."""
+        used: dict[str, float] = defaultdict(float)
+        for pid in self.pipes:
+            used["all"] += time.clock_gettime_ns(~pid << 3 | 2) / 1e6  # the clock of clock_getcpuclockid(3)
+            for thread in Path(f"/proc/{pid}/task").iterdir():
+                with contextlib.suppress(OSError):  # the thread has ended
+                    is_zeromq = (thread / "comm").read_text().startswith("ZMQ")
+                    name = "loop" if thread.name == str(pid) else "libzmq" if is_zeromq else "other"
+                    used[name] += int((thread / "schedstat").read_text().split()[0]) / 1e6
+        return used
+
+    def pss_mb(self) -> float:
+        """The memory of all processes, with shared pages divided among those that share them."""
+        lines = (line for pid in self.pipes for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines())
+        return sum(int(line.split()[1]) for line in lines if line.startswith("Pss:")) / 1024
+
+
+@contextlib.contextmanager
+def enrolled(nodes: int, per_process: int, settings: Mapping[str, Any]) -> Iterator[WholeMesh]:
+    """A mesh whose founder runs, and whose other nodes have their keys and have not started."""
+    load_state()
+    gc.freeze()
+    mesh = WholeMesh(nodes)
+    between = range(1, nodes - 1)
+    shared = [between[at : at + per_process] for at in range(0, len(between), per_process)]
+    with TemporaryDirectory() as home:
+        try:
+            for numbers in ((0,), *shared, (nodes - 1,)):
+                mesh.fork(numbers, Path(home), settings)
+            founder, *others = mesh.pipes
+            (invitation,) = mesh.ask(found, nodes, among=[founder])
+            for at in range(0, len(others), ENROLLED_AT_ONCE):
+                mesh.ask(enrol, *invitation, among=others[at : at + ENROLLED_AT_ONCE])
+            yield mesh
+        finally:
+            for pid in mesh.pipes:
+                os.kill(pid, signal.SIGKILL)  # all at once, so that none mourns the others
+            for pid in list(mesh.pipes):
+                mesh.kill(pid)

@@ -1,0 +1,74 @@
+"""The forms of functions on the live page, in a real browser."""
+
+import json
+from collections.abc import Iterator
+
+import pytest
+from playwright.sync_api import Page, expect
+
+from tests.gateway.support.browsers import PATIENCE_MS, page_of_node
+from tests.gateway.support.shop import FUNCTIONS
+from tests.gateway.support.strange_agent import SCRIPT
+
+pytestmark = pytest.mark.system
+
+expect.set_options(timeout=PATIENCE_MS)
+
+
+async def open_shop(network):
+    for function in FUNCTIONS:
+        await network.serve(function)
+    await network.register_agent(metadata={"kind": "poser", "note": "ends\u2028a line in JavaScript"})
+
+
+@pytest.fixture(scope="module")
+def page(tmp_path_factory) -> Iterator[Page]:
+    with page_of_node(tmp_path_factory.mktemp("shop"), open_shop) as window:
+        window.get_by_role("tab", name="Functions").click()
+        yield window
+
+
+def call(page, function, **typed):
+    page.locator(f'#function-list [data-name="{function}"]').click()
+    for name, text in typed.items():
+        page.get_by_label(name, exact=True).fill(text)
+    page.keyboard.press("Control+Enter")
+
+
+def test_each_value_arrives_as_it_was_typed(page):
+    page.locator('#function-list [data-name="label"]').press("Enter")
+    for keys in ("007", "9007199254740993", "l", " ", "yes"):
+        page.keyboard.type(keys)
+        page.keyboard.press("Tab")
+    page.keyboard.press("Enter")
+    expect(page.locator("#outcome")).to_contain_text("Done")
+    made = json.loads(page.locator("#outcome pre").inner_text())
+    assert made == {"name": "007", "number": 2**53 + 1, "size": "large", "is_gift": True, "note": "yes"}
+
+
+def test_a_wrong_argument_is_marked_at_its_field(page):
+    lines = page.get_by_label("lines", exact=True)
+    for typed, complaint in (("[", "not JSON"), ('[{"item": "jam", "count": 0}]', "lines[0].count: expected")):
+        call(page, "shop.reserve", lines=typed)
+        expect(page.locator(".field .bad")).to_contain_text(complaint)
+        expect(lines).to_be_focused()
+        expect(lines).to_have_attribute("aria-invalid", "true")
+    call(page, "shop.reserve", lines='[{"item": "tea"}]')
+    expect(page.locator("#outcome").get_by_role("alert")).to_have_text("OutOfStock: no tea")
+
+
+def test_items_and_progress_are_shown_as_text_until_the_call_is_cancelled(page):
+    call(page, "spell", words=json.dumps([SCRIPT, "x" * 200, "wait"]))
+    expect(page.locator("#outcome pre")).to_have_text(SCRIPT + "x" * 200)
+    expect(page.locator("#outcome").get_by_role("status")).to_have_text("50 %: half")
+    expect(page.locator("#function-text")).to_have_text(SCRIPT)
+    assert page.locator("main img").count() == 0
+    assert page.evaluate("document.documentElement.scrollWidth <= window.innerWidth")
+    page.get_by_role("button", name="Cancel").click()
+    expect(page.locator("#outcome")).to_contain_text("Cancelled")
+    expect(page.get_by_role("button", name="Call", exact=True)).to_be_focused()
+
+
+def test_metadata_does_not_pass_for_the_name_of_an_agent(page):
+    expect(page.locator("#detail")).to_contain_text("shop.reserve")
+    expect(page.locator("#detail")).not_to_contain_text("poser")

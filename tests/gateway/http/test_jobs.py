@@ -1,0 +1,244 @@
+"""Jobs over HTTP, and whose they are."""
+
+import asyncio
+import json
+
+from prometheus_client import CollectorRegistry, generate_latest
+
+from tests.gateway.http.test_rest import check
+from tests.gateway.support.office import FUNCTIONS, double, report
+from tests.gateway.support.simulated import at_desk
+from tests.gateway.test_doors import MOMENT_S, Attempt, policy, with_store
+from tests.gateway.test_metrics import samples
+from zmesh.gateway.metrics import MeshCollector
+from zmesh.tools.framework.context import CommandContext
+from zmesh.tools.node import run_line
+
+TIDES, YES = {"topic": "tides"}, {"is_approved": True}
+USES = [("GET", "/result"), ("GET", "/arguments"), ("POST", "/answer"), ("POST", "/cancel"), ("POST", "/retry")]
+LOOKS = [("GET", ""), ("GET", "/steps"), ("GET", "/events")]
+
+
+async def open_office(desk):
+    served = [await desk.network.serve(function) for function in FUNCTIONS]
+    await desk.network.remote(double).spawn_as("first", 1)  # creates the store
+    await asyncio.sleep(5.0)
+    return served
+
+
+def client(desk, name=None, *may, **terms):
+    """A function that calls with a new token, and returns the status and the JSON of the answer."""
+    token = desk.token(name, may=may, **terms)
+
+    async def call(method, path, body=None):
+        status, content = await desk.call(
+            method, f"/v1/{path}", token, b"" if body is None else json.dumps(body).encode()
+        )
+        await asyncio.sleep(MOMENT_S)
+        return status, json.loads(content)
+
+    call.token = token
+    return call
+
+
+async def ids(call, query=""):
+    return [job["id"] for job in (await call("GET", f"jobs?{query}"))[1]]
+
+
+@at_desk
+async def test_a_job_is_started_once_watched_answered_and_read_as_the_description_says(desk):
+    await open_office(desk)
+    anna = client(desk, "anna", "ask report")
+    description = json.loads((await desk.call("GET", "/openapi.json", anna.token))[1])
+
+    async def described(operation, method, path, body=None):
+        status, answer = await anna(method, path, body)
+        check(description, operation, status, "application/json", answer)
+        return answer
+
+    spawned = [await described("spawn_report", "POST", "jobs/report?id=one", TIDES) for _ in range(2)]
+    assert [(job["id"], job["is_new"]) for job in spawned] == [("anna:one", True), ("anna:one", False)]
+    watch = desk.begin("GET", "/v1/jobs/report/one/events", anna.token)
+    assert (await watch.status(), (await watch.event())[1]["question"]) == (200, "Print the report on tides?")
+    (job,) = await described("jobs", "GET", "jobs?state=asking")
+    assert await described("job_arguments", "GET", "jobs/report/anna:one/arguments") == TIDES
+    answer = f"jobs/report/one/answer?question_id={job['question_id']}"
+    status, problem = await anna("POST", answer, YES | {"copies": 0})
+    assert (status, "copies" in problem["text"]) == (422, True), problem
+    await described("answer_job", "POST", answer, YES | {"copies": 2})
+    assert await described("result_of_report", "GET", "jobs/report/one/result") == ["on tides"] * 2
+    assert [step["kind"] for step in await described("job_steps", "GET", "jobs/report/one/steps")] == ["step", "input"]
+    events = [await watch.event()]
+    while events[-1][0] != "end":
+        events.append(await watch.event())
+    assert events[-2][1]["state"] == "done"
+    await watch.part()
+    await watch.task
+
+
+@at_desk
+async def test_each_way_in_which_a_job_goes_wrong_has_its_status(desk):
+    await open_office(desk)
+    anna = client(desk, "anna")
+    for method, path, body, status, error in (
+        ("POST", "jobs/reprot", TIDES, 404, "UnknownFunction"),
+        ("POST", "jobs/plain", None, 400, "UsageError"),
+        ("POST", "jobs/report", {"topic": 1}, 422, "InvalidArguments"),
+        ("POST", "jobs/report?id=", TIDES, 400, "UsageError"),
+        ("POST", "jobs/report", {"topic": "x" * 600_000}, 413, "MessageTooLarge"),
+        ("GET", "jobs?before=nonsense", None, 400, "UsageError"),
+        ("GET", "jobs/report/one", None, 404, "UnknownJob"),
+        ("POST", "jobs/report?id=one", TIDES, 202, None),
+        ("GET", "jobs/report/one/result?timeout_s=1", None, 504, "RequestTimeout"),
+        ("POST", "jobs/report/one/retry", None, 409, "WrongJobState"),
+        ("POST", "jobs/report/one/answer?question_id=other", YES, 409, "WrongJobState"),
+        ("POST", "jobs/report/one/cancel", None, 200, None),
+        ("GET", "jobs/report/one/result", None, 409, "JobCancelled"),
+        ("POST", "jobs/report/one/retry", None, 200, None),
+        ("POST", "jobs/report/one/answer", {"is_approved": False}, 200, None),
+        ("GET", "jobs/report/one/result", None, 502, "HandlerFailed"),
+    ):
+        found, answer = await anna(method, path, body)
+        assert (found, answer.get("error")) == (status, error), (path, answer)
+    counted = samples((await desk.call("GET", "/metrics", anna.token))[1])
+    assert (counted["zmesh_jobs_done_total"], counted["zmesh_jobs_failed_total"]) == (1, 1)
+
+
+@at_desk
+async def test_the_jobs_of_others_do_not_exist_for_a_token(desk):
+    await open_office(desk)
+    anna, bert = client(desk, "anna", "ask report"), client(desk, "bert", "ask report")
+
+    async def all_that_bert_learns(job_id):
+        answers = [await bert(method, f"jobs/report/{job_id}{path}", YES) for method, path in LOOKS + USES]
+        assert {status for status, _ in answers} == {404}
+        return json.dumps([*answers, await ids(bert, f"id={job_id}"), await ids(bert)]).replace(job_id, "ID")
+
+    nothing = await all_that_bert_learns("anna:one")
+    await desk.network.remote(report).spawn_as("order-7", "tides")
+    made = [(await anna("POST", f"jobs/report{query}", TIDES))[1]["id"] for query in ("?id=one", "")]
+    for job_id in (*made, "order-7"):
+        assert await all_that_bert_learns(job_id) == nothing
+    for job_id in ("one", "anna:one", made[1], "order-7"):
+        assert (await bert("POST", f"jobs/report?id={job_id}", TIDES))[1]["is_new"]
+    assert await ids(anna, "state=asking") == made[::-1]
+
+
+@at_desk
+async def test_jobs_pass_to_the_next_token_of_a_name_unless_nobody_has_chosen_that_name(desk):
+    await open_office(desk)
+    for given, name, count in (("anna", "anna", 1), (None, "token-1", 0)):
+        await client(desk, given, "ask report")("POST", "jobs/report", TIDES)
+        desk.revoke(name)
+        assert len(await ids(client(desk, given, "ask report"))) == count
+
+
+@at_desk
+async def test_an_operator_sees_all_jobs_and_uses_those_of_the_functions_that_it_may_ask(desk):
+    await open_office(desk)
+    await client(desk, "anna", "ask report")("POST", "jobs/report?id=one", TIDES)
+    looker, operator = client(desk, "looker", "administer"), client(desk, "operator", "administer", "ask report")
+    assert await ids(looker, "count=1") == await ids(looker, "id=anna:one") == ["anna:one"]
+    assert (await looker("GET", "jobs/report/anna:one/steps"))[0] == 200
+    assert {(await looker(method, f"jobs/report/anna:one{path}", YES))[0] for method, path in USES} == {403}
+    assert (await operator("POST", "jobs/report/anna:one/answer", YES))[0] == 200
+    assert await operator("GET", "jobs/report/anna:one/result") == (200, ["on tides"])
+
+
+@at_desk
+async def test_lists_and_watches_lose_what_a_new_policy_forbids(desk):
+    await open_office(desk)
+    anna, bert = client(desk, "anna", roles=["guest"]), client(desk, "bert", roles=["guest"])
+    await anna("POST", "jobs/report?id=one", TIDES)
+    for number in range(3):
+        await anna("POST", "jobs/double", {"number": number})
+    async with (
+        Attempt(desk, "http", anna.token, "GET /v1/jobs/", "report/anna:one/events") as own,
+        Attempt(desk, "http", bert.token, "GET /v1/jobs/", "report/anna:one/events") as other,
+        Attempt(desk, "http", bert.token, "GET /v1/jobs/", "report/anna:one/result") as result,
+    ):
+        await desk.network.apply_policy(policy("guest", ["ask report"]))
+        await asyncio.sleep(MOMENT_S)
+        assert [each.is_refused for each in (own, other, result)] == [False, True, True]
+    assert await ids(anna, "count=2") == ["anna:one"]
+
+
+@at_desk
+async def test_metrics_and_the_doctor_name_jobs_that_no_worker_can_take(desk):
+    served, *_ = await open_office(desk)
+    anna = client(desk, "anna")
+    await anna("POST", "jobs/report", TIDES)
+    context = CommandContext(desk.network, 5.0, print, agent=await desk.network.register_agent())
+    for without in (0, 1):
+        found = samples((await desk.call("GET", "/metrics", anna.token))[1])
+        assert (found["zmesh_jobs_without_worker report"], found["zmesh_job_workers report"]) == (without, 1 - without)
+        assert found["zmesh_jobs report asking"] + found["zmesh_jobs report queued"] == 1
+        lines = (await run_line(context, "doctor")).lines
+        assert lines.count("!!  no worker can take the 1 open job of report") == without
+        await served.close()
+        await asyncio.sleep(5.0)
+    assert "NAME=VALUE" in (await run_line(context, "call --spawn report tides")).lines[0]
+    await run_line(context, "call report topic=007 --id later")
+    assert await anna("GET", "jobs/report/later/arguments") == (200, {"topic": "007"})
+    assert "no worker takes" in (await run_line(context, "jobs show later")).lines[3]
+
+
+@at_desk
+async def test_the_live_page_is_told_of_jobs_without_a_worker_and_only_operators_whose_they_are(desk):
+    served, *_ = await open_office(desk)
+    operator, bob = client(desk), client(desk, "bob", "ask double")
+
+    async def told(who):
+        live = desk.begin("GET", "/v1/live", who.token)
+        assert await live.status() == 200
+        _, view = await live.event()
+        live.task.cancel()
+        await asyncio.wait([live.task])
+        return view["jobs_without_worker"]
+
+    await operator("POST", "jobs/report", TIDES)
+    assert await told(operator) == []
+    await served.close()
+    await asyncio.sleep(5.0)
+    ((named,), (withheld,)) = await told(operator), await told(bob)
+    assert ("report" in named["reason"], "report" in str(withheld)) == (True, False)
+
+
+@at_desk
+async def test_the_right_to_all_keys_is_none_to_jobs(desk):
+    await open_office(desk)
+    for _ in range(6):  # several pages of the store
+        await desk.network.remote(report).spawn("x" * 400_000)
+    for key in ("a", "\N{EURO SIGN}"):  # before and after those of jobs
+        await desk.network.state.strong(key).put(b"1")
+    reader = client(desk, "reader", "read >", "write >")
+    assert [each["key"] for each in (await reader("GET", "state?strong=true"))[1]] == ["a", "\N{EURO SIGN}"]
+    assert await reader("GET", "state?strong=true&prefix=~job/") == (200, [])
+    for method in ("GET", "DELETE"):
+        assert (await reader(method, "state/~job/double/status/first?strong=true"))[0] == 400
+
+
+@with_store
+async def test_a_watch_ends_when_the_machine_of_the_gateway_loses_its_right(desk):
+    await asyncio.sleep(5.0)
+    await open_office(desk)
+    anna = client(desk, "anna")
+    await anna("POST", "jobs/report?id=one", TIDES)
+    async with (
+        Attempt(desk, "http", anna.token, "GET /v1/jobs/", "report/one/events") as watch,
+        Attempt(desk, "http", anna.token, "GET /v1/jobs/", "report/one/result") as result,
+    ):
+        await desk.network.apply_policy(policy("desk", ["ask double"]))
+        await asyncio.sleep(MOMENT_S)
+        assert (watch.is_refused, result.is_refused) == (True, True), (watch.text, result.text)
+    assert await ids(anna) == ["first"]
+
+
+@at_desk
+async def test_a_collector_in_the_loop_has_the_numbers_of_jobs_from_its_second_scrape_on(desk):
+    await open_office(desk)
+    registry = CollectorRegistry()
+    registry.register(MeshCollector(desk.network))
+    for count in (None, 1):
+        assert samples(generate_latest(registry)).get("zmesh_jobs double done") == count
+        await asyncio.sleep(MOMENT_S)

@@ -1,0 +1,82 @@
+"""What the live page is told: the mesh as it is, once a second, and who leads and holds what."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+from pathlib import Path
+
+import jsonschema
+
+from tests.gateway.http.test_rest import described, events
+from tests.gateway.support.gateways import gateway
+from tests.support.real_meshes import Mesh, in_loop
+from zmesh.gateway.services.mesh_view import Observer
+
+
+@in_loop
+async def test_rates_and_queues_of_all_nodes_are_told(tmp_path: Path) -> None:
+    async with Mesh(tmp_path / "home") as mesh:
+        a, b = await mesh.pair()
+        busy = asyncio.Event()
+
+        async def handler(_: object) -> None:
+            await busy.wait()
+
+        await b.register_agent(9, ["work"], handler)
+        seven = await a.register_agent(7)
+        await a.registry.wait_for_agent(9)
+        for _ in range(5):
+            await seven.send(9, b"work")
+        views = Observer(a).views()
+        async for view in views:
+            (agent,) = [each for each in view.agents if each.info.agent_id == 9]
+            node = next(each for each in view.nodes if each.info.node_id == "b")
+            if node.rates is not None:
+                break
+        assert (agent.waiting, node.rates.waiting, len(view.nodes)) == (5, 5, 2)
+        assert view.status.is_whole
+        assert {way[:2] for way in view.traffic} == {("a", "b"), ("b", "a")}  # the questions of the observer
+        busy.set()
+        await views.aclose()
+
+
+@in_loop
+async def test_one_look_is_enough_for_all_who_watch(tmp_path: Path) -> None:
+    async with Mesh(tmp_path / "home") as mesh:
+        observer = Observer(await mesh.node("a"))
+        one, other = observer.views(), observer.views()
+        first, second = await asyncio.gather(anext(one), anext(other))
+        assert first is second
+        await one.aclose()
+        await other.aclose()
+
+
+@in_loop
+async def test_views_come_as_events_that_the_description_knows(tmp_path: Path) -> None:
+    async with gateway(tmp_path) as (_, client):
+        description = await described(client)
+        content = description["paths"]["/v1/live"]["get"]["responses"]["200"]["content"]["text/event-stream"]
+        async with client.get("/v1/live") as answer:
+            name, view = await anext(events(answer))
+        assert (name, view["node_id"], view["nodes"][0]["rates"]) == ("mesh", "desk", None)
+        jsonschema.validate(view, {**content["x-events"]["mesh"], "components": description["components"]})
+
+
+@in_loop
+async def test_who_leads_and_who_holds_a_lock_is_told(tmp_path: Path) -> None:
+    async with gateway(tmp_path) as (network, client):
+        async with client.get("/v1/leaders") as answer:
+            assert (await answer.json())["holders"] == []  # and asking has not begun a strong store
+        coordinator = network.coordinator
+        async with (
+            coordinator.lock("printer"),
+            coordinator.leader("trainers").lead(b"me"),
+            client.get("/v1/leaders") as answer,
+        ):
+            found = await answer.json()
+        assert (found["strong"]["leader"], found["holders"][0]["node_id"]) == ("desk", "desk")
+        assert [(each["kind"], each["name"], base64.b64decode(each["value"])) for each in found["holders"]] == [
+            ("lock", "printer", b""),
+            ("leader", "trainers", b"me"),
+        ]

@@ -1,0 +1,85 @@
+"""Chromium, as people open the gateway's pages in it."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import threading
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+from playwright.sync_api import Browser, ConsoleMessage, Page, sync_playwright
+
+from tests.gateway.support.gateways import gateway, new_token
+from zmesh import AgentNetwork
+
+FLAGS: Final = (
+    *("--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking"),
+    *("--disable-component-update", "--disable-sync", "--no-sandbox"),  # the last one since tests may run as root
+)
+PATIENCE_MS: Final = 60_000
+
+
+@contextmanager
+def chromium() -> Iterator[Browser]:
+    """A browser without a window. Skips the test where there is none."""
+    path = shutil.which("chromium")
+    if path is None:
+        pytest.skip("there is no chromium here: apt-get install chromium")
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=path, args=list(FLAGS))
+        try:
+            yield browser
+        finally:
+            browser.close()
+
+
+@contextmanager
+def opened(browser: Browser, **settings: Any) -> Iterator[Page]:
+    """A page in a window of its own, which fails the test for any error that a developer would see."""
+    errors: list[str] = []
+
+    def note(message: ConsoleMessage) -> None:
+        is_answer = message.text.startswith("Failed to load resource")  # a status from 400 on, which the page explains
+        if message.type in ("error", "warning") and not is_answer:
+            errors.append(message.text)
+
+    context = browser.new_context(**{"reduced_motion": "reduce"} | settings)  # without a GPU, motion is slow
+    context.set_default_timeout(PATIENCE_MS)
+    page = context.new_page()
+    page.on("console", note)
+    page.on("pageerror", lambda error: errors.append(str(error)))
+    try:
+        yield page
+    finally:
+        context.close()
+    assert errors == [], f"the page has errors: {errors}"
+
+
+@contextmanager
+def page_of_node(home: Path, prepare: Callable[[AgentNetwork], Awaitable[None]]) -> Iterator[Page]:
+    """The live page of a node that runs in a thread, at the width of a phone."""
+    link, ended = Future(), Future()
+
+    async def serve():
+        # A pool that grows during a test would look like a thread that the test has left open.
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        await asyncio.to_thread(int)
+        async with gateway(home) as (network, client), client.get("/health") as health:
+            await prepare(network)
+            link.set_result(f"{health.url.with_path('/')}#{new_token(network)}")
+            await asyncio.wrap_future(ended)
+
+    node = threading.Thread(target=lambda: asyncio.run(serve()))
+    node.start()
+    try:
+        with chromium() as browser, opened(browser, viewport={"width": 360, "height": 740}) as window:
+            window.goto(link.result(PATIENCE_MS / 1000))
+            yield window
+    finally:
+        ended.set_result(None)
+        node.join()

@@ -1,0 +1,100 @@
+"""Payloads of POST and POST_NOTE records: the vectors of its page, and what is refused."""
+
+from __future__ import annotations
+
+import msgpack
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from tests.support.wire.sent import post_as_sent
+from tests.support.wire.vectors import accepted
+from zmesh.errors import ProtocolViolation
+from zmesh.messaging.protocol.frames import (
+    HandledNote,
+    Post,
+    PostedMessage,
+    PostNote,
+    StreamNote,
+    decode_post,
+    decode_post_note,
+    encode_post,
+)
+
+JOURNAL = bytes(range(16))
+DECODERS = {"post": decode_post, "note": decode_post_note}
+
+NUMBERS = st.integers(1, (1 << 63) - 1)
+AGENTS = st.integers(0, (1 << 64) - 1)
+MESSAGES = st.builds(
+    PostedMessage,
+    AGENTS,
+    st.integers(0, 3),
+    NUMBERS,
+    st.integers(0, (1 << 63) - 1),
+    AGENTS,
+    st.integers(0, 5),
+    st.integers(-(1 << 63), (1 << 63) - 1),
+    st.integers(0, (1 << 32) - 1),
+    st.text(st.characters(codec="utf-8"), max_size=200),
+    st.binary(max_size=100),
+)
+STREAMS = st.lists(st.builds(StreamNote, AGENTS, st.integers(0, 3), st.integers(0, (1 << 63) - 1)), max_size=4)
+
+
+VECTORS = accepted("07-durable")
+
+
+def test_the_page_has_its_vectors() -> None:
+    assert VECTORS.keys() == DECODERS.keys()
+
+
+@pytest.mark.parametrize("name", DECODERS)
+def test_vectors(name: str) -> None:
+    data, meaning = VECTORS[name]
+    assert msgpack.unpackb(data) == meaning
+    assert msgpack.packb(meaning) == data
+    said = DECODERS[name](data)
+    said = post_as_sent(said) if isinstance(said, Post) else said
+    assert msgpack.unpackb(msgpack.packb(msgspec.to_builtins(said, builtin_types=(bytes,)))) == meaning
+    assert encode_post(said) == data
+
+
+@given(st.lists(MESSAGES, min_size=1, max_size=5))
+def test_every_post_comes_back(messages: list[PostedMessage]) -> None:
+    post = Post(JOURNAL, messages)
+    assert post_as_sent(decode_post(encode_post(post))) == post
+
+
+@given(STREAMS, STREAMS, st.lists(st.builds(HandledNote, AGENTS, st.integers(0, 3), NUMBERS, st.just("handled"))))
+def test_every_note_comes_back(kept: list[StreamNote], gaps: list[StreamNote], handled: list[HandledNote]) -> None:
+    note = PostNote(JOURNAL, kept, gaps, handled)
+    assert decode_post_note(encode_post(note)) == note
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        Post(JOURNAL, []),
+        Post(b"short", [PostedMessage(1, 1, 1, 0, 1, 1, 0, 0, "", b"")]),
+        Post(JOURNAL, [PostedMessage(1, 4, 1, 0, 1, 1, 0, 0, "", b"")]),
+        Post(JOURNAL, [PostedMessage(1, 1, 0, 0, 1, 1, 0, 0, "", b"")]),
+        Post(JOURNAL, [PostedMessage(1, 1, 1, -1, 1, 1, 0, 0, "", b"")]),
+        Post(JOURNAL, [PostedMessage(1, 1, 1, 0, 1, 12, 0, 0, "", b"")]),
+        Post(JOURNAL, [PostedMessage(1, 1, 1, 0, 1, 1, 0, 1 << 32, "", b"")]),
+        Post(JOURNAL, [PostedMessage(1, 1, 1, 0, 1, 1, 0, 0, "x" * 201, b"")]),
+    ],
+)
+def test_what_breaks_a_limit_is_refused(wrong: Post) -> None:
+    with pytest.raises(ProtocolViolation, match=r"."):
+        decode_post(encode_post(wrong))
+
+
+@given(st.binary(max_size=200))
+def test_no_bytes_raise_anything_else(data: bytes) -> None:
+    for decode in DECODERS.values():
+        try:
+            decode(data)
+        except ProtocolViolation as violation:
+            assert violation.reason == "malformed_post"  # noqa: PT017  # most bytes are none, and some are

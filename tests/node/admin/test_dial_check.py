@@ -1,0 +1,83 @@
+"""Whom a node asks to dial back, and what ``zmesh doctor`` makes of the answers."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from types import SimpleNamespace
+
+from zmesh import DialCheck, Incident, NetworkConfig, NodeInfo, NodeStatus
+from zmesh.base.records import NodeRecord, RelayPart, Via
+from zmesh.node.admin.connectivity import check_dialling
+from zmesh.testing import World, direct
+from zmesh.tools.commands.doctor import dial_findings, members, relay_findings
+
+
+def record(name: str, **fields: object) -> NodeRecord:
+    fields = {"relay_part": RelayPart.OFFERS} | fields
+    return NodeRecord(name, 1, 1, b"", name.partition("/")[0], ("10.0.0.1",), 7650, 7651, 7652, 7653, **fields)
+
+
+def checked(own: NodeRecord, *others: NodeRecord) -> DialCheck:
+    async def ask_to_dial(name: str) -> str:
+        await asyncio.sleep(100 if name == "mute" else 0)
+        return "nothing answers" if name == "server" else ""
+
+    return direct(World(0), check_dialling(own, [own, *others], SimpleNamespace(ask_to_dial=ask_to_dial), 5.0))
+
+
+def test_one_node_of_three_other_machines_is_asked_and_the_relay_is_among_them() -> None:
+    others = [*map(record, ("laptop/2", "desk", "desk/2", "mute", "nas", "server")), record("a", client=True)]
+    assert checked(record("laptop", via=(Via("server", 8, 1),)), *others) == DialCheck(
+        reached_by=("desk",), failures={"server": "nothing answers"}, unanswered=("mute",), outdated=()
+    )
+
+
+def test_all_members_of_an_earlier_version_are_named_once_a_node_is_relayed() -> None:
+    names = [f"old{number:02}" for number in range(40)]
+    check = checked(record("own"), *(record(name, relay_part=RelayPart.UNKNOWN) for name in names))
+    assert (check.reached_by, check.unanswered) == ((), ())
+
+    def laptop(*relays: str) -> NodeInfo:
+        place = {"address": "", "port": 0, "incarnation": 1, "last_heartbeat": 1}
+        return NodeInfo(node_id="laptop", status=NodeStatus.ACTIVE, relays=relays, **place)
+
+    assert relay_findings([laptop()], check.outdated) == []
+    (finding,) = relay_findings([laptop("server")], check.outdated)
+    assert (finding.is_well, finding.advice) == (False, f"update {', '.join(names)}")
+
+
+def test_doctor_calls_only_a_proven_way_ok() -> None:
+    check = DialCheck(reached_by=("desk",), failures={"a": "closed", "b": "closed"}, unanswered=("c",), outdated=())
+    findings = dial_findings(check, SimpleNamespace(is_client=False, relays=("a",)), served=["a"])
+    assert [(each.text.split()[0], each.is_well) for each in findings] == [
+        ("desk", True),
+        ("a", True),
+        ("b", False),
+        ("c", None),
+    ]
+    assert findings[1].text == "a cannot dial this node (closed), and reaches it through the relay of a"
+
+
+def listed(name: str, status: NodeStatus = NodeStatus.ACTIVE, **fields: object) -> NodeInfo:
+    return NodeInfo(
+        node_id=name, status=status, address="10.0.0.1", port=7650, incarnation=1, last_heartbeat=1, **fields
+    )
+
+
+def test_doctor_names_this_nodes_relays_once_all_are_gone() -> None:
+    laptop, gone = listed("laptop", is_self=True, relays=("server", "spare")), listed("server", NodeStatus.DISCONNECTED)
+    assert relay_findings([laptop, gone, listed("spare")], ()) == []
+    assert [each.text for each in relay_findings([laptop, gone], ())] == ["this node's relay, server or spare, is gone"]
+
+
+def test_doctor_gives_the_missing_way_as_the_reason_for_a_silent_member(tmp_path: Path) -> None:
+    silent = [listed(name, NodeStatus.INACTIVE) for name in ("server", "desk")]
+    network = SimpleNamespace(
+        registry=SimpleNamespace(nodes=lambda: silent, agents=list),
+        problems=lambda: [Incident(kind="not_dialled", source="server", reason="it has no way back", count=1)],
+        config=NetworkConfig(home=tmp_path),
+        info=lambda: SimpleNamespace(mesh="default", relays=()),
+    )
+    server, desk = members(network)
+    assert (server.advice, desk.advice.split()[0]) == ("it has no way back", "check")

@@ -1,0 +1,55 @@
+"""What the doors refuse is logged with the token's name, and strangers cannot flood the log."""
+
+import aiohttp
+
+from tests.gateway.support.gateways import gateway, new_token, shown
+from tests.support.real_meshes import in_loop
+from zmesh.node.admin.auditor import AT_ONCE, ENTRY_S, DoorRefusal, DoorRefusals
+from zmesh.security import AuditQuery, Keystore, Tokens
+
+POLICY = b'[desks]\nnodes = ["desk"]\nmay.do = "everything"\n[guests]\nroles = ["guest"]\nmay.ask = ["map"]'
+
+
+@in_loop
+async def test_the_log_names_refused_tokens_and_has_no_secret(tmp_path):
+    async with gateway(tmp_path) as (network, client):
+        home, mesh = network.config.home, network.info().mesh
+        await network.apply_policy(POLICY)
+        tokens = [
+            new_token(network, "anna", roles=["guest"]),
+            new_token(network, "bert", may=["ask map"]),
+            new_token(network, "cleo"),
+            new_token(network, "dora", valid_s=0.0),
+        ]
+        (await client.get("/v1/nodes")).close()
+        Tokens(home / mesh).revoke("cleo", 0)
+        for token in (*tokens, "zmt_guessed", "zmt_guessed_again"):
+            (await client.get("/v1/state/door", headers=shown(token))).close()
+        async with client.ws_connect("/v1/socket") as socket:
+            await socket.send_json({"op": "hello", "token": "zmt_guessed"})
+            assert (await socket.receive()).type is aiohttp.WSMsgType.TEXT
+        counts = {("http", "policy"): 1, ("http", "limits"): 1, ("http", "token"): 4, ("websocket", "token"): 1}
+        assert network.refusals_by_door() == counts
+    entries = list(AuditQuery(refused=True).find(Keystore(home, mesh).audit().entries()))
+    assert sorted((each.who, each.target, each.rule, each.count) for each in entries) == [
+        ("127.0.0.1", "enter", "the token is wrong", 1),
+        ("127.0.0.1", "enter", "the token is wrong", 2),
+        ("token anna", "read door", "no line of the policy allows it", 1),
+        ("token bert", "read door", "the limits of the token", 1),
+        ("token cleo", "enter from 127.0.0.1", "the token was revoked", 1),
+        ("token dora", "enter from 127.0.0.1", "the token has expired", 1),
+    ]
+    assert "zmt_" not in repr(entries)
+
+
+def test_strangers_share_one_ration_and_hide_no_token():
+    doors, written = DoorRefusals(), []
+    for second in range(0, 3600, 5):
+        for number in range(30):
+            doors.add(DoorRefusal(f"10.{second}.{number}", "enter", "wrong", "http"), "token", second)
+        written += doors.take(second)
+    assert len(written) <= AT_ONCE + 3600 / ENTRY_S
+    anna = DoorRefusal("token anna", "read door", "limits", "http")
+    doors.add(anna, "limits", 3600)
+    assert (anna, 1) in (now := doors.take(3600))
+    assert sum(count for _, count in written + now + doors.take(3600, is_last=True)) == doors.counts.total()

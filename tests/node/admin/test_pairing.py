@@ -1,0 +1,260 @@
+"""Pairing over real connections: who may join, what a mistake costs, and what strangers can do."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+
+import pytest
+
+from perf.harness.servers import free_port
+from tests.support.real_meshes import PATIENCE_S, in_loop, until
+from zmesh.base.config import PORTS_PER_NODE
+from zmesh.base.incidents import IncidentLog
+from zmesh.errors import InvitationError
+from zmesh.node.admin import pairing
+from zmesh.node.admin.pairing import Greeting, JoinRequest, NearbyMesh, Pairing, PairingListener, ask_to_join
+from zmesh.registry.discovery.addresses import Announcement
+from zmesh.testing import World, direct
+
+HOST = "127.0.0.1"
+
+
+class House:
+    """A door, and a guest who asks at it."""
+
+    def __init__(self) -> None:
+        self.invited = 0
+        self.requests: asyncio.Queue[JoinRequest] = asyncio.Queue()
+        self.codes: asyncio.Queue[str] = asyncio.Queue()
+        self.door = PairingListener(Greeting("lamp", "lab", "id"), self._invite, self.requests.put_nowait)
+        self.port = 0
+
+    def _invite(self) -> str:
+        self.invited += 1
+        return "zmesh1.secret"
+
+    async def ask(self) -> str:
+        return await ask_to_join((HOST,), self.port, "desk", self.codes.put_nowait)
+
+
+@contextlib.asynccontextmanager
+async def house() -> AsyncIterator[House]:
+    made = House()
+    made.port = await made.door.open(HOST, 0)
+    try:
+        yield made
+    finally:
+        await made.door.close()
+
+
+def another(code: str) -> str:
+    return f"{(int(code.replace(' ', '')) + 1) % 10**6:06d}"
+
+
+@in_loop
+async def test_a_machine_is_let_in_by_the_code_that_it_shows() -> None:
+    async with house() as at:
+        asking = asyncio.create_task(at.ask())
+        request = await at.requests.get()
+        assert (request.name, request.host, request.is_open) == ("desk", HOST, True)
+        await request.admit(await at.codes.get())
+        assert await asking == "zmesh1.secret"
+        assert not request.is_open
+        with pytest.raises(InvitationError, match="does not ask to join any more"):
+            await request.admit("123456")
+
+
+@in_loop
+async def test_each_code_allows_one_guess_and_three_are_shown() -> None:
+    async with house() as at:
+        asking = asyncio.create_task(at.ask())
+        seen = set()
+        for _ in range(pairing.CODES):
+            request, code = await at.requests.get(), await at.codes.get()
+            seen.add(code)
+            with pytest.raises(InvitationError, match="the code is wrong"):
+                await request.admit(another(code))
+        with pytest.raises(InvitationError, match="3 wrong codes"):
+            await asking
+        assert len(seen) == pairing.CODES
+        assert at.invited == 0
+
+
+@in_loop
+async def test_what_is_no_code_costs_no_guess() -> None:
+    async with house() as at:
+        asking = asyncio.create_task(at.ask())
+        request = await at.requests.get()
+        with pytest.raises(InvitationError, match="6 digits"):
+            await request.admit("yes")
+        await request.admit(await at.codes.get())
+        assert await asking
+
+
+@in_loop
+async def test_a_machine_that_has_gone_cannot_be_let_in() -> None:
+    async with house() as at:
+        asking = asyncio.create_task(at.ask())
+        request = await at.requests.get()
+        asking.cancel()
+        await until(lambda: not request.is_open, "the request is closed")
+        with pytest.raises(InvitationError, match="does not ask"):
+            await request.admit("123456")
+
+
+@in_loop
+async def test_strangers_take_no_place_for_long() -> None:
+    """Connections that say nothing sensible are closed; beyond the limit they are not even listened to."""
+    async with house() as at:
+        for data in (b"GET / HTTP/1.1\r\n\r\n" * 10_000, b"\0\1\xc0", b""):
+            reader, writer = await asyncio.open_connection(HOST, at.port)
+            writer.write(data)
+            if not data:
+                writer.write_eof()
+            with contextlib.suppress(ConnectionError):
+                assert b"lamp" in await reader.read()  # the greeting, and nothing else
+            writer.close()
+        waiting = [await asyncio.open_connection(HOST, at.port) for _ in range(pairing.MAX_GUESTS)]
+        with pytest.raises(InvitationError):
+            await at.ask()
+        for _, writer in waiting:
+            writer.close()
+        assert at.requests.empty()
+
+
+@in_loop
+async def test_the_last_place_at_the_door_is_open_and_guests_that_go_make_room() -> None:
+    async with house() as at:
+        waiting = [await asyncio.open_connection(HOST, at.port) for _ in range(pairing.MAX_GUESTS - 1)]
+        for reader, _ in waiting:
+            await reader.readuntil(b"lamp")
+        for _ in range(2):
+            asking = asyncio.create_task(at.ask())
+            await asyncio.wait([asking, asked := asyncio.create_task(at.requests.get())], return_when="FIRST_COMPLETED")
+            assert not asking.done()
+            await asked.result().admit(await at.codes.get())
+            assert await asking == "zmesh1.secret"
+        for _, writer in waiting:
+            writer.close()
+
+
+@in_loop
+async def test_nobody_there() -> None:
+    port = free_port()
+    with pytest.raises(InvitationError, match=f"port {port} of {HOST} cannot be reached"):
+        await ask_to_join((HOST,), port, "desk", print)
+
+
+@in_loop
+async def test_a_door_whose_port_is_taken_opens_on_another() -> None:
+    async with house() as at:
+        other = House()
+        assert await other.door.open(HOST, at.port) != at.port
+        await other.door.close()
+
+
+# -- which mesh gives way ----------------------------------------------------------------------------------------------
+
+
+class Desk:
+    """The pairing of a node that started at 100, in the mesh "m"."""
+
+    def __init__(self, *, is_alone: bool = True, given: tuple[tuple[str, int], ...] = ()) -> None:
+        self.ports: list[int] = []
+        self.reports: list[object] = []
+        self.pairing = Pairing(
+            greeting=Greeting("desk", "own", "m"),
+            incarnation=100,
+            given=given,
+            listen_on=(HOST, 0),
+            is_alone=lambda: is_alone,
+            invite=lambda: "zmesh1.secret",
+            update_pairing_port=self._announce,
+            incidents=IncidentLog(self.reports.append),
+            least_wait_s=PATIENCE_S,
+        )
+
+    async def _announce(self, port: int) -> None:
+        self.ports.append(port)
+
+    def hears(self, *nodes: dict[str, object]) -> list[NearbyMesh]:
+        """The meshes that it offers to join, after these announcements and a minute on the virtual clock."""
+
+        async def main() -> list[NearbyMesh]:
+            for node in nodes:
+                usual = {"node_id": "lamp", "mesh": "lab", "mesh_id": "id", "hosts": ("192.0.2.1",), "port": 7650}
+                self.pairing.heard(Announcement(**usual | node))
+            await asyncio.sleep(60.0)
+            asyncio.get_running_loop().call_later(1.0, self.pairing.close)
+            return [mesh async for mesh in self.pairing.meshes()]
+
+        return direct(World(0), main())
+
+
+@pytest.mark.parametrize(
+    ("is_alone", "other", "gives_way"),
+    [
+        (True, {"is_alone": False, "incarnation": 101}, True),
+        (False, {"is_alone": False, "incarnation": 99}, False),
+        (True, {"is_alone": True, "incarnation": 99, "mesh_id": "z"}, True),
+        (True, {"is_alone": True, "incarnation": 101, "mesh_id": "a"}, False),
+        (True, {"is_alone": True, "incarnation": 100, "mesh_id": "a"}, True),
+        (True, {"is_alone": True, "incarnation": 100, "mesh_id": "z"}, False),
+    ],
+)
+def test_a_node_that_is_alone_gives_way_to_a_mesh_and_to_one_that_started_earlier(
+    is_alone: bool, other: dict[str, object], gives_way: bool
+) -> None:
+    desk = Desk(is_alone=is_alone)
+    assert (len(desk.hears(other)), len(desk.reports)) == (gives_way, gives_way)
+
+
+def test_a_mesh_is_offered_and_reported_once_with_the_last_door_that_it_opened() -> None:
+    desk = Desk()
+    (mesh,) = desk.hears({}, {"door": 1}, {"door": 2}, {"node_id": "other", "door": 2}, {"node_id": "other"})
+    assert (mesh.node_id, mesh.door, len(desk.reports)) == ("lamp", 2, 1)
+
+
+def test_announcements_of_ever_more_meshes_are_ignored() -> None:
+    nodes = [{"mesh_id": f"mesh {number}"} for number in range(pairing.MAX_MESHES + 1)]
+    assert len(Desk().hears(*nodes)) == pairing.MAX_MESHES
+
+
+def test_a_node_waits_until_all_of_its_addresses_have_refused_it() -> None:
+    async def main() -> None:
+        desk = Desk().pairing
+        waiting = asyncio.create_task(desk.refused_everywhere(["tcp://192.0.2.1:7650", "tcp://localhost:7660"]))
+        for refusal in ("tcp://192.0.2.2:7650", "tcp://127.0.0.1:7660", "tcp://192.0.2.1:7650"):
+            assert not waiting.done()
+            desk.refused_at(refusal)
+            await asyncio.sleep(1.0)
+        assert waiting.done()
+
+    direct(World(0), main())
+
+
+@in_loop
+async def test_the_mesh_at_a_given_address_is_known_by_its_door() -> None:
+    async with house() as at:
+        port = at.port - PORTS_PER_NODE
+        desk, address = Desk(given=((HOST, port),)).pairing, f"tcp://{HOST}:{port}"
+        lab = NearbyMesh("lab", "id", "lamp", (HOST,), at.port)
+        async with contextlib.aclosing(desk.meshes()) as meshes:
+            assert await anext(meshes) == lab
+        assert await desk.other_mesh_at([address]) is None, "it has not refused this node"
+        desk.refused_at(address)
+        assert await desk.other_mesh_at([address]) == (address, lab)
+
+
+@in_loop
+async def test_the_door_is_open_and_announced_only_while_somebody_waits_for_requests() -> None:
+    desk, codes = Desk(), asyncio.Queue[str]()
+    async with contextlib.aclosing(desk.pairing.requests()) as requests:
+        first = asyncio.ensure_future(anext(requests))
+        await until(lambda: desk.ports, "the door is open")
+        asking = asyncio.create_task(ask_to_join((HOST,), desk.ports[0], "guest", codes.put_nowait))
+        await (await first).admit(await codes.get())
+        assert await asking == "zmesh1.secret"
+    assert desk.ports[1:] == [0]

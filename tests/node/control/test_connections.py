@@ -1,0 +1,261 @@
+"""Routes to nodes: which cost nothing, which must be looked for, and what is sent over them to newcomers."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pytest
+import zmq
+from msgspec.structs import replace
+
+from perf.harness.servers import free_port
+from tests.node.control.mesh import Mesh, no_more_files
+from zmesh.base.incidents import Incident, IncidentLog
+from zmesh.base.model import now_ms
+from zmesh.base.records import Alive, Charge, Contact
+from zmesh.node.control import membership as members
+from zmesh.node.control.admission import AllowList
+from zmesh.node.control.connections import ControlLinks, PeerRoutes, Reactor
+from zmesh.node.control.membership import NEWCOMER_S, Outgoing
+from zmesh.registry.protocol.codec import decode_membership
+from zmesh.registry.protocol.messages import (
+    Heartbeat,
+    HeartbeatAnswer,
+    Hello,
+    JoinRefusal,
+    MembershipMessage,
+    Proposal,
+    RecordRequest,
+    Records,
+    Refutation,
+    SuspectQuery,
+    ViewNotice,
+    ViewRequest,
+    ViewUpdate,
+)
+from zmesh.security import Verifier
+from zmesh.transport.interfaces import ControlAddress
+
+PLAIN = Contact("b", 5, ("127.0.0.1",), 7650, "")
+SEVERAL = replace(PLAIN, hosts=("127.0.0.9", "127.0.0.1"))
+PATIENCE_S = 2.0
+
+
+@dataclass
+class Looking:
+    """Ways of node ``a``, which lets ``b`` in, and whom it has introduced itself to."""
+
+    links: ControlLinks
+    allowed: AllowList
+    incidents: list[Incident]
+    now: float = 0.0
+    met: list[Contact] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self.incarnations: dict[str, int] = {}  # of members
+        self.routes = PeerRoutes(
+            self.links, self.allowed, lambda: self.now, PATIENCE_S, self.met.append, self.incarnations.get
+        )
+
+    def reached_at(self, host: str) -> None:
+        self.routes.met(SEVERAL, ControlAddress(host, 7651, b"key"))
+
+
+@pytest.fixture
+def looking(tmp_path: Path) -> Iterator[Looking]:
+    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+    reactor, mesh, allowed = Reactor(), Mesh(tmp_path, "lab"), AllowList()
+    a, b = mesh.identity("a"), mesh.identity("b")
+    allowed.admit(Verifier(a.mesh_id, a.authority_public).verify(b.certificate, now_ms()), b.certificate)
+    incidents: list[Incident] = []
+    yield Looking(
+        ControlLinks(context, a, reactor, time.monotonic, lambda node_id: None, IncidentLog(incidents.append)),
+        allowed,
+        incidents,
+    )
+    reactor.close()
+    context.term()
+
+
+def test_the_statement_of_one_address_is_a_way_and_costs_nothing(looking: Looking) -> None:
+    looking.routes.note(PLAIN)
+    route = looking.links.route_of("b")
+    assert route is not None
+    assert (route.host, route.port, looking.met) == ("127.0.0.1", 7651, [])
+
+
+def test_several_addresses_are_looked_for_on_need_alone(looking: Looking) -> None:
+    looking.routes.note(SEVERAL)
+    assert (looking.met, looking.links.route_of("b")) == ([], None)
+    looking.routes.find(SEVERAL, is_member=True)
+    looking.routes.find(SEVERAL, is_member=True)
+    assert looking.met == [SEVERAL], "and no more often than it may be tried"
+    looking.now = PATIENCE_S
+    looking.routes.find(SEVERAL, is_member=True)
+    assert looking.met == [SEVERAL] * 2
+
+
+def test_one_that_had_a_way_and_states_others_is_looked_for_at_once(looking: Looking) -> None:
+    looking.reached_at("127.0.0.1")
+    looking.routes.note(SEVERAL)
+    assert looking.met == []
+    moved = replace(SEVERAL, hosts=("127.0.0.2", "127.0.0.3"))
+    looking.routes.note(moved)
+    assert looking.met == [moved]
+
+
+def test_an_earlier_start_of_a_node_is_not_looked_for_in_the_place_of_the_later_one(looking: Looking) -> None:
+    restarted = replace(SEVERAL, incarnation=SEVERAL.incarnation + 1, introduction_port=7660)
+    looking.routes.find(restarted, is_member=False)
+    looking.routes.find(SEVERAL, is_member=False)
+    assert looking.met == [restarted]
+
+
+def test_a_connection_that_closes_is_a_reason_to_look_where_there_was_a_way(looking: Looking) -> None:
+    looking.routes.doubt(SEVERAL)
+    assert looking.met == [], "it was the node that connected, to somebody who has nothing to send to it"
+    looking.reached_at("127.0.0.1")
+    looking.routes.doubt(SEVERAL)
+    assert looking.met == [SEVERAL]
+
+
+def test_a_connection_that_is_up_stays_when_the_node_answers_at_another_address_too(
+    looking: Looking, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    looking.reached_at("127.0.0.1")
+    monkeypatch.setattr(looking.links, "connected_route", looking.links.route_of)
+    looking.reached_at("127.0.0.9")
+    assert looking.links.route_of("b") == ControlAddress("127.0.0.1", 7651, b"key")
+    looking.routes.doubt(SEVERAL)
+    looking.reached_at("127.0.0.9")
+    assert looking.links.route_of("b") == ControlAddress("127.0.0.9", 7651, b"key")
+
+
+def test_what_waits_for_a_connection_is_sent_by_the_next_one(looking: Looking) -> None:
+    """A node that has just started is met at several addresses within milliseconds."""
+    key, _ = zmq.curve_keypair()
+    first = free_port(2)
+    for port in (first, first + 1):
+        looking.links.set_route("b", ControlAddress("127.0.0.1", port, key))
+        if port == first:
+            looking.links.send("b", "question", b"said once")
+    assert looking.links.open_links["b"].waiting == {"question": b"said once"}
+    looking.links.close_all(flush=False)
+
+
+def test_a_rival_has_a_way_of_its_own_until_it_is_settled_whose_name_it_is(looking: Looking) -> None:
+    """Else it would be asked, in the member's place, whether the member lives."""
+    looking.reached_at("127.0.0.1")
+    looking.incarnations["b"] = SEVERAL.incarnation
+    rival = replace(SEVERAL, incarnation=SEVERAL.incarnation + 1)
+    looking.routes.met(rival, ControlAddress("127.0.0.2", 7651, b"key"))
+    hosts = [route.host for name in ("b", looking.routes.key_of(rival)) if (route := looking.links.route_of(name))]
+    assert hosts == ["127.0.0.1", "127.0.0.2"]
+    looking.routes.settled("b")
+    assert looking.links.route_of(looking.routes.key_of(rival)) is None
+    assert looking.links.route_of("b") is not None
+
+
+def test_a_connection_for_which_no_file_is_left_is_made_later(looking: Looking) -> None:
+    looking.links.set_route("b", ControlAddress("127.0.0.1", free_port(), zmq.curve_keypair()[0]))
+    with no_more_files():
+        for _ in range(2):
+            looking.links.send("b", "hello", b"early")
+    assert looking.links.unsent == 2
+    told = [(incident.kind, incident.source, "`ulimit -n`" in incident.reason) for incident in looking.incidents]
+    assert told == [("no_more_files", "a", True)]
+    looking.links.send("b", "hello", b"late")
+    assert looking.links.has_waiting
+    looking.links.close_all(flush=False)
+
+
+ALIVE = Alive(PLAIN, 0, 1, b"h" * 16, b"certificate", b"s" * 64)
+COMES_AGAIN: list[MembershipMessage] = [Heartbeat(1, 1, 7), Hello(ALIVE, 7, 2), ViewNotice(7, 2), ViewRequest(7)]
+IS_SAID_ONCE: list[MembershipMessage] = [
+    HeartbeatAnswer(1, 7),
+    Proposal(0, (ALIVE,)),
+    SuspectQuery("c", 1, 0, Charge.SILENT),
+    Refutation("c", 1, 0, Charge.SILENT),
+    ViewUpdate(0, 7, (ALIVE,)),
+    JoinRefusal("duplicate_name", 5),
+    RecordRequest((("b", b"h" * 16),)),
+    Records((("b", b"record"),)),
+]
+
+
+@dataclass
+class Sending:
+    """What node ``a`` says to ``b``, of which it knows the way."""
+
+    outgoing: Outgoing
+    links: ControlLinks
+    b: Contact  # where nobody listens: all that is sent to it waits in its link
+    now: float = 0.0
+
+    def said(self, *messages: MembershipMessage) -> list[MembershipMessage]:
+        """Send these; all that waits in the link then."""
+        for message in messages:
+            self.outgoing.send(self.b, message, is_member=True)
+        link = self.links.open_links.get("b")
+        return [] if link is None else [decode_membership(frame) for frame in link.waiting.values()]
+
+
+@pytest.fixture
+def sending(tmp_path: Path) -> Iterator[Sending]:
+    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+    reactor, mesh, allowed = Reactor(), Mesh(tmp_path, "lab"), AllowList()
+    a, b = mesh.identity("a"), mesh.identity("b")
+    allowed.admit(Verifier(a.mesh_id, a.authority_public).verify(b.certificate, now_ms()), b.certificate)
+    links = ControlLinks(context, a, reactor, time.monotonic, lambda node_id: None, IncidentLog(lambda notice: None))
+    routes = PeerRoutes(links, allowed, lambda: found.now, 2.0, lambda contact: None, lambda node_id: None)
+    nowhere = replace(PLAIN, introduction_port=free_port(2))
+    found = Sending(Outgoing("a", routes, IncidentLog(lambda notice: None), lambda: found.now), links, nowhere)
+    yield found
+    links.close_all(flush=False)
+    reactor.close()
+    context.term()
+
+
+def test_who_is_no_newcomer_is_told_everything(sending: Sending) -> None:
+    assert sending.said(*COMES_AGAIN, *IS_SAID_ONCE) == [*COMES_AGAIN, *IS_SAID_ONCE]
+
+
+@pytest.mark.parametrize("message", COMES_AGAIN, ids=lambda message: type(message).__name__)
+def test_what_comes_again_is_not_said_to_a_newcomer(sending: Sending, message: MembershipMessage) -> None:
+    """It has no view yet: it would not let us in, and each attempt costs both a handshake."""
+    sending.outgoing.joined("b")
+    assert sending.said(message) == []
+    sending.now = NEWCOMER_S - 0.01
+    assert sending.said(message) == []
+
+
+def test_what_is_said_once_waits_for_a_newcomer(sending: Sending) -> None:
+    """The view that it has pulled above all."""
+    sending.outgoing.joined("b")
+    assert sending.said(*IS_SAID_ONCE) == IS_SAID_ONCE
+
+
+@pytest.mark.parametrize("message", COMES_AGAIN, ids=lambda message: type(message).__name__)
+def test_it_is_a_newcomer_until_it_speaks_or_for_three_seconds(sending: Sending, message: MembershipMessage) -> None:
+    sending.outgoing.joined("b")
+    sending.outgoing.joined("c")
+    sending.outgoing.knows_us("c")
+    assert sending.said(message) == [], "another has spoken"
+    sending.outgoing.knows_us("b")
+    assert sending.said(message) == [message]
+    sending.outgoing.joined("b")
+    sending.now += NEWCOMER_S
+    sending.links.close("b")
+    assert sending.said(message) == [message]
+
+
+def test_newcomers_are_written_to_in_vain_where_the_rule_is_off(
+    sending: Sending, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The ablation."""
+    monkeypatch.setattr(members, "NEWCOMER_S", 0.0)
+    sending.outgoing.joined("b")
+    assert sending.said(*COMES_AGAIN) == COMES_AGAIN

@@ -1,0 +1,96 @@
+"""Which requests to join wait for others, and for how long; and who speaks first afterwards."""
+
+from __future__ import annotations
+
+from math import inf
+
+import pytest
+
+from tests.registry.protocol.membership.test_parts import alive
+from zmesh.registry.protocol.join_batching import (
+    FEW_MISSING_S,
+    LONGEST_S,
+    LOOK_S,
+    MANY_MISSING_S,
+    NEWCOMER_S,
+    Crowd,
+    FirstWord,
+)
+from zmesh.registry.protocol.messages import ViewRequest
+from zmesh.registry.protocol.view_change import CROWD
+
+REQUEST = ViewRequest(0)
+NAMES = [f"n{number}" for number in range(20)]
+
+
+def crowd_of(names: list[str], at_the_door: int = 0) -> Crowd:
+    crowd = Crowd(lambda: at_the_door)
+    for name in names:
+        crowd.introduced(0.0, name)
+    return crowd
+
+
+def test_a_few_newcomers_never_wait_however_many_strangers_connect() -> None:
+    crowd = crowd_of(NAMES[:CROWD], at_the_door=1000)
+    assert not any(crowd.holds(0.0, name, REQUEST) for name in NAMES[:CROWD])
+    assert crowd.due == inf
+
+
+def test_many_wait_for_each_other_however_slowly_they_come() -> None:
+    crowd = crowd_of(NAMES)
+    for number, name in enumerate(NAMES):
+        now = number * FEW_MISSING_S * 0.9
+        assert (crowd.release(now) if number else {}, crowd.holds(now, name, REQUEST)) == ({}, True)
+    assert list(crowd.release(now + 2 * LOOK_S)) == NAMES
+    assert crowd.due == inf
+
+
+def test_nobody_waits_long_for_those_that_never_come() -> None:
+    for asking, wait_s in ((NAMES[1:], FEW_MISSING_S), (NAMES[:1], MANY_MISSING_S)):
+        crowd = crowd_of(NAMES)
+        assert all(crowd.holds(0.0, name, REQUEST) for name in asking)
+        assert (crowd.release(wait_s - LOOK_S), list(crowd.release(wait_s))) == ({}, asking)
+
+
+def test_a_crowd_that_keeps_coming_is_let_in_in_parts() -> None:
+    crowd = crowd_of(NAMES, at_the_door=100)
+    crowd.holds(0.0, "n0", REQUEST)
+    crowd.holds(LONGEST_S, "n1", REQUEST)
+    assert list(crowd.release(LONGEST_S)) == ["n0", "n1"]
+    for name in NAMES[2:]:
+        crowd.introduced(LONGEST_S, name)
+    assert not crowd.holds(LONGEST_S, "n0", REQUEST), "it has waited once"
+
+
+def test_a_newcomer_that_says_goodbye_is_not_proposed_afterwards() -> None:
+    crowd = crowd_of(NAMES)
+    for name in NAMES:
+        crowd.holds(0.0, name, REQUEST)
+    crowd.forget("n0")
+    assert crowd.held() == NAMES[1:]
+    assert list(crowd.release(LONGEST_S)) == NAMES[1:]
+
+
+def begins(own: str, before: list[str], after: list[str], new: str) -> bool:
+    """Whether a node speaks to a new member within a second. All have started at once, so the names decide."""
+    first_word = FirstWord()
+    for names in (before, after):
+        first_word.follow({name: alive(name) for name in names})
+    wait_s = first_word.wait_s(alive(own), alive(new))
+    assert wait_s < 1.0 or wait_s == NEWCOMER_S
+    return wait_s < 1.0
+
+
+@pytest.mark.parametrize("own_view", [["n0"], ["n0", "n1"]])
+def test_a_node_that_was_alone_or_in_a_small_view_of_its_own_speaks_first(own_view: list[str]) -> None:
+    assert begins("n0", own_view, NAMES, "n5")
+
+
+def test_a_member_leaves_the_first_word_to_a_newcomer() -> None:
+    assert not begins("n0", NAMES[:9], NAMES[:10], "n9")
+
+
+def test_of_two_that_take_each_other_for_newcomers_one_speaks_first() -> None:
+    before = NAMES[:8]
+    assert not begins("n8", [*before, "n8"], NAMES[:10], "n9")
+    assert begins("n9", [*before, "n9"], NAMES[:10], "n8")

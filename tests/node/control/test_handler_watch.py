@@ -1,0 +1,34 @@
+"""The control thread names the line that blocks the event loop."""
+
+import threading
+
+from tests.support.real_meshes import in_loop
+from zmesh.base.incidents import IncidentLog
+from zmesh.node.control.thread import BLOCKED_PULSES, FREE_S, HandlerWatch
+from zmesh.transport.interfaces import SharedPlaneState
+
+
+@in_loop
+async def test_code_that_blocks_the_loop_is_a_problem_until_the_loop_has_been_free_for_long():
+    log, state = IncidentLog(lambda _: None), SharedPlaneState()
+    begun, release = threading.Event(), threading.Event()
+
+    def wait_for_a_slow_service():
+        begun.set()
+        release.wait()
+
+    thread = threading.Thread(target=wait_for_a_slow_service)
+    thread.start()
+    begun.wait()
+    watch = HandlerWatch(log, state, thread.ident, least_wait_s=0.0)
+    for _ in range(BLOCKED_PULSES + 2 * FREE_S):
+        watch.review()
+    found = log.problems()
+    release.set()
+    thread.join()
+    assert [problem.source.rpartition(" ")[2] for problem in found] == ["(wait_for_a_slow_service)"]
+    for _ in range(FREE_S):
+        assert log.problems()
+        state.loop_turns += 1
+        watch.review()
+    assert log.problems() == []

@@ -1,0 +1,247 @@
+"""A new machine enrols over real sockets with a join string, once."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from perf.harness.servers import free_port
+from tests.node.control.mesh import (
+    PATIENCE_S,
+    UNKNOWN_NAME,
+    Mesh,
+    Node,
+    deaf_port,
+    wait_until_all_see_all,
+    without_name_server,
+)
+from tests.support.real_meshes import in_loop
+from tests.transport.ends import StoppedClock, until
+from zmesh.base.incidents import IncidentLog
+from zmesh.base.model import now_ms
+from zmesh.errors import InvitationError
+from zmesh.node.control import handshake as introduction
+from zmesh.node.control.connections import Resolver
+from zmesh.node.control.handshake import enrol, renew
+from zmesh.node.environment import AuthorityHolder
+from zmesh.node.real_environment import INVALID_INTERVAL_S, CertificateRenewal
+from zmesh.registry.protocol.codec import decode_answer
+from zmesh.security import Invitation, Keystore, NodeKeys, make_request, open_answer, parse_join_string
+from zmesh.security.keystore import StoredNode
+
+HOUR_MS = 3_600_000
+DAY_MS = 24 * HOUR_MS
+
+
+@pytest.fixture
+def mesh(tmp_path: Path) -> Mesh:
+    return Mesh(tmp_path / "founder", "lab")
+
+
+@pytest.fixture
+def founder(mesh: Mesh) -> Iterator[Node]:
+    with Node(mesh.identity("a"), authority=mesh.authority) as node:
+        yield node
+
+
+def invitation_to(mesh: Mesh, *addresses: str) -> Invitation:
+    return parse_join_string(mesh.authority.create_invitation(now_ms(), HOUR_MS, addresses))
+
+
+def test_a_machine_that_asks_twice_uses_its_invitation_once(mesh: Mesh, founder: Node) -> None:
+    """It asks at each address, and the requests of other machines may come in between."""
+    addresses = [f"tcp://127.0.0.1:{founder.port}"]
+    invitation = parse_join_string(mesh.authority.create_invitation(now_ms(), HOUR_MS, addresses, machines=3))
+    keys = {name: NodeKeys.generate() for name in "xyz"}
+    assert [enrol(invitation, name, keys[name], PATIENCE_S).name for name in "xyxz"] == list("xyxz")
+
+
+def test_the_enrolled_can_join_at_once(mesh: Mesh, founder: Node, tmp_path: Path) -> None:
+    invitation = invitation_to(mesh, f"tcp://127.0.0.1:{founder.port}")
+    enrolled = enrol(invitation, "laptop", NodeKeys.generate(), PATIENCE_S)
+    assert enrolled.name == "laptop"
+    keystore = Keystore(tmp_path / "joiner", "lab")
+    keystore.save_enrolled(enrolled)
+    claim = keystore.claim("laptop", client=False, now_ms=now_ms())
+    with Node(claim.identity) as laptop:
+        laptop.dial(founder)
+        wait_until_all_see_all(founder, laptop)
+    claim.release()
+    assert founder.plane.statistics().enrolments == 1
+
+
+def test_addresses_are_asked_in_parallel(mesh: Mesh, founder: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    without_name_server(monkeypatch)
+    with deaf_port() as (host, port):
+        others = (f"tcp://{host}:{port}", f"tcp://{UNKNOWN_NAME}:7650", f"tcp://127.0.0.1:{free_port()}")
+        invitation = invitation_to(mesh, *others, f"tcp://localhost:{founder.port}")
+        assert enrol(invitation, "laptop", NodeKeys.generate(), PATIENCE_S).name == "laptop"
+
+
+def test_an_invitation_is_good_for_one(mesh: Mesh, founder: Node) -> None:
+    invitation = invitation_to(mesh, f"tcp://127.0.0.1:{founder.port}")
+    enrol(invitation, "laptop", NodeKeys.generate(), PATIENCE_S)
+    with pytest.raises(InvitationError, match="used"):
+        enrol(invitation, "thief", NodeKeys.generate(), PATIENCE_S)
+    assert founder.plane.statistics().incidents == {"refused_introduction": 1}
+
+
+def let_time_run_out_at_the_first_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+    answers: list[bytes] = []
+    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + len(answers) * PATIENCE_S)
+    monkeypatch.setattr(introduction, "decode_answer", lambda frame: answers.append(frame) or decode_answer(frame))
+    monkeypatch.setattr(introduction, "time", clock)
+
+
+def test_a_member_without_the_authority_cannot_enrol_and_the_founder_beside_it_does(
+    mesh: Mesh, founder: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with Node(mesh.identity("b")) as other:
+        addresses = [f"tcp://127.0.0.1:{node.port}" for node in (other, founder)]
+        assert enrol(invitation_to(mesh, *addresses), "laptop", NodeKeys.generate(), PATIENCE_S).name == "laptop"
+        let_time_run_out_at_the_first_answer(monkeypatch)
+        with pytest.raises(InvitationError, match="does not hold the mesh authority"):
+            enrol(invitation_to(mesh, addresses[0]), "tablet", NodeKeys.generate(), PATIENCE_S)
+
+
+def test_nobody_there_is_said_with_the_addresses(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    resolve = Resolver.resolve
+
+    def resolve_in_time(resolver: Resolver, host: str, answer: Callable[[tuple[str, ...], str], None]) -> None:
+        done = threading.Event()
+        resolve(resolver, host, lambda found, error: answer(found, error) or done.set())
+        assert done.wait(PATIENCE_S)
+
+    monkeypatch.setattr(Resolver, "resolve", resolve_in_time)
+    without_name_server(monkeypatch)
+    addresses = (f"tcp://127.0.0.1:{free_port()}", f"tcp://{UNKNOWN_NAME}:7650")
+    told = "{}: connection refused; {}: cannot look up .*firewalls".format(*addresses)
+    with pytest.raises(InvitationError, match=told) as caught:
+        enrol(invitation_to(mesh, *addresses), "laptop", NodeKeys.generate(), 0.3)
+    assert "\n" not in str(caught.value)
+
+
+def test_a_node_that_is_too_busy_to_answer_is_not_called_foreign(mesh: Mesh) -> None:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as mute,
+        pytest.raises(InvitationError, match="something listens there and has not answered: a busy node"),
+    ):
+        enrol(invitation_to(mesh, f"tcp://127.0.0.1:{mute.getsockname()[1]}"), "laptop", NodeKeys.generate(), 0.3)
+
+
+def test_an_abandoned_enrolment_ends_soon(mesh: Mesh) -> None:
+    asked: list[float] = []
+
+    def is_abandoned() -> bool:
+        asked.append(time.monotonic())
+        return len(asked) == 3
+
+    with pytest.raises(InvitationError, match="given up"):
+        enrol(invitation_to(mesh, f"tcp://127.0.0.1:{free_port()}"), "laptop", NodeKeys.generate(), 600.0, is_abandoned)
+    assert len(asked) == 3
+
+
+def test_another_mesh_does_not_answer(mesh: Mesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(introduction, "PROBE_TIMEOUT_S", PATIENCE_S)
+    other = Mesh(tmp_path / "other", "other")
+    with Node(other.identity("x"), authority=other.authority) as stranger:
+        with pytest.raises(InvitationError, match="no node of this mesh"):
+            enrol(invitation_to(mesh, f"tcp://127.0.0.1:{stranger.port}"), "laptop", NodeKeys.generate(), 0.5)
+        assert stranger.plane.statistics().enrolments == 0
+
+
+# -- renewal -----------------------------------------------------------------------------------------------------------
+
+
+class Member:
+    """The running node of an enrolled machine, as far as its certificate is concerned."""
+
+    def __init__(self, mesh: Mesh, founder: Node, home: Path, days_old: int, stand_ins=None) -> None:
+        keys, issued_ms = NodeKeys.generate(), now_ms() - days_old * DAY_MS
+        invitation = parse_join_string(
+            mesh.authority.create_invitation(issued_ms, HOUR_MS, [f"tcp://127.0.0.1:{free_port()}"])
+        )
+        answer = mesh.authority.enrol(make_request(invitation, "laptop", keys), issued_ms)
+        self.keystore = Keystore(home, "lab")
+        self.keystore.save_enrolled(open_answer(invitation, keys, answer, now_ms()))
+        self.claim = self.keystore.claim("laptop", client=False, now_ms=now_ms())
+        self.incidents: list[str] = []
+        holder = AuthorityHolder(f"tcp://127.0.0.1:{founder.port}", is_founding=True, stand_ins=stand_ins)
+        self.has_met_founder = True
+        self.renewal = CertificateRenewal(
+            self.keystore,
+            self.claim,
+            client=False,
+            renewed=lambda: None,
+            incidents=IncidentLog(lambda incident: self.incidents.append(incident.kind)),
+            holders=lambda: [holder] if self.has_met_founder else [],
+        )
+
+    def days_left(self) -> int:
+        """After a review of its certificate."""
+        asyncio.run(self.renewal.review())
+        self.claim.release()
+        return round((self.claim.identity.period_ms[1] - now_ms()) / DAY_MS)
+
+
+@pytest.mark.parametrize(("days_old", "days_left"), [(10, 355), (200, 365), (364, 365)])
+def test_a_member_is_certified_anew_once_half_of_its_certificates_life_is_over(
+    mesh: Mesh, founder: Node, tmp_path: Path, days_old: int, days_left: int
+) -> None:
+    member = Member(mesh, founder, tmp_path / "laptop", days_old)
+    assert member.days_left() == days_left
+    assert member.incidents == []
+
+
+def test_a_holder_that_cannot_be_dialled_renews_through_its_relay(mesh: Mesh, tmp_path: Path) -> None:
+    with (
+        Node(mesh.identity("a"), authority=mesh.authority, hosts=("127.0.0.2",), machine="a") as hidden,
+        Node(mesh.identity("server"), machine="server") as server,
+    ):
+        hidden.dial(server)
+        wait_until_all_see_all(hidden, server)
+        stand_ins = partial(server.plane.stand_ins, hidden.plane.loop.members.record)
+        assert Member(mesh, server, tmp_path / "laptop", 200, stand_ins).days_left() == 365
+
+
+@in_loop
+async def test_a_node_is_not_warned_before_it_could_meet_whoever_renews_its_certificate(
+    mesh: Mesh, founder: Node, tmp_path: Path
+) -> None:
+    member = Member(mesh, founder, tmp_path / "laptop", days_old=360)
+    member.has_met_founder, before = False, member.claim.identity
+    with closing(StoppedClock()) as clock:
+        running = asyncio.create_task(member.renewal.run())
+        await clock.advance(INVALID_INTERVAL_S / 2)
+        await until(lambda: clock.has_timers, "it waits")
+        member.has_met_founder = True
+        await clock.advance(INVALID_INTERVAL_S / 2)
+        await until(lambda: member.claim.identity is not before or member.incidents, "it is renewed")
+        running.cancel()
+    member.claim.release()
+    assert member.incidents == []
+
+
+def test_one_whose_certificate_has_ended_needs_an_invitation(mesh: Mesh, founder: Node, tmp_path: Path) -> None:
+    machine = StoredNode("laptop", NodeKeys.generate(), b"")
+    chain = mesh.authority.issue(
+        "laptop", machine.keys.curve_public, machine.keys.signing_public, now_ms() - 366 * DAY_MS
+    )
+    with pytest.raises(InvitationError, match="expired"):
+        renew(invitation_to(mesh, f"tcp://127.0.0.1:{founder.port}"), replace(machine, certificate=chain), PATIENCE_S)
+
+
+def test_nobody_is_certified_by_the_certificate_of_another(mesh: Mesh, founder: Node) -> None:
+    thief = StoredNode("b", NodeKeys.generate(), mesh.identity("b").certificate)
+    with pytest.raises(InvitationError, match="for another key"):
+        renew(invitation_to(mesh, f"tcp://127.0.0.1:{founder.port}"), thief, PATIENCE_S)

@@ -1,0 +1,175 @@
+"""Control planes of which some announce an address at which they do not listen, as a node behind a NAT does."""
+
+from __future__ import annotations
+
+import queue
+import socket
+from contextlib import ExitStack
+
+import pytest
+from msgspec.structs import replace
+
+from perf.harness.servers import node_port
+from tests.node.control.mesh import Mesh, Node, wait_for, wait_until_all_see_all, wait_until_heard
+from zmesh.base.model import now_ms
+from zmesh.base.records import NodeRecord, RelayPart, Via, addresses_of, contact_of, relays_of
+from zmesh.node.control.connections import client_socket
+from zmesh.node.control.dial_probes import DirectChecks, Finding
+from zmesh.node.control.membership import Members
+from zmesh.registry.protocol.codec import decode_answer, encode_introduction
+from zmesh.registry.protocol.handshake import OWN_ADDRESS, Asking
+from zmesh.transport.relay.pipes import Pipes
+
+NOWHERE = ("127.0.0.2",)
+
+
+@pytest.fixture
+def start(tmp_path):
+    mesh = Mesh(tmp_path, "relays")
+    with ExitStack() as stack:
+        yield lambda name, **options: stack.enter_context(Node(mesh.identity(name), **{"machine": name} | options))
+
+
+class Tap:
+    """A socket that notes what is sent."""
+
+    def __init__(self, connection, seen):
+        self.connection, self.seen = connection, seen
+
+    def __getattr__(self, name):
+        return getattr(self.connection, name)
+
+    def send(self, data):
+        self.seen.extend(data)
+        return self.connection.send(data)
+
+
+def relays(node):
+    return [via.relay for via in node.plane.loop.members.record.via]
+
+
+def problems(node):
+    return {each.kind: each.reason for each in node.plane.problems()}
+
+
+def wait_for_finding(node, other, is_expected):
+    """Have the other node dial back. On a machine that stalls, a question or a check may time out."""
+    answers = queue.SimpleQueue()
+
+    def is_found():
+        node.plane.call(lambda loop: loop.own_reach.ask_to_dial(other.name, answers.put))
+        answer = answers.get(timeout=60)
+        return answer is not None and answer.trouble is not None and is_expected(answer.trouble)
+
+    wait_for(is_found, f"{other.name} has dialled back")
+
+
+def test_a_contact_carries_relays_and_addresses_as_names_that_no_name_server_is_asked_for():
+    hosts, via = tuple(f"10.0.0.{n}" for n in range(16)), (Via("desk/a..b", 8, 3), Via("server", 7, 4))
+    record = NodeRecord("laptop", 1, 1, b"", "m", hosts, 7650, 7651, 7652, 7653, via=via)
+    assert len(contact_of(record).hosts) == 16
+    assert relays_of(contact_of(record)) == list(via)
+    contact = contact_of(replace(record, hosts=hosts[:1], more_addresses=(("fd00::1", 17650),)))
+    assert addresses_of(contact) == [(hosts[0], 7650), ("fd00::1", 17650)]
+    for host in contact.hosts[1:]:
+        with pytest.raises(UnicodeError):
+            host.encode("idna")  # as ``getaddrinfo`` does first
+
+
+def test_nodes_that_can_dial_each_other_start_no_relay(start):
+    one, other = start("one"), start("other")
+    other.dial(one)
+    wait_until_all_see_all(one, other)
+    wait_for_finding(other, one, lambda trouble: trouble == "")
+    assert not one.plane.relays.is_running
+    assert not other.plane.relays.is_running
+
+
+def test_two_hidden_nodes_meet_through_a_relay_that_sees_no_plain_text(start, monkeypatch):
+    seen, join = bytearray(), Pipes.join
+    monkeypatch.setattr(
+        Pipes, "join", lambda pipes, one, other, *owners: join(pipes, Tap(one, seen), Tap(other, seen), *owners)
+    )
+    server, left, right = start("server"), start("left-laptop", hosts=NOWHERE), start("right-laptop", hosts=NOWHERE)
+    left.dial(server)
+    right.dial(server)
+    wait_until_all_see_all(server, left, right)
+    wait_for(lambda: left.last(right.name).way.relay == right.last(left.name).way.relay == "server", "both are relayed")
+    wait_until_heard(left, right)
+    assert relays(left) == relays(right) == ["server"]
+    assert not relays(server)
+    assert b"CURVE" in seen
+    assert b"-laptop" not in seen
+
+
+def test_two_hidden_nodes_that_have_a_view_of_their_own_join_a_server(start):
+    server, one, other = (
+        start("server"),
+        *(start(name, hosts=(*NOWHERE, "127.0.0.3"), machine="m") for name in ("one", "other")),
+    )
+    other.dial(one)
+    wait_until_all_see_all(one, other)
+    one.dial(server)
+    wait_until_all_see_all(server, one, other)
+    wait_for(lambda: relays(one) == relays(other) == ["server"], "both have the relay")
+    assert not one.last("other").way.relay
+
+
+def test_a_node_that_is_slow_to_answer_is_only_sent_to_a_relay_the_third_time(start, monkeypatch):
+    server, busy = start("server"), start("busy")  # they do not meet: a question of their own would count too
+
+    def too_slow(_checks, _contact, _wait_s, done):
+        done(Finding(None, "no answer", may_be_busy=True))
+        return True
+
+    monkeypatch.setattr(DirectChecks, "check", too_slow)
+    answers, request = queue.SimpleQueue(), replace(busy.plane.loop.introductions.request(), asking=Asking.DIAL_BACK)
+    server.plane.call(lambda loop: [loop.peer_reach.answer(request, answers.put) for _ in range(3)])
+    assert [answers.get(timeout=60).trouble for _ in range(3)] == [None, None, "no answer"]
+
+
+def test_a_node_with_the_same_address_gets_time_to_find_a_relay_before_its_firewall_is_blamed(start, monkeypatch):
+    """Many homes and containers have the same private addresses. So an introduction fails at once."""
+    blamed, introduction_failed = [], Members.introduction_failed
+
+    def while_it_is_heard(members, node_id, reason):
+        members.heard_ms[node_id], before = now_ms(), problems(server).keys()
+        introduction_failed(members, node_id, reason)
+        if reason == OWN_ADDRESS:
+            blamed.append("one_sided" in problems(server).keys() - before)
+
+    monkeypatch.setattr(Members, "introduction_failed", while_it_is_heard)
+    server = start("server", host=NOWHERE[0], hosts=NOWHERE, port=node_port(), relay_part=RelayPart.DECLINES)
+    laptop = start("laptop", hosts=NOWHERE * 2, port=server.port)  # a single host would need no introduction
+    laptop.plane.dial([(NOWHERE[0], server.port)], True)
+    wait_for(lambda: blamed, "the server has dialled itself")
+    assert not blamed[0]
+
+
+def test_another_node_at_the_same_address_is_not_taken_for_the_one_that_asks(start):
+    server, laptop = start("server"), start("laptop", hosts=NOWHERE)
+    start("twin", host=NOWHERE[0], hosts=NOWHERE, port=laptop.port)
+    laptop.dial(server)
+    wait_until_all_see_all(server, laptop)
+    wait_for_finding(laptop, server, lambda trouble: "another node has that address" in trouble)
+    wait_until_heard(laptop, server)
+
+
+@pytest.mark.slow
+def test_a_node_that_declines_opens_no_port_and_both_sides_say_why(start):
+    server, laptop = start("server", relay_part=RelayPart.DECLINES), start("laptop", hosts=NOWHERE)
+    laptop.dial(server)
+    wait_for(lambda: "--no-relay" in problems(laptop).get("not_dialled", ""), "the laptop says why")
+    wait_for(lambda: "--no-relay" in problems(server).get("one_sided", ""), "the server says why")
+    keys = laptop.identity
+    with client_socket(laptop.context, keys.curve_public, keys.curve_secret, keys.gate_public) as dealer:
+        dealer.connect(f"tcp://127.0.0.1:{server.port}")
+        dealer.send(encode_introduction(replace(laptop.plane.loop.introductions.request(), asking=Asking.RELAY)))
+        assert dealer.poll(60_000)
+        assert decode_answer(dealer.recv()).dial_back.offset == 0
+    socket.create_server(("127.0.0.1", server.port + 8)).close()
+
+    start("helper").dial(server)
+    wait_for(lambda: relays(laptop) == ["helper"], "the laptop uses the member that the server has named")
+    wait_until_all_see_all(server, laptop)
+    wait_for(lambda: not problems(laptop) and not problems(server), "the problems have ended")

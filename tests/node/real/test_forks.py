@@ -1,0 +1,228 @@
+"""Worker processes beside a node: a forked child keeps nothing of it, and ends when it is told to."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import multiprocessing
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.real_meshes import PATIENCE_S, config, in_loop, until
+from zmesh import AgentNetwork, Capability, PeerLost, Timings, UsageError
+
+FORK = multiprocessing.get_context("fork")
+NODE = """
+import asyncio, multiprocessing, pathlib, sys, time, zmesh
+
+async def main():
+    home, name, *others = sys.argv[1:]
+    config = zmesh.NetworkConfig(
+        home=pathlib.Path(home), node_id=name, listen="tcp://127.0.0.1:0", mdns=False, bootstrap=tuple(others)
+    )
+    async with zmesh.AgentNetwork(config) as network:
+        await network.register_agent(7, handler=lambda message: asyncio.sleep(60))
+        worker = multiprocessing.get_context("fork").Process(target=time.sleep, args=(60,))
+        worker.start()
+        print(worker.pid, flush=True)
+        await asyncio.Event().wait()
+
+zmesh.run(main())
+"""
+
+
+@contextlib.contextmanager
+def worker() -> Iterator[int]:
+    """A child that sleeps. Until it has begun, it still has its parent's sockets and locks."""
+    has_begun = FORK.Event()
+
+    def sleep() -> None:
+        has_begun.set()
+        time.sleep(60)
+
+    process = FORK.Process(target=sleep)
+    process.start()
+    try:
+        assert has_begun.wait(PATIENCE_S)
+        assert process.pid is not None
+        yield process.pid
+    finally:
+        process.kill()
+        process.join()
+        process.close()
+
+
+def _start(*arguments: str) -> subprocess.Popen[str]:
+    return subprocess.Popen([sys.executable, "-c", NODE, *arguments], stdout=subprocess.PIPE, text=True)
+
+
+@contextlib.asynccontextmanager
+async def program(*arguments: str) -> AsyncIterator[subprocess.Popen[str]]:
+    """A node in a process of its own, which has a worker."""
+    process = await asyncio.to_thread(_start, *arguments)
+    assert process.stdout is not None
+    pid = int(await asyncio.to_thread(process.stdout.readline))
+    try:
+        yield process
+    finally:
+        process.kill()
+        os.kill(pid, signal.SIGKILL)
+        process.stdout.close()
+        process.wait()
+
+
+@in_loop
+async def test_a_node_that_has_left_can_join_again_while_its_worker_lives(home: Path) -> None:
+    async with AgentNetwork(config(home, "work")) as network:
+        address = network.info().addresses[0]
+        with worker():
+            await network.leave_network()
+            async with AgentNetwork(config(home, "work", listen=address)) as again:
+                assert again.node_id == "work"
+
+
+@in_loop
+async def test_a_killed_node_is_missed_at_once_and_can_start_again_while_its_worker_lives(home: Path) -> None:
+    patient = Timings(suspect_after_s=40.0, dead_after_s=50.0)  # so only the end of its connections can tell
+    async with AgentNetwork(config(home, "desk", timings=patient)) as desk:
+        agent = await desk.register_agent(1)
+        async with program(str(home), "vault", desk.info().addresses[0]) as process:
+            await desk.registry.wait_for_agent(7, timeout_s=20)
+            asking = asyncio.create_task(agent.request(7, timeout_s=60))
+            await until(lambda: desk.statistics().messages_sent, "the request has left")
+            process.kill()
+            with pytest.raises(PeerLost):
+                await asyncio.wait_for(asking, 20.0)
+            async with AgentNetwork(config(home, "vault", bootstrap=desk.info().addresses)) as again:
+                assert again.node_id == "vault"
+                await again.register_agent(8, handler=lambda message: b"")
+                await desk.registry.wait_for_agent(8, timeout_s=20)
+                await agent.request(8)
+                assert [node.connection for node in desk.registry.nodes() if node.node_id == "vault"] == ["unix"]
+
+
+@in_loop
+async def test_a_child_keeps_the_sockets_of_its_program(home: Path) -> None:
+    """Only the node's are closed: a worker may serve a port that its parent listens on."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        async with AgentNetwork(config(home, "work")):
+            process = FORK.Process(target=_answer, args=(server,))
+            process.start()
+            reader, writer = await asyncio.open_connection(*server.getsockname())
+            assert await reader.read() == b"hello"
+            writer.close()
+            await writer.wait_closed()
+            await asyncio.to_thread(process.join)
+            process.close()
+
+
+@in_loop
+async def test_a_child_is_told_that_it_cannot_use_the_network_of_its_parent(home: Path) -> None:
+    """What it sends would go nowhere."""
+    async with AgentNetwork(config(home, "work")) as network:
+        agent = await network.register_agent(7, ["sum"], handler=lambda message: b"")
+        for to in (7, Capability("sum")):
+            await agent.send(to)
+            await agent.request(to)
+            for call in (agent.send, agent.request):
+                reader, writer = FORK.Pipe(duplex=False)
+                process = FORK.Process(target=_try, args=(call, to, writer))
+                process.start()
+                assert "join a network in this process" in await asyncio.to_thread(reader.recv)
+                await asyncio.to_thread(process.join)
+                process.close()
+                reader.close()
+                writer.close()
+        await agent.request(7)
+
+
+def _try(
+    call: Callable[[int | Capability], Coroutine[Any, Any, object]], to: int | Capability, told: Connection
+) -> None:
+    try:
+        asyncio.run(call(to))
+    except UsageError as error:
+        told.send(str(error))
+    else:
+        told.send("it was sent")
+
+
+def _answer(server: socket.socket) -> None:
+    connection, _ = server.accept()
+    connection.sendall(b"hello")
+    connection.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("number", "code"), [("SIGTERM", -signal.SIGTERM), ("SIGINT", 1)])
+def test_a_worker_ends_when_it_is_told_to_and_its_program_goes_on(number: str, code: int) -> None:
+    source = f"""
+import asyncio, multiprocessing, os, signal, time, zmesh
+
+fork = multiprocessing.get_context("fork")
+is_ready = fork.Event()
+
+def work():
+    is_ready.set()
+    for _ in range(600):  # Python handles a signal that comes just before a sleep only after it
+        time.sleep(0.1)
+
+async def main():
+    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, print, "a signal of its worker")
+    worker = fork.Process(target=work)
+    worker.start()
+    await asyncio.to_thread(is_ready.wait)
+    os.kill(worker.pid, signal.SIGUSR1)
+    os.kill(worker.pid, signal.{number})
+    await asyncio.to_thread(worker.join)
+    print("ended", worker.exitcode)
+
+zmesh.run(main())
+"""
+    done = subprocess.run([sys.executable, "-c", source], capture_output=True, text=True, timeout=50, check=True)
+    assert done.stdout == f"ended {code}\n"
+
+
+def test_a_program_that_has_forked_can_be_terminated() -> None:
+    source = """
+import asyncio, multiprocessing, os, signal, zmesh
+
+async def main():
+    worker = multiprocessing.get_context("fork").Process(target=int)
+    worker.start()
+    await asyncio.to_thread(worker.join)
+    os.kill(os.getpid(), signal.SIGTERM)
+    await asyncio.sleep(20)
+
+zmesh.run(main())
+"""
+    done = subprocess.run([sys.executable, "-c", source], timeout=50, check=False)
+    assert done.returncode == 128 + signal.SIGTERM
+
+
+def test_a_pool_can_be_left_early() -> None:
+    source = """
+import asyncio, multiprocessing, time, zmesh
+
+def work():
+    with multiprocessing.get_context("fork").Pool(2) as pool:
+        pool.map_async(time.sleep, [60, 60])
+
+async def main():
+    await asyncio.to_thread(work)
+    print("goes on")
+
+zmesh.run(main())
+"""
+    done = subprocess.run([sys.executable, "-c", source], capture_output=True, text=True, timeout=50, check=True)
+    assert done.stdout == "goes on\n"

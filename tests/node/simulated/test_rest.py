@@ -1,0 +1,92 @@
+"""A node at rest wakes for its pulse alone, and whatever begins after a rest is as punctual as ever."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+import zmesh
+from tests.support.meshes import SimulatedMesh, simulated
+from tests.support.real_meshes import link_of
+from zmesh.base.process.timers import PULSE_S, TICK_S
+from zmesh.messaging.protocol.frames import TopicNote, TopicNoteKind
+from zmesh.transport.interfaces import PeerAddress
+
+pytestmark = pytest.mark.computes
+SETTLE_S = 12.3  # ends between two pulses
+REST_S = 10.0
+
+
+async def wakeups_a_second(*networks: zmesh.AgentNetwork) -> float:
+    """The most of any node. Each ring of its alarms is one measurement of the loop's delay."""
+    await asyncio.sleep(SETTLE_S)
+    before = [network.statistics().loop_delays for network in networks]
+    await asyncio.sleep(REST_S)
+    rings = [network.statistics().loop_delays - then for network, then in zip(networks, before, strict=True)]
+    return max(each.count for each in rings) / REST_S
+
+
+async def echo(message: zmesh.AgentMessage) -> bytes:
+    await asyncio.sleep(float(message.payload or 0))
+    return message.payload
+
+
+@simulated
+async def test_a_node_that_has_worked_returns_to_its_pulse(mesh: SimulatedMesh) -> None:
+    a, b = await mesh.node("a"), await mesh.node("b")
+    seven, nine = await a.register_agent(7), await b.register_agent(9, ["echo"], echo)
+    await nine.join_group("news")
+    await nine.join_group("jobs", queue="workers")
+    await a.registry.wait_for_agent(9, 5)
+    assert await wakeups_a_second(a, b) <= 1 / PULSE_S
+    await seven.request(zmesh.Capability("echo"), b"0.1", timeout_s=1.0)
+    await (await seven.publish("news", b"0")).delivered()
+    await (await seven.publish("jobs", b"0.1")).handled()
+    await (await seven.broadcast(b"0")).delivered()
+    await (await seven.send(9, b"0.1", durable=True)).handled()
+    assert await wakeups_a_second(a, b) <= 1 / PULSE_S
+
+
+@simulated
+async def test_a_node_with_slow_heartbeats_has_a_slow_pulse(mesh: SimulatedMesh) -> None:
+    timings = zmesh.Timings(heartbeat_interval_s=10.0, suspect_after_s=30.0, dead_after_s=60.0)
+    assert await wakeups_a_second(await mesh.node("a", timings=timings)) <= 1 / 10
+
+
+@pytest.mark.parametrize("to", [8, 9], ids=["here", "elsewhere"])
+@simulated
+async def test_deadlines_after_a_rest_are_kept_to_a_tick(mesh: SimulatedMesh, to: int) -> None:
+    a, b = await mesh.node("a"), await mesh.node("b")
+    clock, ended = asyncio.get_running_loop().time, []
+
+    async def hang(message: zmesh.AgentMessage) -> None:
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        ended.append(clock())
+
+    seven = await a.register_agent(7)
+    await (a if to == 8 else b).register_agent(to, handler=hang)
+    await asyncio.sleep(SETTLE_S)
+    for timeout_s in (0.1, 2.3):
+        began = clock()
+        with pytest.raises(zmesh.RequestTimeout):
+            await seven.request(to, b"", timeout_s=timeout_s)
+        assert clock() - began <= timeout_s + 2 * TICK_S
+        await asyncio.sleep(3.0)
+        assert ended.pop() - began <= timeout_s + 3 * TICK_S
+
+
+@simulated
+async def test_a_link_that_cannot_send_a_note_after_a_rest_is_given_up(mesh: SimulatedMesh) -> None:
+    """Timers send such notes, as a publisher's reminders. They are no records, so no probe follows them."""
+    a, _ = await mesh.pair(timings=zmesh.Timings(resume_window_s=2.0))
+    await asyncio.sleep(SETTLE_S)
+    link = link_of(a, "b")
+    link.set_address(PeerAddress("tcp://192.0.2.1:1", b""))
+    link.open()
+    await asyncio.sleep(SETTLE_S)
+    link.add_note(TopicNote(TopicNoteKind.TAIL, b"gnews\0", 1, 1))
+    await asyncio.sleep(5.0)
+    assert link.closed is not None

@@ -1,0 +1,223 @@
+"""The layers of ARCHITECTURE.md: who may import whom, inside and outside.
+
+``make check`` has import-linter check the contracts in setup.cfg. Here each of them is broken on purpose, as a check
+that has never failed proves nothing; and what a list of forbidden names cannot say, "nothing but these", is checked on
+the graph of imports.
+"""
+
+from __future__ import annotations
+
+import configparser
+import functools
+import re
+import shutil
+import subprocess
+import sys
+from graphlib import CycleError, TopologicalSorter
+from pathlib import Path
+
+import grimp
+import pytest
+
+import zmesh
+from zmesh import api
+
+pytestmark = pytest.mark.computes
+
+ROOT = Path(__file__).parents[2]
+PACKAGE = ROOT / "zmesh"
+ARCHITECTURE = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
+
+PURE = frozenset(
+    {"__future__", "abc", "bisect", "collections", "contextlib", "dataclasses", "enum", "functools", "hashlib", "heapq"}
+    | {"itertools", "math", "numbers", "operator", "re", "struct", "types", "typing"}
+)
+# What each layer may import from outside zmesh: a set of roots, where * is the standard library.
+OUTSIDE: dict[str, frozenset[str]] = {
+    "errors.py": PURE,
+    "version.py": PURE,
+    "model.py": PURE
+    | {"base64", "contextvars", "msgspec", "os", "time"},  # now_ms and message ids are the user's convenience
+    "incidents.py": PURE | {"msgspec"},
+    "core": PURE | {"io", "msgspec"},  # BytesIO; msgspec for its structures alone: see below
+    "wire": PURE | {"msgspec", "msgpack"},
+    "process": frozenset({"*", "uvloop"}),
+    "config.py": frozenset({"*", "msgspec"}),
+    "security": frozenset({"*", "cryptography", "msgspec", "nacl", "spake2"}),
+    "discovery": frozenset({"*", "aiohttp", "dns", "msgspec", "zeroconf"}),
+    "storage": frozenset({"*", "msgspec", "sqlcipher3"}),
+    "messaging": frozenset({"*", "msgspec", "opentelemetry"}),
+    "blocking": frozenset({"*"}),
+    "functions": frozenset({"*", "msgspec"}),  # neither numpy nor pydantic
+    "registry": frozenset({"*", "msgspec"}),
+    "coordinator": frozenset({"*", "msgspec"}),
+    "monitoring": frozenset({"*", "msgspec"}),
+    "state": frozenset({"*", "msgpack", "msgspec", "pycrdt"}),
+    "state/strong": frozenset({"*", "msgspec"}),
+    "state/strong/etcd_store.py": frozenset({"*"}),
+    "etcd.py": frozenset({"*", "aiohttp", "msgspec"}),
+    "transport": frozenset({"*", "msgspec", "zmq"}),
+    "control": frozenset({"*", "msgspec", "zmq"}),
+    "gateway": frozenset({"*", "h11", "msgpack", "msgspec", "prometheus_client", "starlette", "uvicorn"}),
+    "patterns": frozenset({"*", "zmq"}),
+    "tools": frozenset({"*", "msgpack", "msgspec"}),
+    "testing": frozenset({"*", "msgspec", "pytest"}),
+}
+COMPOSITION = frozenset({"*", "msgspec", "uvloop", "zmq"})  # the four components and what ties them together
+OUTSIDE |= {path.name: COMPOSITION for path in sorted(PACKAGE.glob("[a-z]*.py")) if path.name not in OUTSIDE}
+BROKEN_ON_PURPOSE = {
+    "a layer imports only lower layers": ("wire/planted.py", "import zmesh.messaging"),
+    "errors, model and config use no event loop, threads, sockets or logging": ("errors.py", "import socket"),
+    "protocol cores do no input or output, and read no clock": ("core/planted.py", "import time"),
+    "wire does no input or output, and reads no clock": ("wire/planted_too.py", "import zmq"),
+    "security uses no event loop": ("security/planted.py", "import asyncio"),
+    "storage uses no event loop, sockets, protocol cores or wire": ("storage/planted.py", "import zmesh.core"),
+    "the simulator opens no sockets, and uses no discovery": ("testing/planted.py", "import socket"),
+    "the simulator needs no ZeroMQ, whatever it imports": (
+        "messaging/links/link.py",
+        "import zmesh.transport.zeromq",
+    ),
+    "no component imports a transport": ("registry/planted.py", "import zmesh.transport.tls"),
+    "only transport, control and patterns import zmq": ("discovery/planted.py", "import zmq"),
+    "only security imports cryptography, nacl and spake2": ("discovery/planted.py", "import nacl"),
+    "only process imports uvloop": ("discovery/planted.py", "import uvloop"),
+    "only the gateway imports starlette, uvicorn and prometheus_client": ("discovery/planted.py", "import uvicorn"),
+    "patterns work without a mesh: they import only errors, core and process": (
+        "patterns/planted.py",
+        "import zmesh.base.config",
+    ),
+    "the gateway imports public names, and a few listed modules": ("gateway/planted.py", "import zmesh.node.network"),
+    "the programs import public names, the gateway, and a few listed modules": (
+        "tools/planted.py",
+        "import zmesh.security.crypto.keys",
+    ),
+}
+
+
+@functools.cache
+def _graph(*, at_run_time: bool = False) -> grimp.ImportGraph:
+    """Who imports whom, anywhere in a module; for type checkers too, unless ``at_run_time``."""
+    options = {"include_external_packages": True, "exclude_type_checking_imports": at_run_time, "cache_dir": None}
+    return grimp.build_graph("zmesh", **options)
+
+
+def _modules(layer: str) -> set[str]:
+    name = "zmesh." + layer.removesuffix(".py").replace("/", ".")
+    return {name, *_graph().find_descendants(name)}
+
+
+def _contracts() -> dict[str, configparser.SectionProxy]:
+    settings = configparser.ConfigParser()
+    settings.read(ROOT / "setup.cfg")
+    return {each["name"]: each for name, each in settings.items() if name.startswith("importlinter:contract:")}
+
+
+def _is_allowed(root: str, allowed: frozenset[str]) -> bool:
+    return root == "zmesh" or root in allowed or ("*" in allowed and root in sys.stdlib_module_names)
+
+
+def test_each_contract_fails_when_it_is_broken(tmp_path: Path) -> None:
+    for name in ("pyproject.toml", "setup.cfg"):
+        shutil.copy(ROOT / name, tmp_path)
+    for name in ("zmesh", "patterns", "tools"):
+        shutil.copytree(ROOT / name, tmp_path / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
+    for file, line in BROKEN_ON_PURPOSE.values():
+        with (tmp_path / "zmesh" / file).open("a", encoding="utf-8") as planted:
+            planted.write(f"\n{line}\n")
+    command = [str(Path(sys.executable).with_name("lint-imports")), "--no-cache"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    assert done.returncode != 0
+    broken = set(re.findall(r"^(.+) BROKEN(?: \(.*\))?$", done.stdout, re.MULTILINE))
+    assert broken == set(BROKEN_ON_PURPOSE) == set(_contracts()), done.stdout + done.stderr
+
+
+def test_the_architecture_page_has_the_layers_and_rules_that_are_checked() -> None:
+    section = ARCHITECTURE.partition("## The layers")[2].partition("\n## ")[0]
+    assert re.findall(r"^- (.+)", section, re.MULTILINE) == list(_contracts())
+    drawn = [layer.strip() for layer in section.split("```")[1].split(">")]
+    assert drawn == _contracts()["a layer imports only lower layers"]["layers"].strip().splitlines()
+
+
+def test_the_architecture_page_names_each_folder_and_only_files_that_exist() -> None:
+    tree = ARCHITECTURE.partition("## The tree")[2].split("```")[1]
+    folders = {f"{path.parent.name}/" for path in PACKAGE.rglob("__init__.py")}
+    assert (folders | {path.name for path in PACKAGE.glob("[a-z]*.py")}) - set(tree.split()) == {"version.py"}
+    missing = []
+    for part in re.split(r"\n(?= {0,2}\S)", tree.strip()):  # a folder of zmesh, or of the top, with its lines
+        first = part.split()[0]
+        folder = next((each for each in (PACKAGE / first, ROOT / first) if each.is_dir()), None)
+        paths = [path for each in ([folder] if folder else [PACKAGE, ROOT / "tools"]) for path in each.rglob("*.py")]
+        missing += set(re.findall(r"(?<![\w/])\w+\.py", part)) - {path.name for path in paths}
+    assert missing == []
+
+
+@pytest.mark.parametrize("layer", OUTSIDE)
+def test_a_layer_imports_only_what_it_may_from_outside(layer: str) -> None:
+    strangers = {
+        (module, name)
+        for module in _modules(layer)
+        for name in _graph().find_modules_directly_imported_by(module)
+        if not _is_allowed(name.partition(".")[0], OUTSIDE[layer])
+        if name != "random" or _graph(at_run_time=True).direct_import_exists(importer=module, imported=name)
+    }
+    assert strangers == set()
+
+
+def test_structures_are_all_that_the_core_has_of_msgspec() -> None:
+    """The bytes are made and read in ``wire``."""
+    sources = [path.read_text(encoding="utf-8") for path in (PACKAGE / "core").rglob("*.py")]
+    lines = {line for source in sources for line in source.splitlines() if "import" in line}
+    taken = {name for line in lines if "msgspec" in line for name in line.partition(" import ")[2].split(", ")}
+    assert taken == {"Meta", "Struct", "field", "replace"}
+
+
+def test_no_module_below_the_gateway_imports_the_package_itself() -> None:
+    """The names of ``zmesh`` are those of ``zmesh.api``, which imports everything: from below that is a cycle."""
+    assert _graph().find_modules_that_directly_import("zmesh") - _modules("gateway") - _modules("tools") == set()
+
+
+def test_no_modules_import_each_other_in_a_circle() -> None:
+    graph = {name: _graph().find_modules_directly_imported_by(name) for name in _graph().modules}
+    TopologicalSorter(graph).prepare()
+    graph["zmesh.messaging.protocol.frames"].add("zmesh.messaging.outbox")
+    with pytest.raises(CycleError):
+        TopologicalSorter(graph).prepare()
+
+
+def test_the_library_is_loaded_when_it_is_used() -> None:
+    program = (
+        "import sys, zmesh; before = 'asyncio' in sys.modules; zmesh.AgentNetwork; print(before, zmesh.base.config.KIB)"
+    )
+    told = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, cwd=ROOT)
+    assert told.stdout == "False 1024\n"
+
+
+@pytest.mark.parametrize("collects", [True, pytest.param(False, marks=pytest.mark.slow)])
+def test_loading_leaves_the_collector_as_it_was_and_mdns_for_later(collects: bool) -> None:
+    program = f"import gc, sys, zmesh; {collects} or gc.disable(); zmesh.run; print(gc.isenabled(), *sys.modules)"
+    told = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, cwd=ROOT)
+    assert told.stdout.split()[0] == str(collects)
+    assert "zeroconf" not in told.stdout.split()
+
+
+@pytest.mark.slow
+def test_a_fork_waits_for_a_module_that_another_thread_loads(tmp_path: Path) -> None:
+    module = "import __main__, logging; __main__.loads.set(); __main__.forks.wait(); logging.getLogger('large')"
+    (tmp_path / "large.py").write_text(module, encoding="utf-8")
+    program = f"""if True:
+        import os, sys, threading, zmesh.base.lazy, logging
+        sys.path.append({str(tmp_path)!r})
+        loads, forks = threading.Event(), threading.Event()
+        threading.Thread(target=zmesh.base.lazy.load, args=["large"]).start()
+        loads.wait()
+        os.register_at_fork(before=forks.set)
+        os.wait() if os.fork() else print(zmesh.base.lazy.load("large").__name__)
+    """
+    assert subprocess.check_output([sys.executable, "-c", program], text=True, cwd=ROOT, timeout=30) == "large\n"
+
+
+def test_every_public_name_can_be_had_and_no_other() -> None:
+    assert set(api.__all__) <= set(dir(zmesh))
+    assert zmesh.AgentNetwork is api.AgentNetwork
+    with pytest.raises(AttributeError, match="module 'zmesh' has no attribute 'AgentNetwrok'"):
+        _ = zmesh.AgentNetwrok

@@ -1,0 +1,334 @@
+"""The pages tell the truth, as far as a program can tell.
+
+Links, paths, names, options, variables and commands exist; the programs and snippets run, and print what is said.
+A page may have these blocks of code: ``python`` is run here, or by the tests of its own page; ``sh`` has commands of
+zmesh, whose arguments are parsed; ``py`` shows a form, and is not run.
+"""
+
+from __future__ import annotations
+
+import argparse
+import ast
+import asyncio
+import contextlib
+import importlib
+import io
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import zmesh
+from perf.harness.servers import node_port
+from tests.tools.programs import DEFAULT_TIMES, PATIENCE_S, Program, command, environment, run, through_door
+from zmesh.base.config import ALL_SETTINGS, NODE_SETTINGS, PLAIN_SETTINGS, read_settings_file
+from zmesh.base.sqlite.encryption import KEY_VARIABLE
+from zmesh.security import read_policy
+from zmesh.tools.cli import shell_parser
+from zmesh.tools.framework.options import Parser, add_flags
+
+ROOT = Path(__file__).parents[2]
+PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]
+NAMES = {str(page.relative_to(ROOT)): page for page in PAGES}
+CODE = re.compile(r"^```(\w*)[^\n]*\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+WRITTEN_BY_HAND = [name for name in NAMES if not name.startswith("docs/reference/")]
+
+
+def text_of(name: str) -> str:
+    return NAMES[name].read_text(encoding="utf-8")
+
+
+def blocks(name: str, kind: str) -> list[str]:
+    return [code for found, code in CODE.findall(text_of(name)) if found == kind]
+
+
+# -- what pages name ---------------------------------------------------------------------------------------------------
+
+
+def anchors(page: Path) -> set[str]:
+    headings = re.findall(r"^#+ (.*)$", CODE.sub("", page.read_text(encoding="utf-8")), re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_every_link_leads_somewhere(name: str) -> None:
+    page, dead = NAMES[name], []
+    for target in re.findall(r"\]\(([^)\s]+)\)", CODE.sub("", text_of(name))):
+        path, _, anchor = target.partition("#")
+        if "://" in target:
+            continue
+        found = (page.parent / path).resolve() if path else page
+        if not found.exists() or (anchor and anchor not in anchors(found)):
+            dead.append(target)
+    assert dead == []
+
+
+PATHS = re.compile(
+    r"(?<![\w/.~-])((?:docs|zmesh|tests|perf|examples|tools|patterns|core|messaging|storage)/[\w/.-]*\w)"
+)
+
+
+# What `make bench` makes, and names that only look like paths: of kinds of files, and of keys in an etcd.
+NO_PATHS = re.compile(r"perf/results|zmesh/[\w-]+/1|zmesh/MESH-ID/\w+|zmesh/nodes")
+
+
+def test_every_path_in_pages_and_sources_exists() -> None:
+    """In the sources those of pages, which move more often than they are read."""
+    missing = []
+    for name in WRITTEN_BY_HAND:
+        inline = re.findall(r"`([^`\n]+)`", CODE.sub("", text_of(name)))
+        for path in [found for each in inline for found in PATHS.findall(each) if not NO_PATHS.fullmatch(found)]:
+            if not any((folder / path).exists() for folder in (ROOT, ROOT / "zmesh", ROOT / "tests")):
+                missing.append(f"{name}: {path}")
+    for folder in ("zmesh", "patterns", "tools", "perf", "tests", "examples"):
+        for source in (ROOT / folder).rglob("*.py"):
+            for path in re.findall(r"\bdocs/[\w/-]+\.md", source.read_text(encoding="utf-8")):
+                if not (ROOT / path).exists():
+                    missing.append(f"{source.relative_to(ROOT)}: {path}")
+    assert missing == []
+
+
+OPTIONS_OF_OTHERS = {
+    *("--no-cache-dir", "--name", "--restart", "--network", "--now", "--system", "--help", "--write-out", "--physical"),
+    *(
+        "--install",
+        "--pid",
+        "--timeout-keep-alive",
+        "--file",
+        "--detach",
+        "--scale",
+        "--tag",
+        "--stop-timeout",
+        "--volume",
+        "--env",
+        "--publish",
+        "--replicas",
+    ),
+    *("--endpoints", "--auto-compaction-mode", "--auto-compaction-retention", "--max-txn-ops", "--max-request-bytes"),
+    *("--prefix", "--zmesh-seeds", "--zmesh-first-seed"),
+    *("--transport", "--header", "--url", "--bearer-token-env-var"),  # of assistants
+    *("--preload", "--worker-class", "--threads", "--max-requests", "--path"),  # of gunicorn, and openapi-python-client
+    *("--cacert", "--timeout-graceful-shutdown"),  # of curl, and uvicorn
+}
+
+
+def options_of(parser: argparse.ArgumentParser) -> set[str]:
+    found = set(parser._option_string_actions)
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            found |= {each for one in action.choices.values() for each in options_of(one)}
+    return found
+
+
+def script_options() -> set[str]:
+    """Those of the scripts and of ``python -m zmesh.testing``, as their sources name them."""
+    sources = [*(ROOT / "perf").glob("*.py"), ROOT / "zmesh/testing/__main__.py", ROOT / "docs/reference.py"]
+    sources.append(ROOT / "tests/security/policy/reference.py")
+    return {
+        each for source in sources for each in re.findall(r'"(--[a-z][a-z-]+)"', source.read_text(encoding="utf-8"))
+    }
+
+
+def test_every_option_and_variable_exists() -> None:
+    node = Parser(prog="zmesh-node")
+    add_flags(node, NODE_SETTINGS)
+    known = options_of(node) | options_of(shell_parser()) | script_options() | OPTIONS_OF_OTHERS
+    variables = {setting.variable for setting in ALL_SETTINGS} | {KEY_VARIABLE}
+    unknown = []
+    for name in WRITTEN_BY_HAND:
+        text = text_of(name)
+        unknown += [f"{name}: {each}" for each in set(re.findall(r"(?<![\w-])(--[a-z][a-z-]+)", text)) - known]
+        unknown += [f"{name}: {each}" for each in set(re.findall(r"\bZMESH_[A-Z_]*[A-Z]\b", text)) - variables]
+    assert unknown == []
+
+
+def exists(path: str) -> bool:
+    """Whether the dotted name can be imported, or is an attribute of what can."""
+    head, *rest = path.split(".")
+    found: Any = importlib.import_module(head)
+    for name in rest:
+        if not hasattr(found, name):
+            if name in getattr(found, "__annotations__", {}):
+                return True
+            try:
+                importlib.import_module(f"{found.__name__}.{name}")
+            except (AttributeError, ImportError):
+                return False
+        found = getattr(found, name)
+    return True
+
+
+@pytest.mark.parametrize("name", [name for name in NAMES if not name.startswith("docs/spec/")])
+def test_every_name_of_zmesh_exists(name: str) -> None:
+    """``zmesh.Agent.send`` wherever it stands, and ``NetworkConfig.zone`` as well."""
+    text = text_of(name)
+    used = set(re.findall(r"\bzmesh(?:\.\w+)+", text)) - {"zmesh.env", "zmesh.from_agent", "zmesh.from_node"}
+    classes = [each for each in zmesh.__all__ if each[0].isupper()]
+    used |= {f"zmesh.{each}" for each in re.findall(rf"(?<![\w.])((?:{'|'.join(classes)})\.\w+)", text)}
+    assert [
+        each for each in sorted(used) if not re.search(r"\.(md|py|service|js|ts)$", each) and not exists(each)
+    ] == []
+
+
+# -- what `make docs` writes -------------------------------------------------------------------------------------------
+
+
+def test_every_public_name_and_field_is_explained() -> None:
+    """``make check`` sees to it that these pages are those of the source."""
+    pages, bare = sorted((ROOT / "docs/reference").glob("*.md")), []
+    assert len(pages) > 3
+    for path in pages:
+        text = path.read_text(encoding="utf-8")
+        bare += [f"{path.name}: {line}" for line in text.splitlines() if re.search(r"\|\s*\|$", line)]
+        bare += [f"{path.name}: {head}" for head in re.findall(r"^(#{3,4} .*)\n+(?=#|\Z)", text, re.MULTILINE)]
+    assert bare == []
+
+
+# -- commands ----------------------------------------------------------------------------------------------------------
+
+
+def commands(name: str) -> list[list[str]]:
+    """The commands of zmesh in the page's ``sh`` blocks, without pipes and redirections."""
+    found = []
+    for line in "".join(blocks(name, "sh")).splitlines():
+        words = shlex.split(line, comments=True)
+        for stop in ("|", "<", ">", "&&"):
+            words = words[: words.index(stop)] if stop in words else words
+        if words and words[0] in ("zmesh", "zmesh-node"):
+            found.append(words)
+    return found
+
+
+def test_the_commands_of_the_pages_are_understood() -> None:
+    found = [words for name in WRITTEN_BY_HAND for words in commands(name)]
+    assert len(found) >= 10
+    parsers = {"zmesh": shell_parser(), "zmesh-node": Parser(prog="zmesh-node")}
+    add_flags(parsers["zmesh-node"], NODE_SETTINGS)
+    for program, *arguments in found:
+        parsers[program].parse_args(arguments)
+
+
+def test_the_settings_file_is_read(tmp_path: Path) -> None:
+    (example,) = blocks("docs/commands.md", "toml")
+    (tmp_path / "node.toml").write_text(example, encoding="utf-8")
+    assert read_settings_file(str(tmp_path / "node.toml")).keys() == tomllib.loads(example).keys()
+
+
+# What commands of the prompt alone report: it stands in a ``result``.
+OF_THE_PROMPT = {"admit", "drained", "help", "joined", "left_group", "maintenance", "quit", "said"}
+
+
+def test_every_json_event_is_listed() -> None:
+    sources = "".join(file.read_text(encoding="utf-8") for file in (ROOT / "zmesh/tools").glob("*.py"))
+    events = set(re.findall(r'(?:Report|_in_rows)\(\s*"([a-z_]+)"', sources))
+    listed = set(re.findall(r"`([a-z_]+)`", text_of("docs/commands.md").partition("## Output for programs")[2]))
+    assert len(events) > 40
+    assert sorted(events - listed - OF_THE_PROMPT) == []
+
+
+def test_the_policies_of_the_manual_are_sound() -> None:
+    (shown,) = blocks("docs/security.md", "toml")
+    files = sorted((ROOT / "examples/policies").glob("*.toml"))
+    assert len(files) == 3
+    for text in (shown.encode(), *(file.read_bytes() for file in files)):
+        assert read_policy(text).examples >= 2
+
+
+# -- programs ----------------------------------------------------------------------------------------------------------
+
+
+def run_program(directory: Path, code: str, more: dict[str, str] | None = None) -> str:
+    """Save a program and run it; what it prints."""
+    (directory / "program.py").write_text(code, encoding="utf-8")
+    command_line, home = [sys.executable, "program.py"], environment(directory, more)
+    done = subprocess.run(
+        command_line, cwd=directory, env=home, capture_output=True, text=True, check=False, timeout=PATIENCE_S
+    )
+    assert done.stderr == ""
+    return done.stdout
+
+
+def test_the_programs_of_the_readme_do_what_it_says(tmp_path: Path) -> None:
+    (hello,) = blocks("README.md", "python")
+    assert len(hello.splitlines()) <= 10
+    (tmp_path / "hello.py").write_text(hello, encoding="utf-8")
+    ((_, *serve),) = [words for words in commands("README.md") if "--agent" in words]
+    ((_, *call),) = [words for words in commands("README.md") if "call" in words]
+    at = ("--listen", f"tcp://127.0.0.1:{node_port()}", "--name", "desk")
+    with Program(command("zmesh-node", "--json", *at, *serve), home=tmp_path, more=DEFAULT_TIMES) as node:
+        node.event("banner")
+        assert f"# {run_program(tmp_path, hello, DEFAULT_TIMES)}" in text_of("README.md")
+        assert f"# {run('zmesh', *call, home=tmp_path).stdout.decode()}```" in text_of("README.md")
+
+
+@pytest.mark.slow
+def test_the_first_agent_answers_a_shell_and_a_program(tmp_path: Path) -> None:
+    agents, program = blocks("docs/start.md", "python")
+    (tmp_path / "my_agents.py").write_text(agents, encoding="utf-8")
+    ((_, *request),) = [words for words in commands("docs/start.md") if "call" in words]
+    at = ("--listen", f"tcp://127.0.0.1:{node_port()}", "--name", "desk")
+    with Program(command("zmesh-node", "--json", *at, "--agent", "my_agents"), home=tmp_path) as node:
+        node.event("banner")
+        assert run("zmesh", *request, home=tmp_path).stdout == b"5\n"
+        assert run_program(tmp_path, program) == "5\n"
+
+
+@pytest.mark.slow
+def test_the_program_that_traces_prints_its_spans(tmp_path: Path) -> None:
+    (program,) = (block for block in blocks("docs/monitoring.md", "python") if "opentelemetry" in block)
+    printed = run_program(tmp_path, program)
+    assert re.findall(r'"name": "(.*)"', printed) == ["process 9", "request 9"]
+
+
+@pytest.mark.system
+@pytest.mark.skipif(shutil.which("curl") is None, reason="curl is missing (Debian: apt-get install curl)")
+def test_the_mesh_can_be_called_as_the_page_on_http_says(tmp_path: Path) -> None:
+    (site,) = blocks("docs/gateway.md", "python")
+    (tmp_path / "site_of_mine.py").write_text(site, encoding="utf-8")
+    port = node_port()
+    served = [sys.executable, "-m", "uvicorn", "--port", str(port), "site_of_mine:application"]
+    with Program(served, home=tmp_path) as server:
+        server.error("Uvicorn running on")
+        token = through_door("token", home=tmp_path).stdout.decode().strip()
+        (calling,) = [line for line in blocks("docs/gateway.md", "sh")[1].splitlines() if line.startswith("curl")]
+        for written, here in (
+            ("8080/v1", f"{port}/mesh/v1"),
+            ("echo", "shout"),
+            ("$TOKEN", token),
+            ("curl", "curl -s"),
+        ):
+            assert written in calling
+            calling = calling.replace(written, here, 1)
+        assert subprocess.check_output(shlex.split(calling), timeout=PATIENCE_S) == b"HELLO"
+
+
+# How many programs of their own come first.
+SESSIONS = {"docs/agents.md": 1, "docs/state.md": 0, "docs/coordinate.md": 0}
+
+
+@pytest.mark.parametrize("name", SESSIONS)
+def test_the_snippets_of_a_page_run_one_after_the_other(name: str, tmp_path: Path) -> None:
+    """As parts of one program, with ``network`` and ``agent``, and with ``await`` at the top."""
+    programs, snippets = blocks(name, "python")[: SESSIONS[name]], blocks(name, "python")[SESSIONS[name] :]
+    for program in programs:
+        assert run_program(tmp_path, program)
+
+    async def session() -> None:
+        where = {"home": tmp_path / "home", "mdns": False, "listen": f"tcp://127.0.0.1:{node_port()}"}
+        async with zmesh.AgentNetwork(zmesh.NetworkConfig(**PLAIN_SETTINGS | where)) as network:
+            await network.register_agent(9, ["shorten"], handler=lambda message: message.payload[:10])
+            known = {"asyncio": asyncio, "zmesh": zmesh, "network": network, "agent": await network.register_agent()}
+            for snippet in snippets:
+                compiled = compile(snippet, name, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+                running = eval(compiled, known)  # noqa: S307 - the page's own example
+                if running is not None:
+                    await running
+
+    with contextlib.redirect_stdout(io.StringIO()):
+        asyncio.run(asyncio.wait_for(session(), PATIENCE_S))

@@ -1,0 +1,48 @@
+"""docs/guarantees.md promises nothing that no test shows."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from collections.abc import Iterable
+from pathlib import Path
+
+import pytest
+
+TESTS = Path(__file__).parents[1]
+PAGE = (TESTS.parent / "docs" / "guarantees.md").read_text(encoding="utf-8")
+SHOWN_BY: dict[str, dict[str, list[str]]] = tomllib.loads((TESTS / "promises.toml").read_text(encoding="utf-8"))
+
+
+def test_every_promise_is_shown_by_tests_and_these_show_nothing_else() -> None:
+    sections = re.findall(r"^## (.*?)\n(.*?)(?=^## |\Z)", PAGE, re.MULTILINE | re.DOTALL)
+    promised = {title: re.findall(r"^- \*\*(.+?)\.\*\*", text, re.MULTILINE) for title, text in sections}
+    assert sum(map(len, promised.values())) > 50
+    assert {section: list(named) for section, named in SHOWN_BY.items()} == promised
+    assert [name for named in SHOWN_BY.values() for name, tests in named.items() if not tests] == []
+
+
+def missing_tests(names: Iterable[str]) -> list[str]:
+    """Those of ``FILE::TEST`` that are not there."""
+    missing = []
+    for named in names:
+        file, _, test = named.partition("::")
+        source = (TESTS / file).read_text(encoding="utf-8") if (TESTS / file).exists() else ""
+        if not re.search(rf"^((async )?def {test}\(|{test} = )", source, re.MULTILINE):
+            missing.append(named)
+    return missing
+
+
+@pytest.mark.parametrize("section", SHOWN_BY)
+def test_every_test_that_shows_a_promise_is_there(section: str) -> None:
+    assert missing_tests({each for tests in SHOWN_BY[section].values() for each in tests}) == []
+
+
+def test_each_protection_has_its_test() -> None:
+    shown_by: dict[str, dict[str, str]] = tomllib.loads((TESTS / "threats.toml").read_text(encoding="utf-8"))
+    page = (TESTS.parent / "docs" / "threats.md").read_text(encoding="utf-8")
+    sections = re.findall(r"^## (.*?)\n(.*?)(?=^## |\Z)", page, re.MULTILINE | re.DOTALL)
+    threats = {title: re.findall(r"^\| (?!threat \|)(.+?) \| ", text, re.MULTILINE) for title, text in sections}
+    assert sum(map(len, threats.values())) > 30
+    assert {section: list(named) for section, named in shown_by.items()} == {k: v for k, v in threats.items() if v}
+    assert missing_tests(test for named in shown_by.values() for test in named.values()) == []

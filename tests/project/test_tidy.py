@@ -1,0 +1,190 @@
+"""Rules for the source that ruff does not know: waivers have reasons, tests do not sleep, and use public names."""
+
+from __future__ import annotations
+
+import ast
+import functools
+import gc
+import re
+import tokenize
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from types import UnionType
+
+import pytest
+
+pytestmark = pytest.mark.computes
+
+ROOT = Path(__file__).parents[2]
+SHIPPED = [path for directory in ("zmesh", "patterns", "tools") for path in sorted((ROOT / directory).rglob("*.py"))]
+OURS = [
+    path for directory in ("perf", "examples", "tests") for path in sorted((ROOT / directory).rglob("*.py"))
+] + SHIPPED
+
+WAIVER = re.compile(
+    r"#\s*(type: ignore|noqa|pyright: ignore)(?P<codes>\[[\w\s,-]+\]|:\s*[A-Z]+\d+(,\s*[A-Z]+\d+)*)?(?P<reason>.*)"
+)
+SLEEPS = {"time.sleep", "asyncio.sleep", "sleep"}
+SIMULATOR = re.compile(
+    r"\b(Simulation|VirtualLoop)\b|\bdirect\(|^from tests\.(testing|support\.(meshes|directed)|[\w.]+\.simulated)\b",
+    re.M,
+)
+PRIVATE = re.compile(r"_(?!replace$|fields$)[a-zA-Z]\w*")  # those two are public names of named tuples
+PRIVATE_NAMES_IN_TESTS = 11  # lower it when there are fewer, and never raise it
+# Files that start tasks without ``Tasks``, and how many. Somebody awaits each of these, and so gets its failure.
+AWAITED_TASKS = {
+    "zmesh/node/blocking/bridge.py": 1,
+    "zmesh/node/real_environment.py": 1,
+    "zmesh/node/admin/pairing.py": 2,
+    "zmesh/coordinator/singletons.py": 1,
+    "zmesh/registry/discovery/mdns.py": 1,
+    "zmesh/registry/discovery/dns.py": 1,
+    "zmesh/registry/discovery/service.py": 1,
+    "zmesh/base/etcd_client.py": 1,
+    "zmesh/functions/remote.py": 3,
+    "zmesh/functions/jobs/index.py": 1,
+    "zmesh/functions/jobs/store.py": 1,
+    "zmesh/functions/jobs/retry.py": 1,
+    "zmesh/functions/jobs/worker.py": 1,
+    "zmesh/gateway/http/sse.py": 3,
+    "zmesh/gateway/services/functions.py": 1,
+    "zmesh/gateway/services/mesh_view.py": 1,
+    "zmesh/gateway/services/authorization.py": 1,
+    "zmesh/gateway/websocket/endpoint.py": 1,
+    "zmesh/messaging/rpc/failover.py": 1,
+    "zmesh/messaging/mailboxes/handlers.py": 2,
+    "zmesh/messaging/routes/router.py": 1,
+    "zmesh/node/assembly.py": 2,
+    "zmesh/base/process/loop.py": 1,
+    "zmesh/base/process/tasks.py": 1,
+    "zmesh/registry/health.py": 1,
+}
+LEFT_FOR_LATER = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _forget_the_trees() -> Iterator[None]:
+    """They are millions of objects, through which each collection of garbage would look."""
+    gc.disable()
+    yield
+    _nodes.cache_clear()
+    gc.enable()
+
+
+def _name(path: Path) -> str:
+    return path.relative_to(ROOT).as_posix()
+
+
+@functools.cache
+def _nodes(path: Path) -> list[ast.AST]:
+    """Its syntax tree: the module itself is the first."""
+    return list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
+
+
+def _comments(path: Path, wanted: re.Pattern[str]) -> list[str]:
+    """All its comments, if the file has what is wanted anywhere."""
+    if not wanted.search(path.read_text(encoding="utf-8")):
+        return []
+    with path.open("rb") as source:
+        tokens = [token for token in tokenize.tokenize(source.readline) if token.type == tokenize.COMMENT]
+    return [f"{_name(path)}:{token.start[0]}: {token.string}" for token in tokens]
+
+
+def test_waivers_name_their_rule_and_their_reason() -> None:
+    bare = []
+    for path in SHIPPED:
+        for comment in _comments(path, WAIVER):
+            found = WAIVER.search(comment)
+            if found and not (found["codes"] and found["reason"].strip(" #")):
+                bare.append(comment)
+    assert bare == []
+
+
+def test_nothing_is_left_for_later() -> None:
+    marks = [comment for path in OURS for comment in _comments(path, LEFT_FOR_LATER) if LEFT_FOR_LATER.search(comment)]
+    assert marks == []
+
+
+def test_unit_tests_wait_for_conditions_and_not_for_time() -> None:
+    """``sleep(0)`` gives others a turn. Tests that use the simulator sleep on its virtual clock."""
+    sources = {path: path.read_text(encoding="utf-8") for path in sorted((ROOT / "tests").rglob("test_*.py"))}
+    simulated = {
+        path
+        for path, source in sources.items()
+        if {"testing", "simulated"} & set(path.parts) or SIMULATOR.search(source)
+    }
+    slept = [
+        f"{_name(path)}:{node.lineno}"
+        for path, source in sources.items()
+        if "real" not in path.parts and re.search(r"sleep\((?!0\))", source)
+        for node in _nodes(path)
+        if isinstance(node, ast.Call) and ast.unparse(node.func) in ({"time.sleep"} if path in simulated else SLEEPS)
+        if not (node.args and isinstance(node.args[0], ast.Constant) and node.args[0].value == 0)
+    ]
+    assert slept == []
+
+
+# -- private names of zmesh in tests -----------------------------------------------------------------------------------
+
+
+def test_background_tasks_start_in_one_way() -> None:
+    """A bare task that nobody awaits can die in silence: use ``Tasks.keep`` or ``Tasks.spawn``."""
+    library = [path for path in SHIPPED if _name(path).startswith("zmesh/") and "/testing/" not in _name(path)]
+    starts = re.compile(r"\b(?:create_task|ensure_future)\(")
+    found = {_name(path): len(starts.findall(path.read_text(encoding="utf-8"))) for path in library}
+    assert {name: count for name, count in found.items() if count} == AWAITED_TASKS
+
+
+@pytest.mark.slow
+def test_tests_use_fewer_and_fewer_private_names_of_zmesh() -> None:
+    """Each pins an arrangement that should be free to change. ``zmesh.testing.inspect_node`` shows a node's inside."""
+    classes = {node.name: node for path in OURS for node in _nodes(path) if isinstance(node, ast.ClassDef)}
+    ours = {name for path in SHIPPED for name in _private_names(_nodes(path))}
+    used = [
+        f"{_name(path)}: {name}"
+        for path in sorted((ROOT / "tests").rglob("*.py"))
+        if (names := _names_used(_nodes(path)) & ours)
+        for name in sorted(names - _names_made(_nodes(path)[0], classes))
+    ]
+    assert len(used) <= PRIVATE_NAMES_IN_TESTS, "\n".join(used)
+
+
+def _private_names(nodes: Iterable[ast.AST], kinds: type | UnionType = ast.Name | ast.Attribute) -> set[str]:
+    """The private functions, classes, variables and attributes that are made here."""
+    names = set()
+    for node in nodes:
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+            names.add(node.name)
+        elif isinstance(node, kinds) and isinstance(node.ctx, ast.Store):
+            names.add(node.id if isinstance(node, ast.Name) else node.attr)
+    return {name for name in names if PRIVATE.fullmatch(name)}
+
+
+def _names_made(module: ast.AST, classes: dict[str, ast.ClassDef]) -> set[str]:
+    """The private names that a test file has of its own. What a class inherits belongs to its base."""
+    names = set()
+    for node in ast.iter_child_nodes(module):
+        if isinstance(node, ast.ClassDef):
+            names |= _private_names(ast.walk(node)) - _inherited(node, classes)
+        else:
+            names |= _private_names(ast.walk(node), ast.Name)
+    return names
+
+
+def _inherited(node: ast.ClassDef, classes: dict[str, ast.ClassDef]) -> set[str]:
+    names = (ast.unparse(base).partition("[")[0].rpartition(".")[2] for base in node.bases)
+    bases = [classes[name] for name in names if name in classes and name != node.name]
+    return {name for base in bases for name in _private_names(ast.walk(base)) | _inherited(base, classes)}
+
+
+def _names_used(nodes: Iterable[ast.AST]) -> set[str]:
+    """Names of attributes, imports and methods, and texts, with which ``monkeypatch`` names what it replaces."""
+    names: set[str] = set()
+    for node in nodes:
+        if isinstance(node, ast.Attribute):
+            names.add(node.attr)
+        elif isinstance(node, ast.alias | ast.FunctionDef | ast.AsyncFunctionDef):
+            names.add(node.name)
+        elif isinstance(node, ast.Constant) and isinstance(node.value, str):
+            names.add(node.value)
+    return names

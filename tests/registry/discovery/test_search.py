@@ -1,0 +1,77 @@
+"""Whom a node dials of those that it finds."""
+
+from __future__ import annotations
+
+from asyncio import CancelledError, create_task
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+
+import pytest
+
+from tests.registry.discovery.clock import on_virtual_clock
+from tests.support.real_meshes import until
+from zmesh.registry.discovery.addresses import DiscoveredNode
+from zmesh.registry.discovery.service import AT_ONCE, Candidates
+
+LISTED = [DiscoveredNode((f"10.0.0.{number}",), 7650, "test") for number in range(1, 101)]
+
+
+class Found:
+    """``Candidates``, with what they do."""
+
+    def __init__(self) -> None:
+        self.dialled: set[tuple[str, int]] = set()
+        self.members: set[tuple[str, int]] = set()
+        self.times = 0
+        self.candidates = Candidates(self._dial, self.dialled.difference_update, lambda: self.members)
+
+    def _dial(self, addresses: Sequence[tuple[str, int]], _: bool) -> None:
+        self.dialled.update(addresses)
+        self.times += 1
+
+
+@asynccontextmanager
+async def dialling() -> AsyncIterator[Found]:
+    found = Found()
+    running = create_task(found.candidates.dial_strangers())
+    try:
+        yield found
+    finally:
+        running.cancel()
+        with pytest.raises(CancelledError):
+            await running
+
+
+@on_virtual_clock
+async def test_of_many_nodes_a_few_are_dialled_and_the_others_if_nobody_tells_of_them() -> None:
+    async with dialling() as found:
+        for node in LISTED:
+            found.candidates.add(node)
+        await until(lambda: found.dialled, "some are dialled")
+        assert len(found.dialled) == AT_ONCE
+        strangers = [("10.0.0.7", 7650), ("10.0.0.8", 7650)]
+        found.members = {(node.hosts[0], node.port) for node in LISTED} - set(strangers)
+        await until(lambda: found.dialled.issuperset(strangers), "those who are no members are dialled")
+        assert len(found.dialled) <= AT_ONCE + 2
+
+
+@on_virtual_clock
+async def test_a_member_that_was_lost_and_is_listed_is_dialled_again() -> None:
+    async with dialling() as found:
+        found.members = {("10.0.0.1", 7650), ("10.0.0.2", 7650)}
+        found.candidates.add(LISTED[0])
+        found.members = {("10.0.0.2", 7650)}
+        await until(lambda: found.dialled == {("10.0.0.1", 7650)}, "it is dialled")
+
+
+@on_virtual_clock
+async def test_an_address_is_forgotten_when_nobody_names_it_any_more() -> None:
+    async with dialling() as found:
+        twice = DiscoveredNode(LISTED[0].hosts, 7650, "another way")
+        found.candidates.add(LISTED[0])
+        found.candidates.dial(twice)
+        await until(lambda: found.times == 2, "both are dialled")
+        found.candidates.remove(LISTED[0])
+        assert found.dialled == {("10.0.0.1", 7650)}
+        found.candidates.remove(twice)
+        assert found.dialled == set()

@@ -1,0 +1,207 @@
+"""Which relays a node keeps, by a virtual clock."""
+
+from __future__ import annotations
+
+import random
+
+from zmesh.base.records import MAX_RELAYS, Contact
+from zmesh.registry.protocol.handshake import Asking, DialBack
+from zmesh.registry.protocol.relay_selection import (
+    FAILED_S,
+    IDLE_S,
+    MAX_QUESTIONS,
+    STALE_S,
+    Ask,
+    HangUp,
+    Hold,
+    Reconnect,
+    RelayChoice,
+    Unreached,
+)
+
+
+def contact(name):
+    return Contact(name, 1, ("10.0.0.1",), 7650, name)
+
+
+class Laptop:
+    """Drives a ``RelayChoice`` among peers that answer at once."""
+
+    def __init__(self, *relaying):
+        self.choice, self.now = RelayChoice("laptop"), 0.0
+        self.relaying = set(relaying)
+        self.reach_it, self.dead, self.closed, self.old = set(), set(), set(), set()
+        self.hints, self.members = {}, {"laptop", *relaying}
+        self.lines, self.is_busy, self.effects = set(), True, []
+
+    @property
+    def relays(self):
+        return [via.relay for via in self.choice.via]
+
+    def told(self, kind):
+        return [effect for effect in self.effects if isinstance(effect, kind)]
+
+    def do(self, effects):
+        self.effects += effects
+        for effect in effects:
+            match effect:
+                case Ask(peer, _) if peer.node_id in self.dead:
+                    self.choice.unanswered(peer.node_id)
+                case Ask(peer, asking):
+                    self.do(self.choice.answered(self.now, peer, self._answer(peer.node_id, asking), is_direct=True))
+                case Hold(relay, _):
+                    self.lines.add(relay)
+                case HangUp(relay):
+                    self.lines.remove(relay)
+
+    def _answer(self, name, asking):
+        offers = name in self.relaying
+        if name in self.old:
+            return None
+        if asking is Asking.RELAY:
+            return DialBack(offers_relay=offers, offset=8 * offers)
+        trouble = "" if name in self.reach_it else "nothing answers"
+        return DialBack(trouble, tuple(map(contact, self.hints.get(name, ()))), offers)
+
+    def doubt(self, *names):
+        for name in names:
+            self.do(self.choice.doubt(self.now, contact(name)))
+            self._report_lines()
+
+    def _report_lines(self):
+        for name in sorted(self.lines):
+            is_up = name not in self.dead | self.closed
+            failure, is_busy = "" if is_up else "refused", is_up and self.is_busy
+            self.do(self.choice.line_changed(self.now, name, is_up=is_up, is_busy=is_busy, failure=failure))
+
+    def wait(self, seconds):
+        for _ in range(int(seconds)):
+            self.now += 1
+            self._report_lines()
+            self.do(self.choice.review(self.now, self.members, map(contact, sorted(self.relaying & self.members))))
+            self._report_lines()
+
+
+def test_a_peer_that_can_dial_back_is_asked_more_and_more_rarely_and_never_to_relay():
+    laptop = Laptop("server")
+    laptop.reach_it.add("server")
+    for _ in range(120):
+        laptop.doubt("server")
+        laptop.wait(1)
+    assert {ask.asking for ask in laptop.told(Ask)} == {Asking.DIAL_BACK}
+    assert len(laptop.effects) == len(laptop.told(Ask)) < 10
+
+
+def test_few_questions_are_open_at_a_time():
+    choice = RelayChoice("laptop")
+    assert sum(len(choice.doubt(0.0, contact(f"n{number}"))) for number in range(100)) == MAX_QUESTIONS
+
+
+def test_a_complainer_relays_and_a_second_member_is_kept_in_reserve():
+    laptop = Laptop("a", "b", "c")
+    laptop.doubt("a")
+    assert laptop.relays == ["a"]
+    laptop.wait(60)
+    assert laptop.relays == ["a", "b"]
+    laptop.dead.add("a")
+    laptop.wait(3)
+    assert laptop.relays == ["b", "c"]
+    assert len(laptop.told(Reconnect)) == 1, "one line has stood all the time, so the network is the same"
+
+
+def test_a_new_first_line_replaces_all_connections_and_makes_a_new_contact():
+    laptop = Laptop("server")
+    laptop.doubt("server")
+    before = laptop.choice.via
+    laptop.dead.add("server")
+    laptop.wait(10 * STALE_S)
+    assert laptop.choice.via == before
+    laptop.dead.clear()
+    laptop.wait(1)
+    assert laptop.relays == ["server"]
+    assert laptop.choice.via != before
+    assert len(laptop.told(Reconnect)) == 2
+
+
+def test_a_complainer_that_does_not_relay_is_served_by_one_that_it_can_dial():
+    laptop = Laptop("near", "far")
+    laptop.reach_it.add("far")
+    laptop.doubt("near")
+    laptop.hints["other"] = ["far"]
+    laptop.doubt("other")
+    assert laptop.relays == ["near", "far"]
+    assert not laptop.told(Unreached)
+
+
+def test_a_node_without_a_line_learns_soon_of_a_relay_that_has_started():
+    laptop = Laptop()
+    for _ in range(100):
+        laptop.doubt("declining")
+        laptop.wait(1)
+    laptop.relaying, laptop.hints = {"new"}, {"declining": ["new"]}
+    laptop.wait(2)
+    laptop.doubt("declining")
+    assert laptop.relays == ["new"]
+
+
+def test_a_node_whose_lines_have_all_ended_turns_to_a_complainer_that_is_no_member_any_more():
+    laptop = Laptop("a", "b", "c")
+    laptop.doubt("a", "b")
+    laptop.hints["c"] = ["a"]
+    laptop.doubt("c")
+    laptop.wait(20)
+    assert laptop.relays == ["a", "b"]
+    laptop.dead, laptop.members = {"a", "b"}, {"laptop"}
+    laptop.wait(1)
+    assert laptop.relays == ["c"]
+
+
+def test_a_revoked_relay_is_given_up_even_if_it_is_the_last():
+    laptop = Laptop("server")
+    laptop.doubt("server")
+    laptop.do(laptop.choice.revoked("server"))
+    assert not laptop.relays
+    assert not laptop.lines
+
+
+def test_each_dead_end_is_told_with_its_cause():
+    laptop = Laptop("closed")
+    laptop.old.add("old")
+    laptop.closed.add("closed")
+    laptop.doubt("old", "declining", "closed")
+    laptop.wait(FAILED_S)
+    told = {each.node_id: each for each in laptop.told(Unreached)}
+    assert told["old"].answer is None
+    assert (told["declining"].answer.trouble, told["declining"].relay) == ("nothing answers", None)
+    assert (told["closed"].failure, told["closed"].relay.offset) == ("refused", 8)
+    assert not laptop.relays
+
+
+def test_relays_are_given_up_only_when_nobody_calls_and_nobody_complains():
+    for is_busy, is_reached in ((True, True), (False, False), (False, True)):
+        laptop = Laptop("server")
+        laptop.doubt("server")
+        laptop.is_busy, laptop.reach_it = is_busy, {"server"} if is_reached else set()
+        laptop.wait(IDLE_S + 3)
+        assert bool(laptop.relays) == bool(laptop.lines) == (is_busy or not is_reached)
+
+
+def test_whatever_happens_lines_are_limited_and_a_living_complainer_is_served_in_the_end():
+    names = [f"n{number}" for number in range(8)]
+    for seed in range(10):
+        dice, laptop = random.Random(seed), Laptop(*names)
+        for _ in range(60):
+            laptop.dead = set(dice.sample(names, dice.randrange(8))) if dice.random() < 0.2 else laptop.dead
+            laptop.hints[name := dice.choice(names)] = dice.sample(names, dice.randrange(3))
+            laptop.is_busy = dice.random() < 0.7
+            laptop.doubt(name)
+            if dice.random() < 0.1:
+                laptop.do(laptop.choice.start_anew(laptop.now))
+            laptop.wait(dice.randrange(3))
+            assert set(laptop.relays) <= laptop.lines, seed
+            assert len(laptop.lines) <= MAX_RELAYS, seed
+        laptop.dead, laptop.hints = set(names[1:]), {}
+        for _ in range(35):
+            laptop.wait(1)
+            laptop.doubt(names[0])
+        assert laptop.relays == names[:1], seed

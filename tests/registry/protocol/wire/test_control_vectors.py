@@ -1,0 +1,59 @@
+"""The test vectors of docs/spec/02-control-plane.md, read by a plain MessagePack library and by the typed codec."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import msgpack
+import pytest
+
+from tests.support.wire.vectors import accepted
+from zmesh.base.records import Contact
+from zmesh.registry.protocol.codec import decode_introduction, decode_record, encode_introduction, encode_record
+from zmesh.registry.protocol.handshake import Enrol, IntroductionRequest, Welcome
+
+SPEC = (Path(__file__).parents[4] / "docs" / "spec" / "02-control-plane.md").read_text(encoding="utf-8")
+VECTORS = accepted("02-control-plane")
+FRAMES = {name: data for name, (data, _) in VECTORS.items()}
+RECORD = "record"  # the one that is no frame, and has no kind
+
+
+def test_every_kind_has_a_vector() -> None:
+    kinds = {msgpack.unpackb(frame[1:])[0] for name, frame in FRAMES.items() if name != RECORD}
+    assert kinds == {int(kind) for kind in re.findall(r"^\| (\d+) \| \w+ \|", SPEC, re.MULTILINE)}
+
+
+@pytest.mark.parametrize("name", VECTORS)
+def test_a_plain_library_reads_and_makes_it(name: str) -> None:
+    frame, meaning = VECTORS[name]
+    assert frame[0] == 1
+    assert msgpack.unpackb(frame[1:]) == meaning
+    assert b"\x01" + msgpack.packb(meaning) == frame
+
+
+@pytest.mark.parametrize("name", FRAMES)
+def test_the_typed_codec_reads_and_makes_it(name: str) -> None:
+    frame = FRAMES[name]
+    if name == RECORD:
+        assert encode_record(decode_record(frame)) == frame
+    else:
+        assert encode_introduction(decode_introduction(frame)) == frame
+
+
+def test_what_the_codec_reads_is_what_the_page_means() -> None:
+    desk = Contact("desk", 1_700_000_000_000, ("10.0.0.5", "fd00::2"), 7650, "m1")
+    hello, welcome = decode_introduction(FRAMES["introduction-request"]), decode_introduction(FRAMES["welcome"])
+    assert isinstance(hello, IntroductionRequest)
+    assert isinstance(welcome, Welcome)
+    assert hello.contact == welcome.contact == desk
+    enrol = decode_introduction(FRAMES["enrol"])
+    assert isinstance(enrol, Enrol)
+    assert enrol.name == "laptop"
+    record = decode_record(FRAMES[RECORD])
+    assert [agent.agent_id for agent in record.agents] == [7, (1 << 64) - 1]
+    assert record.agents[0].metadata == {"model": "x"}
+    assert (record.agents[0].weight, record.agents[0].queues) == (5, (("jobs", "workers"),))
+    assert record.zone == "north"
+    assert [agent.healthy for agent in record.agents] == [False, True]
+    assert (record.maintenance, record.client, record.publishes) == (True, False, True)

@@ -1,0 +1,73 @@
+"""What a node that has just started waits for, and what it does not."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+
+import pytest
+
+import zmesh
+from tests.registry.real.test_first_moments import AGENT, CALLS, WORK
+from tests.support.meshes import SimulatedMesh, simulated
+from tests.support.real_meshes import PATIENCE_S, node_of, until
+from zmesh.testing import inspect_node
+
+SILENT = "tcp://late:7650"
+AT_ONCE_S = 0.5  # a node waits 2 s for the first news
+
+
+@simulated
+async def test_a_node_that_is_alone_says_at_once_that_nobody_can_do_it(mesh: SimulatedMesh) -> None:
+    async with asyncio.timeout(AT_ONCE_S):
+        network = await mesh.node("alone")
+        agent = await network.register_agent(7)
+        for call in CALLS.values():
+            with pytest.raises(zmesh.UnknownAgent):
+                await call(network, agent)
+
+
+@contextlib.asynccontextmanager
+async def before_the_first_news(mesh: SimulatedMesh) -> AsyncIterator[zmesh.AgentNetwork]:
+    """A node that waits for an address at which nobody answers. The block must not wait with it."""
+    network = mesh.network("early")
+    joining = asyncio.create_task(network.join_network([SILENT]))
+    async with asyncio.timeout(AT_ONCE_S):
+        await until(lambda: network.is_joined, "it has started")
+        yield network
+    assert not node_of(network).startup_peers.are_met()
+    await joining
+
+
+@simulated
+async def test_nobody_waits_for_the_first_news_beyond_the_timeout(mesh: SimulatedMesh) -> None:
+    async with before_the_first_news(mesh) as network:
+        agent = await network.register_agent(7)
+        for to in (AGENT, WORK):
+            with pytest.raises(zmesh.UnknownAgent):
+                await agent.request(to, timeout_s=0.01)
+            with pytest.raises(zmesh.UnknownAgent):
+                await agent.send(to, ttl_ms=10)
+
+
+@simulated
+async def test_an_agent_of_the_same_node_is_not_waited_for(mesh: SimulatedMesh) -> None:
+    async with before_the_first_news(mesh) as network:
+        agent = await network.register_agent(7)
+        await network.register_agent(AGENT, ["work"], handler=lambda message: b"done")
+        assert (await agent.request(WORK)).payload == b"done"
+
+
+@pytest.mark.parametrize(("preset", "waited_s"), [("lan", 3), ("patient", 30)])
+@simulated
+async def test_where_nobody_answers_at_all_it_says_so_and_goes_on_asking(
+    mesh: SimulatedMesh, preset: str, waited_s: int
+) -> None:
+    early = mesh.network("early", preset=preset)
+    await early.join_network([SILENT])
+    assert mesh.now == pytest.approx(waited_s, abs=AT_ONCE_S)
+    (incident,) = inspect_node(early).incidents_of("nobody_answered")
+    assert f"no node has answered at {SILENT} within {waited_s} s" in incident.reason
+    await mesh.network("late", preset=preset).join_network()
+    await early.registry.wait_for_nodes(2, PATIENCE_S)

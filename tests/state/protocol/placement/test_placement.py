@@ -1,0 +1,162 @@
+"""Where shards are: the same for every node, in as many zones as possible, and moved as little as possible. Quorums."""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from zmesh.state.protocol.crdt import SHARDS
+from zmesh.state.protocol.placement import (
+    REPLICAS,
+    Epoch,
+    EpochPlanner,
+    EpochPlannerSettings,
+    MoveProgress,
+    NodePlace,
+    Placement,
+    QuorumTally,
+    majority,
+)
+
+NODES = st.dictionaries(st.integers(0, 15).map("n{}".format), st.sampled_from(["", "east", "west", "north"]))
+
+
+def places(zones: dict[str, str]) -> list[NodePlace]:
+    return [NodePlace(node, zone) for node, zone in zones.items()]
+
+
+@given(st.lists(NODES, min_size=1, max_size=5))
+@settings(max_examples=40)
+def test_the_same_nodes_hold_the_same_shards_whatever_came_and_went(epochs: list[dict[str, str]]) -> None:
+    placement = Placement()
+    for zones in epochs:
+        before = placement.all_holders()
+        moved = placement.move_to(places(zones))
+        assert moved == [shard for shard in range(SHARDS) if placement.holders(shard) != before[shard]]
+        assert placement.all_holders() == Placement(reversed(places(zones))).all_holders()
+
+
+@given(NODES)
+@settings(max_examples=40)
+def test_replicas_are_in_different_zones_as_far_as_possible(zones: dict[str, str]) -> None:
+    for nodes in Placement(places(zones)).all_holders():
+        assert len(set(nodes)) == len(nodes) == min(REPLICAS, len(zones))
+        assert len({zones[node] for node in nodes}) == min(REPLICAS, len(set(zones.values())))
+
+
+def test_a_new_node_takes_its_share_and_nothing_else_moves() -> None:
+    zones = {f"n{number}": "" for number in range(20)}
+    placement = Placement(places(zones))
+    before = placement.all_holders()
+    placement.move_to(places(zones | {"new": ""}))
+    for old, new in zip(before, placement.all_holders(), strict=True):
+        assert len(set(new) - set(old)) <= 1
+        assert set(new) - set(old) <= {"new"}
+    held = Counter(node for nodes in before for node in nodes)
+    assert max(held.values()) <= 2.5 * SHARDS * REPLICAS / 20
+
+
+def test_a_join_among_many_looks_at_the_holders_alone() -> None:
+    zones = {f"n{number}": f"z{number % 7}" for number in range(1000)}
+    placement = Placement(places(zones))
+    seen: list[int] = []
+    choose = placement.choose
+    placement.choose = lambda shard, nodes: seen.append(len(list(nodes))) or choose(shard, nodes)
+    placement.move_to(places(zones | {"new": "z1"}))
+    assert seen == [REPLICAS + 1] * SHARDS
+
+
+# -- quorums -----------------------------------------------------------------------------------------------------------
+
+THREE = ("a", "b", "c")
+
+
+@pytest.mark.parametrize("replicas", [("a",), ("a", "b"), THREE, ("a", "b", "c", "d"), ("a", "b", "c", "d", "e")])
+def test_any_two_majorities_have_a_replica_in_common(replicas: tuple[str, ...]) -> None:
+    size = majority(replicas)
+    for some, others in itertools.product(itertools.combinations(replicas, size), repeat=2):
+        assert set(some) & set(others)
+
+
+def test_a_quorum_is_a_majority_and_each_node_counts_once() -> None:
+    tally = QuorumTally([THREE])
+    assert not tally.add("a")
+    assert not tally.add("a")
+    assert not tally.add("x")
+    assert tally.add("c")
+
+
+def test_while_a_shard_moves_both_groups_must_agree() -> None:
+    tally = QuorumTally([("c", "d", "e"), THREE])
+    assert not tally.add("a")
+    assert not tally.add("b")  # all of the old that is needed, and nobody of the new
+    assert not tally.add("d")
+    assert tally.add("c")
+
+
+def test_a_quorum_that_cannot_be_reached_is_known_at_once() -> None:
+    tally = QuorumTally([THREE])
+    assert not tally.can_be_done(lambda node: node == "a")
+    tally.add("b")
+    assert tally.can_be_done(lambda node: node == "a")
+    assert not QuorumTally([()]).can_be_done(lambda node: True)
+
+
+def test_a_new_holder_counts_when_it_has_read_a_majority_of_the_old_that_know_of_it() -> None:
+    progress = MoveProgress("d", 7, [(THREE, ("b", "c", "d")), (THREE, THREE)])
+    assert not progress.is_done
+    assert not progress.synchronised(0, "a", 6)  # a does not know yet that d counts, and acknowledges without it
+    assert not progress.synchronised(0, "b", 7)
+    assert not progress.synchronised(0, "b", 7)
+    assert progress.synchronised(0, "a", 7)
+    assert progress.is_done
+
+
+def test_a_node_that_held_the_shard_before_has_it() -> None:
+    assert MoveProgress("b", 7, [(THREE, ("b", "c", "d"))]).is_done
+    assert MoveProgress("d", 1, [((), ("b", "c", "d"))]).is_done  # nobody held it: there is nothing to have
+
+
+def test_the_only_holder_that_is_left_asks_the_others_for_what_they_acknowledged() -> None:
+    progress = MoveProgress("a", 7, [(THREE, ("a",))])
+    assert not progress.is_done  # b and c may have acknowledged something without it
+    assert progress.synchronised(0, "b", 7)
+    assert MoveProgress("a", 7, [(("a", "b"), ("a",))]).is_done  # both have acknowledged everything
+    assert MoveProgress("a", 7, [(THREE, ("a", "b"))]).is_done  # both are asked from now on
+
+
+def test_one_of_two_old_holders_is_enough_for_a_new_one() -> None:
+    assert MoveProgress("c", 7, [(("a", "b"), THREE)]).synchronised(0, "a", 7)
+
+
+# -- epochs ------------------------------------------------------------------------------------------------------------
+
+SETTINGS = EpochPlannerSettings()
+FOUR = tuple(NodePlace(name) for name in "abcd")
+
+
+def without(*names: str) -> tuple[NodePlace, ...]:
+    return tuple(place for place in FOUR if place.node not in names)
+
+
+def test_one_that_leaves_is_replaced_after_some_time_as_it_may_come_back() -> None:
+    planner, epoch = EpochPlanner(SETTINGS), Epoch(1, FOUR)
+    assert planner.next_epoch(0.0, epoch, FOUR, {}, ["d"]) is None
+    assert planner.next_epoch(1.0, epoch, without("d"), {}) is None
+    assert planner.next_epoch(1.0 + SETTINGS.gone_s, epoch, without("d"), {}) == Epoch(2, without("d"), FOUR)
+
+
+def test_a_second_one_is_replaced_before_it_leaves() -> None:
+    planner, epoch = EpochPlanner(SETTINGS), Epoch(1, FOUR)
+    assert planner.next_epoch(0.0, epoch, without("d"), {}, ["c"]) == Epoch(2, without("c", "d"), FOUR)
+    assert planner.next_epoch(0.0, epoch, FOUR, {}, ["c", "d"]) == Epoch(2, without("c", "d"), FOUR)
+
+
+def test_nothing_moves_early_where_that_helps_nobody() -> None:
+    planner, epoch = EpochPlanner(SETTINGS), Epoch(1, FOUR)
+    assert planner.next_epoch(0.0, epoch, without("c", "d"), {}) is None  # the old holders are gone already
+    assert planner.next_epoch(0.0, epoch, FOUR, {}, ["b", "c", "d"]) is None  # one node would be no replacement

@@ -1,0 +1,170 @@
+"""``zmesh doctor`` finds each fault that is staged here, and says what to do."""
+
+from __future__ import annotations
+
+import json
+import signal
+import socket
+import subprocess
+import threading
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from perf.harness.servers import node_port
+from tests.support.namespaces import MachineFactory
+from tests.tools.programs import (
+    DEFAULT_TIMES,
+    PATIENCE_S,
+    Event,
+    command,
+    environment,
+    node_here,
+    run_here,
+    start_node,
+    through_door,
+)
+from zmesh import Incident
+from zmesh.security.crypto.certificates import why_revoked
+from zmesh.security.protocol.rulings import Ruling, Standing
+from zmesh.tools.commands.doctor import incident_finding, latest_incidents
+
+
+def findings(output: bytes) -> dict[str, tuple[bool, str | None]]:
+    found = [json.loads(line) for line in output.splitlines()]
+    return {each["text"]: (each["ok"], each["advice"]) for each in found}
+
+
+def advice_on(output: bytes, part: str) -> str:
+    """The advice of the finding with these words, which must be a fault."""
+    (found,) = [advice for text, (is_well, advice) in findings(output).items() if part in text and not is_well]
+    return found or ""
+
+
+def test_revocations_that_were_taken_back_are_no_fault() -> None:
+    ruling = Ruling("", b"", 1, Standing.REVOKED, "lamp", "desk", 0, 0)
+    revoked = [
+        Incident(kind="revoked", reason=why_revoked(name, "lamp", ruling), source=name, count=1)
+        for name in ("lamp", "lamp/2")
+    ]
+    reinstated = Incident(kind="reinstated", reason="", source="lamp", count=1)
+    assert latest_incidents(revoked) == revoked
+    assert latest_incidents([*revoked, reinstated]) == []
+
+
+def test_who_has_found_others_has_no_fault_in_addresses_that_nobody_gave() -> None:
+    given, remembered = (Incident(kind="seed_unanswered", reason="", source=name, count=1) for name in ("a", "b"))
+    assert latest_incidents([given, remembered], wanted=["a"]) == [given]
+    assert latest_incidents([given, remembered], wanted=None) == [given, remembered]
+
+
+@pytest.mark.parametrize("reason", ["tcp://127.0.0.1:7650: no answer", "no answer"])
+def test_the_source_of_an_incident_is_named_once(reason: str) -> None:
+    silent = Incident(kind="seed_unanswered", reason=reason, source="tcp://127.0.0.1:7650", count=1)
+    assert incident_finding(silent).text.partition(", ")[2] == "tcp://127.0.0.1:7650: no answer"
+
+
+def about(kind: str, name: str, event: Event) -> bool:
+    return event["event"] == kind and event["node"]["node_id"] == name
+
+
+@pytest.fixture
+def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """Of a node that is alone."""
+    home = tmp_path_factory.mktemp("alone")
+    with node_here(home, "--name", "desk"):
+        yield home
+
+
+def test_a_node_that_is_alone_says_what_to_ask_on_the_other_machine(home: Path) -> None:
+    said = through_door("doctor", "--json", home=home).stdout
+    assert advice_on(said, "has met no other node").startswith("on the other machine: zmesh doctor tcp://127.0.0.1:")
+    assert "without --listen tcp://127.0.0.1" in advice_on(said, "only programs of this machine")
+
+
+@pytest.mark.slow
+def test_a_program_that_has_ended_is_a_fault_only_if_it_did_not_say_so(tmp_path: Path) -> None:
+    with node_here(tmp_path, "--name", "desk", more=DEFAULT_TIMES) as desk:
+        with (
+            node_here(tmp_path, "--name", "ends", more=DEFAULT_TIMES) as ends,
+            start_node(tmp_path, "--name", "dies", more=DEFAULT_TIMES) as dies,
+        ):
+            for name in ("ends", "dies"):
+                desk.expect(partial(about, "node_joined", name))
+            ends.stop()
+            dies.signal(signal.SIGKILL)
+            desk.expect(partial(about, "node_left", "ends"))
+            desk.expect(partial(about, "node_died", "dies"))
+        said = through_door("doctor", "--json", home=tmp_path).stdout
+    faults = [text for text, (is_well, _) in findings(said).items() if not is_well]
+    assert [text for text in faults if "ends" in text] == []
+    assert "check that its machine is on and its node runs" in advice_on(said, "dies is disconnected")
+
+
+def test_without_a_node_it_says_to_start_one(tmp_path: Path) -> None:
+    said = run_here("zmesh", "doctor", "--json", home=tmp_path).stdout
+    assert "start 'zmesh-node'" in advice_on(said, "no node of the mesh runs on this machine")
+
+
+def test_a_node_that_is_there_answers_at_all_ports(home: Path, tmp_path: Path) -> None:
+    member = json.loads(through_door("members", "--json", home=home).stdout.splitlines()[0])
+    address = f"tcp://127.0.0.1:{member['port']}"
+    said = run_here("zmesh", "doctor", address, "--json", home=tmp_path).stdout
+    assert findings(said)[f"all ports of a node answer at {address}"] == (True, None)
+
+
+def test_a_node_of_another_mesh_has_to_be_joined(home: Path, tmp_path: Path) -> None:
+    with node_here(tmp_path, "--name", "lamp") as lamp:
+        (address,) = lamp.event("banner")["addresses"]
+        for _ in range(2):  # asking leaves nothing behind that is taken for a further fault
+            asked = through_door("doctor", address, "--json", home=home)
+            assert "zmesh-node --join STRING" in advice_on(asked.stdout, f"the node at {address} is of another mesh")
+            assert [text for text in findings(asked.stdout) if "cannot join at" in text] == []
+
+
+def test_the_exit_code_says_whether_there_are_faults(home: Path, tmp_path: Path) -> None:
+    for asked in (through_door("doctor", home=home), run_here("zmesh", "doctor", home=tmp_path)):
+        faults = asked.stdout.count(b"!!")
+        assert faults
+        assert (asked.returncode, asked.stderr.startswith(b"zmesh: %d fault" % faults)) == (1, True)
+
+
+def test_a_port_where_nothing_listens(tmp_path: Path) -> None:
+    said = run_here("zmesh", "doctor", f"tcp://127.0.0.1:{node_port()}", "--json", home=tmp_path).stdout
+    assert "start 'zmesh-node' there" in advice_on(said, "nothing listens there")
+
+
+def test_a_port_of_another_program(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", node_port())) as server:  # the doctor tries the next three ports, too
+
+        def serve() -> None:
+            connection, _ = server.accept()
+            with connection:
+                connection.sendall(b"SSH-2.0-OpenSSH_9.9\r\n")
+
+        thread = threading.Thread(target=serve)
+        thread.start()
+        address = f"tcp://127.0.0.1:{server.getsockname()[1]}"
+        said = run_here("zmesh", "doctor", address, "--json", home=tmp_path).stdout
+        thread.join()
+    assert "compare the port" in advice_on(said, "another program listens there")
+
+
+def test_a_machine_that_swallows_what_is_sent_and_one_without_a_way(tmp_path: Path, namespaces: MachineFactory) -> None:
+    here, there = namespaces(2)
+    there.run_ip("route", "add", "blackhole", f"{here.ipv4}/32")  # as a firewall that drops: no answer comes back
+    done = subprocess.run(
+        here.inside(command("zmesh", "doctor", f"tcp://{there.ipv4}:7650", "tcp://10.98.0.1:7650", "--json")),
+        env=environment(tmp_path),
+        capture_output=True,
+        check=False,
+        timeout=PATIENCE_S,
+    )
+    assert "firewall" in advice_on(done.stdout, "not even a refusal")
+    assert "compare the address" in advice_on(done.stdout, "there is no route to this machine")
+
+
+def test_what_is_no_address_is_refused(tmp_path: Path) -> None:
+    assert run_here("zmesh", "doctor", "desk", home=tmp_path).returncode == 2

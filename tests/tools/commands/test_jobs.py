@@ -1,0 +1,60 @@
+"""Jobs in a shell: ``zmesh call --spawn`` and ``zmesh jobs``."""
+
+import json
+
+import pytest
+
+from tests.tools.programs import node_here, soon, through_door
+from zmesh import JobState
+from zmesh.tools.commands.jobs import STATES, answer_of
+
+TEXT, COPIES = {"type": "string"}, {"type": "object", "properties": {"copies": {"type": "integer"}}}
+
+
+def test_a_job_is_started_answered_retried_and_read_from_a_shell(tmp_path):
+    def shell(*words):
+        done = through_door(*words, home=tmp_path)
+        return done.stdout.decode() if done.returncode == 0 else (done.returncode, done.stderr.decode())
+
+    def until(state):
+        soon(lambda: json.loads(shell("jobs", "show", "one", "--json"))["state"] == state, f"the job is not {state}")
+
+    with node_here(tmp_path, "--agent", "tests.gateway.support.office", "--name", "desk") as node:
+        assert "    durable, on desk: Write a report" in shell("functions")
+        assert [shell("call", "report", "tides\x1b[2J\nstate  done", "--id", "one") for _ in range(2)] == ["one\n"] * 2
+        until("asking")
+        assert shell("jobs").startswith("double: no jobs; 1 worker\nreport: 1 asking; 1 worker\n")
+        shown = shell("jobs", "show", "one")
+        assert ("\x1b" in shown, "\nstate  done" in shown) == (False, False)
+        assert shown.endswith("zmesh jobs answer one is_approved=...\n")
+        assert shell("jobs", "answer", "one", "is_approved=perhaps")[0] == 2
+        assert "is cancelled" in shell("jobs", "cancel", "one")
+        assert shell("jobs", "result", "one")[0] == 1
+        shell("jobs", "retry", "one")
+        until("asking")
+        assert [job["id"] for job in node.type("jobs --state Asking")["found"] if "id" in job] == ["one"]
+        shell("jobs", "answer", "one", "is_approved=yes", "copies=2")
+        assert len(json.loads(shell("jobs", "result", "one"))) == 2
+        assert shell("jobs", "result", shell("call", "--spawn", "double", "21")) == "42\n"
+        assert (shell("jobs", "show", "two")[0], shell("call", "--spawn", "plain")[0]) == (4, 2)
+
+
+@pytest.mark.parametrize(
+    ("schema", "words", "answer"),
+    [
+        ({"type": "boolean"}, ["Yes"], True),
+        (TEXT, ["007"], "007"),
+        (TEXT, ["x=3,", "I", "think"], "x=3, I think"),
+        (TEXT, ["@notes"], "from a file"),
+        (TEXT, ["@@anna", "agrees"], "@anna agrees"),
+        ({"type": "array", "items": {"type": "integer"}}, ["1", "2"], [1, 2]),
+        (COPIES, ["copies=02"], {"copies": 2}),
+        (COPIES, ['{"copies": 2}'], {"copies": 2}),
+    ],
+)
+def test_an_answer_is_read_by_the_type_that_the_job_asks_for(schema, words, answer):
+    assert answer_of("report", schema, words, {"notes": b"from a file"}) == answer
+
+
+def test_the_commands_know_every_state():
+    assert list(STATES) == list(JobState)

@@ -1,0 +1,387 @@
+"""``zmesh audit``, which searches and checks this machine's audit log, where nodes and commands record who did what."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import datetime
+import json
+import logging
+import re
+import time
+from collections import deque
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, cast
+
+import msgspec
+from msgspec.structs import replace
+
+import zmesh.security
+from zmesh.base.model import now_ms
+from zmesh.errors import KeystoreError, NetworkError, UsageError
+from zmesh.tools.framework.console import Incomplete, Report
+from zmesh.tools.framework.context import CommandContext
+from zmesh.tools.framework.options import (
+    SWITCH,
+    Argument,
+    ClientChoice,
+    Reports,
+    disk_command,
+    duration,
+    keystore_of,
+    network_command,
+)
+from zmesh.tools.framework.output import clock_time, gathered, told
+
+if TYPE_CHECKING:
+    from zmesh.security import AuditEntry, AuditQuery, AuditVerdict, Keystore, Reach
+
+logger = logging.getLogger("zmesh.audit")
+
+# -- recording commands ------------------------------------------------------------------------------------------------
+
+# These commands only read, or send what any agent may send, which is logged if the policy refuses it. All other
+# commands are recorded, including future ones.
+NOT_NOTED: Final = {
+    *("agents", "audit export", "audit follow", "audit search", "audit verify", "authority list", "bench"),
+    *("completion", "dead-letters list", "doctor", "events", "listen", "losses", "mcp", "members", "ping"),
+    *("jobs list", "jobs result", "jobs show", "policy diff", "policy history"),
+    *("policy check", "policy explain", "policy show", "publish", "raft status", "ready", "report", "request"),
+    *("revoked", "send", "state counter", "state delete", "state get", "state list", "state put", "state siblings"),
+    *("state watch", "machines", "tokens", "top", "why"),
+}
+SHOWN: Final = (
+    "node",
+    "file",
+    "version",
+    "to",
+    "letters",
+    "name",
+    "machine",
+    "job_id",
+)  # without secrets; all switches are shown too
+SWITCH_NAMES: Final = {"every": "all", "is_strong": "strong"}  # where the flag is not the argument's name
+
+
+@contextlib.contextmanager
+def noted(name: str, choice: ClientChoice, arguments: Mapping[str, object]) -> Iterator[None]:
+    """Record a command and its outcome in this machine's audit log.
+
+    Without the key of an encrypted log, the command does not begin.
+    """
+    if name not in (*NOT_NOTED, "encrypt", "restore") and not arguments.get("is_list"):  # those two check it themselves
+        _keystore(choice).check_key()
+    try:
+        yield
+    except NetworkError as error:
+        note_command(name, choice, arguments, error)
+        raise
+    note_command(name, choice, arguments)
+
+
+@contextlib.asynccontextmanager
+async def noted_beside_loop(name: str, choice: ClientChoice, arguments: Mapping[str, object]) -> AsyncIterator[None]:
+    """The same for a command that a running node executes."""
+    try:
+        yield
+    except NetworkError as error:
+        await asyncio.to_thread(note_command, name, choice, arguments, error)
+        raise
+    await asyncio.to_thread(note_command, name, choice, arguments)
+
+
+def note_command(
+    name: str, choice: ClientChoice, arguments: Mapping[str, object], error: NetworkError | None = None
+) -> None:
+    """Record an administrative command. Blocks.
+
+    If the log cannot be written, raises an error that says first what has become of the command.
+    """
+    try:
+        _append(name, choice, arguments, error)
+    except KeystoreError as unwritten:
+        missing = f"missing in the audit log: {unwritten}"
+        if error is None:
+            raise Incomplete(f"'{name}' was done, but is {missing}") from None
+        if isinstance(error, Incomplete):
+            raise Incomplete(f"{error}. It is also {missing}") from None
+        logger.warning("'%s' has failed, which is %s", name, missing)  # the command's own error matters more
+
+
+def _append(name: str, choice: ClientChoice, arguments: Mapping[str, object], error: NetworkError | None) -> None:
+    if name in NOT_NOTED or arguments.get("is_list") or not (keystore := _keystore(choice)).exists():
+        return
+    given = [str(value) for key, value in arguments.items() if key in SHOWN and value not in (None, False, (), [])]
+    given += cast("list[str]", arguments.get("roles", []))
+    given += [f"--{SWITCH_NAMES.get(key, key).replace('_', '-')}" for key, value in arguments.items() if value is True]
+    act = zmesh.security.AuditEntry(
+        at_ms=now_ms(),
+        event=zmesh.security.AuditEvent.COMMAND,
+        who=zmesh.security.acting_user(),
+        target=" ".join([name, *given]),
+        outcome="done" if error is None or isinstance(error, Incomplete) else "failed",
+        detail=str(error or "").removeprefix("done, "),
+    )
+    keystore.audit().append([act], may_use_reserve=True)
+
+
+def _keystore(choice: ClientChoice) -> Keystore:
+    config = choice.network_config()
+    return keystore_of(config)
+
+
+def _keystore_there(choice: ClientChoice) -> Keystore:
+    """The keys of the mesh.
+
+    Raises ``KeystoreError`` if there is none, because an empty log would suggest that nothing happened.
+    """
+    keystore = _keystore(choice)
+    keystore.mesh_id()
+    return keystore
+
+
+# -- checking ----------------------------------------------------------------------------------------------------------
+
+
+AFTERWARDS: Final = "Find out why; then 'zmesh audit accept' begins a new log"
+
+
+class AuditLogDamaged(NetworkError):
+    """An audit log was changed or damaged."""
+
+
+def verify_on_disk(choice: ClientChoice, offline: bool) -> Iterator[Report] | None:
+    """Check the log alone, if that shows a fault or there is no other node to ask. None if the mesh must be joined."""
+    keystore = _keystore(choice)
+    verdict = keystore.check_audit()
+    if verdict.problem is None and not offline and (keystore.running() or not keystore.is_alone()):
+        return None
+    return _verdict_reports(verdict)
+
+
+@network_command(
+    "audit verify",
+    "check the audit log of this machine; names the first entry that was changed, removed or cut off",
+    Argument("--offline", "do not ask other nodes what they have countersigned", options=SWITCH),
+    on_disk=verify_on_disk,
+)
+async def verify(context: CommandContext, offline: bool) -> Reports:
+    await context.until_settled()
+    verdict = await context.network.check_audit_log()
+    machines = {node.node_id.partition("/")[0] for node in context.network.registry.nodes() if not node.is_client}
+    heard = {name.partition("/")[0] for name in (context.network.node_id, *verdict.asked)}
+    for report in _verdict_reports(verdict, sorted(machines - heard)):
+        yield report
+
+
+def _verdict_reports(verdict: AuditVerdict, unheard: Sequence[str] = ()) -> Iterator[Report]:
+    problem = verdict.problem
+    signers = " and ".join(", ".join(verdict.signers).rsplit(", ", 1))
+    signed = f"{signers} countersigned up to entry {verdict.signed}" if signers else ""
+    fields = {**msgspec.to_builtins(verdict), "unheard": list(unheard)}
+    if problem is not None:
+        yield Report("audit", [], fields)
+        where = f" ({problem.file})" if problem.file else ""
+        raise AuditLogDamaged(f"{problem.text}{where}. Everything before entry {problem.number} is sound. {AFTERWARDS}")
+    lines = [f"entries {verdict.first} to {verdict.last} are sound" if verdict.last else "nothing was written yet"]
+    if signed:
+        lines.append(signed)
+    if verdict.beginning:
+        lines.append(f"the log before this one was damaged, and is kept in ended-audit; {verdict.beginning}")
+    if not verdict.asked:
+        lines.append(f"no other node was asked: entries after {verdict.signed} could have been cut off at the end")
+    elif unheard:
+        lines.append(f"no answer from {zmesh.security.some_of(list(unheard))}, where a later signature may be kept")
+    yield Report("audit", lines, fields)
+
+
+def accept_on_disk(choice: ClientChoice, reason: str, machine: str | None) -> Iterator[Report] | None:
+    """A machine that is alone in its mesh, and has no node running, has nobody to tell."""
+    keystore = _keystore_there(choice)
+    if machine not in (None, *keystore.names()) or keystore.running() or not keystore.is_alone():
+        return None
+    keystore.accept_audit(reason, now_ms())
+    return _accepted(machine, zmesh.security.Reach())
+
+
+@network_command(
+    "audit accept",
+    "end a damaged audit log that you have looked at, keep its files, and begin a new one",
+    Argument("reason", "what you have found, for the new log and its witnesses", "TEXT"),
+    Argument("--machine", "whose log (default: this machine's)", "NAME"),
+    on_disk=accept_on_disk,
+)
+async def accept(context: CommandContext, reason: str, machine: str | None) -> Reports:
+    await context.until_settled()
+    for report in _accepted(machine, await context.network.accept_audit_log(reason, machine)):
+        yield report
+
+
+def _accepted(machine: str | None, reach: Reach) -> Iterator[Report]:
+    line = f"the audit log of {machine or 'this machine'} begins anew; its old files stay in HOME/MESH/ended-audit"
+    return told(Report("audit_accepted", [line], {"machine": machine}), reach)
+
+
+# -- asking ------------------------------------------------------------------------------------------------------------
+
+DAY_S: Final = 86_400
+
+
+def parse_moment(text: str) -> int:
+    """Parse a time to ms since the epoch: ``2d`` ago, ``14:30``, ``today``, ``yesterday``, or a date (with a time)."""
+    with contextlib.suppress(ValueError):
+        return max(0, now_ms() - int(duration(text.removesuffix("ago")).total_seconds() * 1000))
+    today = datetime.datetime.combine(datetime.date.today(), datetime.time())  # in local time
+    days = {"today": 0, "yesterday": 1}
+    written = text
+    if clock := re.fullmatch(r"(\d\d?)(:\d\d(?::\d\d)?)", text):
+        written = f"{today.date()}T{clock[1]:0>2}{clock[2]}"
+    try:
+        is_day = text in days
+        moment = today - datetime.timedelta(days=days[text]) if is_day else datetime.datetime.fromisoformat(written)
+        return int(moment.timestamp() * 1000)
+    except ValueError:
+        raise UsageError(
+            f"{text!r} is not a time: write 2h or 3d (ago), 14:30, today, yesterday, 2026-05-31 or 2026-05-31T14:30"
+        ) from None
+
+
+WORDS: Final = Argument(
+    "words",
+    "nodes, keys, events or reasons, as whole words; an entry must have all of them",
+    "WORD",
+    str,
+    {"nargs": "*"},
+)
+SINCE: Final = Argument("--since", "not before: 2h, 3d, yesterday, 2026-05-31", "TIME", parse_moment)
+UNTIL: Final = Argument("--until", "not after", "TIME", parse_moment)
+REFUSED: Final = Argument("--refused", "only what was refused or has failed", options=SWITCH)
+POLL_S: Final = 0.25
+RECENT_LINES: Final = 100  # nodes of one machine record the same event at about the same time
+
+
+def parse_query(
+    words: Sequence[str] = (), since: int | None = None, until: int | None = None, refused: bool = False
+) -> AuditQuery:
+    """Create the query for these arguments."""
+    query = zmesh.security.AuditQuery(tuple(words), refused=refused)
+    return replace(query, since_ms=since or query.since_ms, until_ms=until or query.until_ms)
+
+
+def search_on_disk(
+    choice: ClientChoice, words: Sequence[str], since: int | None, until: int | None, refused: bool, every: bool
+) -> Iterator[Report] | None:
+    """Search this machine's log. The logs of other machines require the mesh."""
+    if every:
+        return None
+    found = parse_query(words, since, until, refused).find(_keystore_there(choice).audit().entries())
+    return told_once(map(entry_report, found))
+
+
+@network_command(
+    "audit search",
+    "say who did what, and why something was refused: search --refused laptop",
+    WORDS,
+    SINCE,
+    UNTIL,
+    REFUSED,
+    Argument("--all", "also in the logs of all other machines that let this one", options=SWITCH | {"dest": "every"}),
+    on_disk=search_on_disk,
+)
+async def search(
+    context: CommandContext, words: Sequence[str], since: int | None, until: int | None, refused: bool, every: bool
+) -> Reports:
+    query = parse_query(words, since, until, refused)
+    if not every:  # only at the prompt, because in a shell ``search_on_disk`` has answered
+        files = keystore_of(context.config).audit()
+        for report in told_once(map(entry_report, await asyncio.to_thread(lambda: list(query.find(files.entries()))))):
+            yield report
+        return
+    await context.until_settled()
+    found = await context.network.search_audit_logs(query, context.timeout_s)
+    machines = [(each.node_id.partition("/")[0], each) for each in found]
+    entries = [(entry, machine) for machine, each in machines for entry in each.entries]
+    entries.sort(key=lambda each: each[0].at_ms)
+    for report in told_once(entry_report(entry, machine) for entry, machine in entries):
+        yield report
+    for machine, each in machines:
+        if each.trouble and each.unreached is None:
+            yield Report("", [f"! {machine}: {each.trouble}"], beside_output=True, is_for_logs=True)
+    for report in gathered(zmesh.security.Reach((), tuple(filter(None, (each.unreached for each in found))))):
+        yield report
+
+
+@disk_command("audit follow", "print entries as they are written, until interrupted", WORDS, REFUSED, is_endless=True)
+def follow(choice: ClientChoice, words: Sequence[str], refused: bool) -> Iterator[Report]:
+    query, log = parse_query(words, refused=refused), _keystore_there(choice).audit()
+
+    def written() -> Iterator[Report]:
+        for entry in log.follow():
+            if entry is None:
+                time.sleep(POLL_S)
+            elif query.has(entry):
+                yield entry_report(entry)
+
+    return told_once(written())
+
+
+@disk_command(
+    "audit export",
+    "print entries for other programs, as JSON lines or for syslog",
+    SINCE,
+    UNTIL,
+    Argument("--syslog", "in the format of syslog (RFC 5424)", options=SWITCH),
+)
+def export(choice: ClientChoice, since: int | None, until: int | None, syslog: bool) -> Iterator[Report]:
+    query = replace(parse_query(since=since, until=until), is_complete=True)
+    for entry in _keystore_there(choice).audit().entries():
+        if query.has(entry):
+            line = syslog_line(entry) if syslog else json.dumps(msgspec.to_builtins(entry))
+            yield Report("entry", [line], msgspec.to_builtins(entry))
+
+
+def told_once(reports: Iterable[Report]) -> Iterator[Report]:
+    """Show a line to people only once if several nodes of a machine have recorded the same. JSON has all entries."""
+    recent: deque[str] = deque(maxlen=RECENT_LINES)
+    for report in reports:
+        is_new = report.lines[0] not in recent
+        recent.append(report.lines[0])
+        yield report if is_new else replace(report, lines=())
+
+
+def entry_report(entry: AuditEntry, machine: str = "") -> Report:
+    """An entry as one line: time, machine if given, event, actor, target and outcome."""
+    who = (
+        f"{entry.who} ({entry.key})"
+        if entry.key and entry.event is not zmesh.security.AuditEvent.NODE_STARTED
+        else entry.who
+    )
+    parts = [clock_time(entry.at_ms), f"on {machine}" * bool(machine), entry.event, who, entry.target]
+    line = "  ".join(part for part in parts if part)
+    why = ", ".join(part for part in (entry.outcome, entry.rule) if part)
+    more = ": ".join(part for part in (why, entry.detail) if part)
+    times = f" ({entry.count:,} times)" if entry.count > 1 else ""
+    fields = {**msgspec.to_builtins(entry), **({"machine": machine} if machine else {})}
+    return Report("entry", [f"{line}{'  -- ' if more else ''}{more}{times}"], fields)
+
+
+_WARNING, _NOTICE, _AUDIT = 4, 5, 13  # severities and the facility of RFC 5424
+_ESCAPED: Final = re.compile(r'(["\\\]])')
+
+
+def syslog_line(entry: AuditEntry) -> str:
+    """An entry in the format of RFC 5424, with its fields as structured data."""
+    severity = _WARNING if entry.outcome in ("refused", "failed") else _NOTICE
+    at = datetime.datetime.fromtimestamp(entry.at_ms / 1000, datetime.UTC).isoformat(timespec="milliseconds")
+    fields: dict[str, Any] = msgspec.to_builtins(entry)
+    data = " ".join(
+        f'{key}="{_ESCAPED.sub(_escape, str(value))}"' for key, value in fields.items() if key not in ("proof", "at_ms")
+    )
+    host = re.sub(r"[^!-~]", "-", entry.node) or "-"
+    text = " ".join(part for part in (entry.who, entry.target, entry.outcome, entry.detail) if part)
+    head = f"<{_AUDIT * 8 + severity}>1 {at.replace('+00:00', 'Z')} {host} zmesh - {entry.event}"
+    return f"{head} [audit@32473 {data}] {text}"
+
+
+def _escape(match: re.Match[str]) -> str:
+    return "\\" + match[0]

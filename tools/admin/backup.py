@@ -1,0 +1,122 @@
+"""``zmesh backup`` and ``zmesh restore``: all that this machine stores for a mesh, in one file."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from zmesh.base.config import ASIDE, user_path
+from zmesh.errors import UsageError
+from zmesh.tools.framework.console import Report
+from zmesh.tools.framework.options import Argument, ClientChoice, disk_command
+from zmesh.tools.framework.output import clock_time
+
+if TYPE_CHECKING:
+    from zmesh.node.files.restore import RestoredMachine
+
+NAMED_TOKENS: Final = 20
+
+
+def _backup_path(word: str) -> Path:
+    if word == "-":
+        raise UsageError("a backup is read twice, to check it, so it cannot go through a pipe: name a file")
+    return user_path(word)
+
+
+FILE: Final = Argument("file", "the backup", "FILE", _backup_path)
+
+
+@disk_command(
+    "backup",
+    "copy all that this machine stores to a new file, also while its nodes run",
+    FILE,
+)
+def back_up(choice: ClientChoice, file: Path) -> list[Report]:
+    from zmesh.node.files.backup import back_up_machine  # slow to import
+
+    config = choice.network_config()
+    with _interrupted_by_signals():
+        made = back_up_machine(config.home, config.mesh_name, file, choice.timeout)
+    nodes = ", ".join(f"{name} (running)" if name in made.running else name for name in made.nodes) or "no node yet"
+    lines = [f"wrote and checked {file}: {made.files} files, {made.size:,} bytes, of {nodes}"]
+    if made.key_file:
+        lines.append(f"it is encrypted, and cannot be restored without {made.key_file}: keep a copy of that apart")
+    else:
+        lines.append("it is not encrypted, and has this machine's keys: keep it as safe as the machine")
+    if not made.is_private:
+        lines.append("! its file system has no permissions, so other users can read it")
+    meshes = sorted(path.parent.name for path in config.home.glob("[!.]*/mesh.msgpack"))
+    if others := [name for name in meshes if name != config.mesh_name and ASIDE not in name]:
+        lines.append(f"! not in it: the mesh {', '.join(others)}; back that up with --mesh")
+    return [Report("backed_up", lines, {"file": str(file), **msgspec.to_builtins(made), "other_meshes": others})]
+
+
+@disk_command(
+    "restore",
+    "make this new machine the one of a backup",
+    FILE,
+    Argument("--key", "a copy of the key, if the machine's files were encrypted", "FILE", user_path),
+)
+def restore(choice: ClientChoice, file: Path, key: Path | None) -> list[Report]:
+    from zmesh.node.files.restore import restore_machine  # slow to import
+
+    with _interrupted_by_signals():
+        restored = restore_machine(file, choice.network_config().home, choice.mesh, key)
+    nodes = ", ".join(restored.nodes) or "the mesh"
+    lines = [
+        f"restored {nodes} in {restored.directory}, as it was at {clock_time(restored.made_ms)}",
+        "start it as before, and never again on the old machine",
+        *([f"its files are encrypted; the key is in {restored.key_file}"] if restored.key_file else []),
+    ]
+    cautions = list(_cautions(restored))
+    fields = {"file": str(file), **msgspec.to_builtins(restored), "cautions": cautions}
+    return [Report("restored", [*lines, *(f"! {each}" for each in cautions)], fields)]
+
+
+def _cautions(restored: RestoredMachine) -> Iterator[str]:
+    """What the operator must know about the time since the backup."""
+    if restored.withdrawn:
+        yield f"open invitations may have been used since, and are withdrawn ({restored.withdrawn}): invite again"
+    if restored.tokens:
+        more = len(restored.tokens) - NAMED_TOKENS
+        names = ", ".join(restored.tokens[:NAMED_TOKENS])
+        if more > 0:
+            names += f" and {more:,} more, which 'zmesh tokens' lists"
+        yield (
+            f"these tokens are valid, even if they were revoked since: {names}. End those with "
+            "'zmesh revoke-token NAME' before you start a gateway"
+        )
+    if restored.has_authority or not restored.is_alone:
+        yield (
+            "later revocations and policies come back only from a member that knows them: check 'zmesh revoked' and "
+            "'zmesh policy show' once the node runs, and repeat what is missing"
+        )
+    yield "durable messages that were handled since may be handled again, and those that were stored since are lost"
+    if restored.shares_strong_store:
+        yield (
+            "a strong store that is behind gets a new copy from the other voters; 'zmesh doctor' says if it cannot. If "
+            "no later copy is left, it goes on from the backup and repeats fencing tokens: 'zmesh state restore "
+            "--strong' avoids that"
+        )
+    if not restored.is_alone:
+        yield "nodes that have signed later entries of the audit log report it as cut off: see 'zmesh audit accept'"
+
+
+@contextlib.contextmanager
+def _interrupted_by_signals() -> Iterator[None]:
+    """Treat the end of a service or a terminal like Ctrl-C, so that unfinished files are removed."""
+    is_main = threading.current_thread() is threading.main_thread()
+    numbers = [each for each in (signal.SIGTERM, signal.SIGHUP) if is_main and signal.getsignal(each) is signal.SIG_DFL]
+    for number in numbers:
+        signal.signal(number, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        for number in numbers:
+            signal.signal(number, signal.SIG_DFL)

@@ -1,0 +1,175 @@
+"""``zmesh invite``, which makes, lists and withdraws invitations."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+import zmesh.security
+from zmesh.base.config import parse_peer_address
+from zmesh.base.model import now_ms
+from zmesh.errors import KeystoreError, UsageError
+from zmesh.tools.admin.machines import NO_NODE, decide_alone, decide_on_disk, has_way_out
+from zmesh.tools.framework.console import Report
+from zmesh.tools.framework.context import CommandContext
+from zmesh.tools.framework.options import (
+    SWITCH,
+    Argument,
+    ClientChoice,
+    Reports,
+    keystore_of,
+    network_command,
+    seconds,
+    whole_number,
+)
+from zmesh.tools.framework.output import (
+    INVITATION_S,
+    clock_time,
+    gathered,
+    hidden_authority,
+    next_machine,
+    table,
+    told,
+    warned,
+)
+
+if TYPE_CHECKING:
+    from zmesh.base.config import NetworkConfig
+    from zmesh.security import InventoryListing, InvitationStatus, Outcome
+
+
+MAX_ADDRESSES = 16  # in one invitation
+
+
+class Terms(msgspec.Struct, frozen=True):
+    """The options for a new invitation."""
+
+    valid: float = INVITATION_S
+    machines: int = 1
+    address: Sequence[str] | None = None
+    name: str | None = None
+    role: Sequence[str] | None = None
+
+
+def _check_alone(is_list: bool, withdraw: str | None, terms: Terms) -> None:
+    if (is_list or withdraw is not None) and terms != Terms():
+        raise UsageError("--list and --withdraw make no invitation: leave the other options out")
+
+
+def invite_on_disk(choice: ClientChoice, is_list: bool, withdraw: str | None, **terms: Any) -> Iterable[Report] | None:
+    """Prints only the join string, for scripts."""
+    _check_alone(is_list, withdraw, Terms(**terms))
+    if withdraw is not None:
+        return decide_on_disk(choice, lambda desk: desk.withdraw(withdraw, now_ms()), _withdrawn)
+    if is_list:
+        return None if has_way_out(choice) else invite_alone(choice, is_list, withdraw)
+    config = choice.network_config()
+    return _make(config, Terms(**terms), _outer_addresses(config)[:MAX_ADDRESSES], for_scripts=True)
+
+
+def _outer_addresses(config: NetworkConfig) -> list[str]:
+    """The addresses of this machine's nodes, without those that they have added for their neighbours."""
+    keystore = keystore_of(config)
+    return [
+        address
+        for node in (keystore.running() if keystore.exists() else ())
+        for index, address in enumerate(node.addresses)
+        if index == 0 or not address.startswith("tcp://127.0.0.1:")
+    ]
+
+
+def invite_alone(choice: ClientChoice, is_list: bool, withdraw: str | None, **terms: Any) -> Iterable[Report]:
+    if withdraw is not None:
+        return decide_alone(choice, lambda desk: desk.withdraw(withdraw, now_ms()), _withdrawn)
+    return _listed(keystore_of(choice.network_config()).inventory().alone(now_ms(), NO_NODE))
+
+
+def _parse_address(text: str) -> str:
+    parse_peer_address(text)
+    return text
+
+
+@network_command(
+    "invite",
+    "print a join string for 'zmesh-node --join' on the next machine; or list invitations, or withdraw one",
+    Argument(
+        "--valid", "how long the string is good for: 600, 2h, 7d (default: 1h)", "SECONDS", seconds, {"default": 3600}
+    ),
+    Argument("--machines", "how many machines can join with it (default: 1)", "N", whole_number, {"default": 1}),
+    Argument(
+        "--address",
+        "an address of this mesh that the new machine can reach; may be repeated (default: this machine's nodes)",
+        "tcp://HOST:PORT",
+        _parse_address,
+        {"action": "append"},
+    ),
+    Argument("--name", "give this name back to a machine that has lost its keys", "NAME"),
+    Argument("--role", "a role for the new machine, such as guest; may be repeated", "ROLE", str, {"action": "append"}),
+    (
+        Argument("--list", "instead list the invitations, and who has used them", options=SWITCH | {"dest": "is_list"}),
+        Argument("--withdraw", "instead end an invitation, by its id in the list or by its join string", "ID"),
+    ),
+    on_disk=invite_on_disk,
+    alone=invite_alone,
+    has_prompt_options=True,
+)
+async def invite(context: CommandContext, is_list: bool = False, withdraw: str | None = None, **terms: Any) -> Reports:
+    _check_alone(is_list, withdraw, Terms(**terms))
+    network = context.network
+    reports: Iterable[Report]
+    if withdraw is not None:
+        await context.until_settled()
+        reports = _withdrawn(await network.withdraw_invitation(withdraw, timeout_s=context.timeout_s))
+    elif is_list:
+        await context.until_settled()
+        reports = _listed(await network.inventory(context.timeout_s))
+    else:  # at the prompt
+        addresses = network.info().addresses[:MAX_ADDRESSES]
+        reports = await asyncio.to_thread(_make, context.config, Terms(**terms), addresses, for_scripts=False)
+    for report in reports:
+        yield report
+
+
+def _make(config: NetworkConfig, terms: Terms, own: Sequence[str], *, for_scripts: bool) -> list[Report]:
+    keystore = keystore_of(config)
+    authority, addresses, roles = keystore.authority(), terms.address or own, terms.role or ()
+    if not addresses:
+        raise KeystoreError(
+            "no node runs here that could let the new machine in: start 'zmesh-node', or give a node's --address"
+        )
+    join = authority.create_invitation(
+        now_ms(), int(terms.valid * 1000), addresses, free_name=terms.name, roles=roles, machines=terms.machines
+    )
+    relays = [] if terms.address else [relay for node in keystore.running() for relay in node.relays]
+    warnings = [*keystore.inventory().warnings_of(roles), *hidden_authority(relays)]
+    label = zmesh.security.parse_join_string(join).label
+    fields = {"join": join, "id": label, "valid_s": terms.valid, "addresses": list(addresses), "warnings": warnings}
+    lines = [join] if for_scripts else next_machine(join)[: 2 if terms == Terms() else 1]
+    return [Report("invitation", lines, fields), *warned(warnings)]
+
+
+def _listed(listing: InventoryListing) -> Iterator[Report]:
+    heads = ["ID", "STATE", "MADE ON", "UNTIL", "ROLES", "USED BY"]
+    lines = table([heads, *map(_row, listing.invitations)]) if listing.invitations else ["no invitations"]
+    yield Report("invitations", lines, {"invitations": msgspec.to_builtins(listing.invitations)})
+    yield from gathered(listing.reach)
+
+
+def _row(each: InvitationStatus) -> list[str]:
+    state = f"open for {each.left}" if each.is_open else "expired"
+    state = "used" if not each.left else "withdrawn" if each.is_withdrawn else state
+    users = [zmesh.security.some_of(each.used_by), "perhaps others" * each.has_unknown_users]
+    roles = ", ".join(each.roles) or "-"
+    return [each.id, state, each.by or "?", clock_time(each.expires_ms), roles, ", ".join(filter(None, users)) or "-"]
+
+
+def _withdrawn(outcome: Outcome) -> Iterator[Report]:
+    (invitation,) = outcome.withdrawn
+    lines = [f"the invitation {invitation.id} of {invitation.by or 'this machine'} is withdrawn"]
+    if invitation.used_by:
+        users = zmesh.security.some_of(invitation.used_by)
+        lines.append(f"machines that have joined with it stay, unless you revoke them: {users}")
+    return told(Report("invitation_withdrawn", lines, msgspec.to_builtins(invitation)), outcome.reach, outcome.warnings)

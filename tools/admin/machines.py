@@ -1,0 +1,274 @@
+"""The commands that found a mesh, list its machines, change their roles, and take them out."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, TypeAlias
+
+import msgspec
+from msgspec.structs import replace
+
+import zmesh.security
+from zmesh.base.model import now_ms
+from zmesh.errors import UsageError
+from zmesh.tools.framework.console import Report
+from zmesh.tools.framework.context import CommandContext, in_rows
+from zmesh.tools.framework.options import (
+    SWITCH,
+    Argument,
+    ClientChoice,
+    Reports,
+    disk_command,
+    keystore_of,
+    network_command,
+)
+from zmesh.tools.framework.output import clock_time, gathered, table, told, warned
+
+if TYPE_CHECKING:
+    from zmesh.security import Administration, InventoryListing, Machine, Outcome, Reach, Ruling
+
+DEFAULT_MESH = "default"
+NO_NODE = "no node runs here, or none answers: start 'zmesh-node'"
+SILENT = "runs here and does not answer: it reads the decision from the disk when it continues"
+MACHINE = Argument("node", "a machine's name, or the fingerprint of its key", "NODE")
+
+
+@disk_command("init", "found a mesh on this machine, as 'zmesh-node' does by itself")
+def init(choice: ClientChoice) -> list[Report]:
+    config = choice.network_config()
+    mesh = config.mesh or DEFAULT_MESH  # not config.mesh_name, which is an existing mesh
+    keystore = zmesh.security.Keystore(config.home, mesh)
+    keystore.found(now_ms())
+    mesh_id = keystore.mesh_id()
+    lines = [
+        f"founded the mesh {mesh!r} (id {mesh_id}); its keys are in {config.home / mesh}",
+        "next: start 'zmesh-node', and run 'zmesh invite' for each further machine",
+    ]
+    return [Report("founded", lines, {"mesh": mesh, "mesh_id": mesh_id, "directory": str(config.home / mesh)})]
+
+
+# -- without a running node --------------------------------------------------------------------------------------------
+
+Decide: TypeAlias = "Callable[[Administration], Outcome]"
+Tell: TypeAlias = "Callable[[Outcome], Iterable[Report]]"
+
+
+def has_way_out(choice: ClientChoice) -> bool:
+    """Whether a node runs on this machine, or the user has said where to find one."""
+    return bool(keystore_of(choice.network_config()).running() or choice.bootstrap or choice.discover)
+
+
+def decide_on_disk(choice: ClientChoice, decide: Decide, tell: Tell) -> Iterable[Report] | None:
+    """Decide at once if nobody can be told. None if the mesh must be joined, to tell others or to find the node."""
+    keystore = keystore_of(choice.network_config())
+    keystore.authority()  # a machine without one need not join
+    if has_way_out(choice):
+        return None
+    try:
+        return decide_alone(choice, decide, tell)
+    except zmesh.security.UnknownNode:
+        if keystore.is_alone():
+            raise
+        return None
+
+
+def decide_alone(choice: ClientChoice, decide: Decide, tell: Tell) -> Iterable[Report]:
+    """Decide with the data on this machine. The next node that runs here tells the others."""
+    keystore = keystore_of(choice.network_config())
+    outcome = decide(keystore.administration())
+    reach = keystore.inventory().untold(outcome.concerns, now_ms(), NO_NODE)
+    if silent := [zmesh.security.Unreached(node.node_id, "silent", SILENT) for node in keystore.running()]:
+        reach = zmesh.security.Reach((), (*silent, *reach.unreached))
+    return tell(replace(outcome, reach=reach))
+
+
+# -- the inventory -----------------------------------------------------------------------------------------------------
+
+CHECK_S = 2.0  # for running nodes to say that they have all decisions
+
+
+def machines_alone(choice: ClientChoice) -> Iterator[Report]:
+    return _machine_reports(keystore_of(choice.network_config()).inventory().alone(now_ms(), NO_NODE), None)
+
+
+@network_command(
+    "machines",
+    "list every machine that was ever let in: its roles, version, last contact and certificate",
+    on_disk=lambda choice: None if has_way_out(choice) else machines_alone(choice),
+    alone=machines_alone,
+    listed_as="machines",
+)
+async def machines(context: CommandContext) -> Reports:
+    """JSON has all fields of ``Machine``, and ``lacks``: why one of its nodes may lack decisions of the authority."""
+    await context.until_settled()
+    network, timeout_s = context.network, context.timeout_s
+    listing, reach = await asyncio.gather(network.inventory(timeout_s), network.reach(min(CHECK_S, timeout_s)))
+    for report in _machine_reports(listing, reach):
+        yield report
+
+
+_LACKS = {
+    "silent": "has not confirmed the latest decisions",
+    "not_stored": "cannot store decisions",
+    "earlier_version": "ignores all decisions",
+}
+
+
+def _machine_reports(listing: InventoryListing, reach: Reach | None) -> Iterator[Report]:
+    causes = {each.node_id.partition("/")[0]: each.cause for each in (reach.unreached if reach else ())}
+    lacks = ["" if each.is_revoked else _LACKS.get(causes.get(each.name, ""), "") for each in listing.machines]
+    heads = ["MACHINE", "ROLES", "VERSION", "LAST CONTACT", "CERTIFIED UNTIL", "KEY", "NOTES"]
+    head, *lines = table([heads, *map(_machine_row, listing.machines, lacks)])
+    yield Report("", [head if lines else "no machines yet: start 'zmesh-node'"])
+    for line, machine, lack in zip(lines, listing.machines, lacks, strict=True):
+        yield Report("machine", [line], {**msgspec.to_builtins(machine), "lacks": lack})
+    yield from warned(zmesh.security.warnings_about(listing.machines))
+    yield from gathered(listing.reach)
+
+
+def _machine_row(machine: Machine, lack: str) -> list[str]:
+    unheard = "never" if machine.admitted_ms else "?"
+    contact = clock_time(machine.last_contact_ms) if machine.last_contact_ms else unheard
+    notes = [
+        "revoked" * machine.is_revoked,
+        "expired" * (0 < machine.expires_ms < now_ms()),
+        "holds the authority" * machine.has_authority,
+        f"on {machine.home}" * bool(machine.home),
+        lack,
+    ]
+    return [
+        machine.name or "?",
+        "?" if machine.roles is None else ", ".join(machine.roles) or "-",
+        machine.version or "?",
+        "now" if machine.is_there else contact,
+        clock_time(machine.expires_ms).partition(" ")[0] if machine.expires_ms else "?",
+        machine.fingerprint or "?",
+        ", ".join(filter(None, notes)),
+    ]
+
+
+# -- roles -------------------------------------------------------------------------------------------------------------
+
+
+def _chosen_roles(roles: Sequence[str], none: bool) -> list[str]:
+    """Roles may be separated by commas, as ``machines`` prints them."""
+    found = [role for word in roles for role in word.split(",") if role]
+    if bool(found) is none:
+        raise UsageError(
+            "name all roles that the machine has from now on, or give --none ('zmesh machines' lists them)"
+        )
+    return found
+
+
+def _roles_set(roles: Sequence[str], outcome: Outcome) -> Iterator[Report]:
+    name = outcome.rulings[0].name.partition("/")[0]
+    has = f"only the role{'s' * (len(roles) > 1)} {', '.join(roles)}" if roles else "no role"
+    report = Report("roles_set", [f"{name} has {has} from now on"], {"node_id": name, "roles": list(roles)})
+    return told(report, outcome.reach, outcome.warnings)
+
+
+def _set_roles(node: str, roles: Sequence[str], none: bool) -> tuple[Decide, Tell]:
+    chosen = _chosen_roles(roles, none)
+    return lambda desk: desk.set_roles(node, chosen, {}, now_ms()), partial(_roles_set, chosen)
+
+
+@network_command(
+    "role",
+    "replace the roles of a machine, also while it is off: role laptop guest",
+    MACHINE,
+    Argument("roles", "all roles that it has from now on", "ROLE", options={"nargs": "*"}),
+    Argument("--none", "take all its roles away", options=SWITCH),
+    on_disk=lambda choice, **given: decide_on_disk(choice, *_set_roles(**given)),
+    alone=lambda choice, **given: decide_alone(choice, *_set_roles(**given)),
+    has_prompt_options=True,
+)
+async def role(context: CommandContext, node: str, roles: Sequence[str], none: bool) -> Reports:
+    chosen = _chosen_roles(roles, none)
+    await context.until_settled()
+    for report in _roles_set(chosen, await context.network.set_roles(node, chosen, timeout_s=context.timeout_s)):
+        yield report
+
+
+# -- revoking ----------------------------------------------------------------------------------------------------------
+
+
+def _revoked(node: str, outcome: Outcome) -> Iterator[Report]:
+    name = outcome.rulings[0].name or node
+    lines = [f"{name} is taken out of the mesh: a node that knows this ends its connections, and admits it no more"]
+    for each in outcome.withdrawn:
+        knew = "knew" if name in each.used_by else "may have known"
+        others = [user for user in each.used_by if user != name]
+        check = f". Check that these, which joined with it, are yours: {zmesh.security.some_of(others)}" * bool(others)
+        lines.append(
+            f"the invitation {each.id}, which it {knew}, was good for {each.left} more, and is withdrawn{check}"
+        )
+    lines.append(f"by mistake? 'zmesh reinstate {name}'. For a new installation: 'zmesh invite --name {name}'")
+    if outcome.must_join_again:
+        again = ", ".join(outcome.must_join_again)
+        lines.append(f"machines that it had let in must join again: {again}. Invite those that you know")
+    fields = {
+        "node_id": name,
+        "must_join_again": list(outcome.must_join_again),
+        "withdrawn": msgspec.to_builtins(outcome.withdrawn),
+    }
+    return told(Report("revoked", lines, fields), outcome.reach, outcome.warnings)
+
+
+def _revoke(node: str) -> tuple[Decide, Tell]:
+    return lambda desk: desk.revoke(node, {}, now_ms()), partial(_revoked, node)
+
+
+@network_command(
+    "revoke",
+    "take a machine out of the mesh: lost, stolen, sold",
+    MACHINE,
+    on_disk=lambda choice, node: decide_on_disk(choice, *_revoke(node)),
+    alone=lambda choice, node: decide_alone(choice, *_revoke(node)),
+)
+async def revoke(context: CommandContext, node: str) -> Reports:
+    await context.until_settled()
+    for report in _revoked(node, await context.network.revoke(node, timeout_s=context.timeout_s)):
+        yield report
+
+
+def _reinstated(outcome: Outcome) -> Iterator[Report]:
+    names = [ruling.name or zmesh.security.key_label(ruling) for ruling in outcome.rulings]
+    report = Report("reinstated", [f"{', '.join(names)} may come back, with the keys that it has"], {"nodes": names})
+    return told(report, outcome.reach)
+
+
+def _reinstate(node: str) -> tuple[Decide, Tell]:
+    return lambda desk: desk.reinstate(node, now_ms()), _reinstated
+
+
+@network_command(
+    "reinstate",
+    "let a machine in again that was revoked by mistake",
+    MACHINE,
+    on_disk=lambda choice, node: decide_on_disk(choice, *_reinstate(node)),
+    alone=lambda choice, node: decide_alone(choice, *_reinstate(node)),
+)
+async def reinstate(context: CommandContext, node: str) -> Reports:
+    await context.until_settled()
+    for report in _reinstated(await context.network.reinstate(node, timeout_s=context.timeout_s)):
+        yield report
+
+
+@disk_command("revoked", "list the machines that were taken out of the mesh")
+def revoked(choice: ClientChoice) -> list[Report]:
+    config = choice.network_config()
+    found = zmesh.security.revocations(keystore_of(config).rulings())
+
+    def row(ruling: Ruling) -> list[str]:
+        return [
+            ruling.name or zmesh.security.key_label(ruling),
+            clock_time(ruling.at_ms),
+            f"on {ruling.by}" if ruling.by else "",
+        ]
+
+    def fields(ruling: Ruling) -> dict[str, object]:
+        return {"node_id": ruling.name, "at_ms": ruling.at_ms, "by": ruling.by}
+
+    return list(in_rows("revoked", found, row, fields)) or [Report("", ["nobody"])]

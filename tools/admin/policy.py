@@ -1,0 +1,391 @@
+"""``zmesh policy``, which checks, explains, compares, applies and undoes the policy of a mesh."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import re
+from collections.abc import Iterator, Sequence
+from itertools import chain
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec.structs import replace
+
+import zmesh.security
+from zmesh.base.config import user_path
+from zmesh.errors import ConfigurationError, NetworkError, UsageError
+from zmesh.tools.framework.console import Report
+from zmesh.tools.framework.context import CommandContext
+from zmesh.tools.framework.options import (
+    SWITCH,
+    Argument,
+    ClientChoice,
+    Reports,
+    disk_command,
+    keystore_of,
+    network_command,
+)
+from zmesh.tools.framework.output import clock_time, gathered, table, told
+
+if TYPE_CHECKING:
+    from zmesh.security import PolicyAnswer, PolicyOrder, PolicySentence, PolicyStatus, Reach, Refusal
+
+POLICY = Path("policy.toml")
+FILE = Argument("file", f"the policy (default: {POLICY})", "FILE", user_path, {"nargs": "?", "default": POLICY})
+ALL_ALLOWED = "there is no policy: every node may do everything"
+NONE_OBSERVED = "no policy is observed: 'zmesh policy observe FILE' begins that"
+GLANCE_S = 0.1  # machines that are off are known without waiting
+VERSION_CHARS = 7
+SHOWN_CHANGES = 10  # after a command that puts a policy in force
+SUMMED_CHANGES = 2  # in a line of the history
+
+
+def read_file(file: Path) -> bytes:
+    """Read a valid policy. Raises ``ConfigurationError``, with a line for each mistake."""
+    try:
+        text = file.read_bytes()
+    except OSError as error:
+        raise ConfigurationError(f"cannot read {file}: {error.strerror}") from None
+    zmesh.security.read_policy(text, str(file))
+    return text
+
+
+def refuse_unsound(choice: ClientChoice, file: Path | None, observed: bool = False, stop: bool = False) -> None:
+    """Check the file before the mesh is joined."""
+    if file is not None and not (observed or stop):
+        read_file(file)
+
+
+@disk_command("policy check", "say whether a policy is sound, and what is wrong with it", FILE)
+def check(choice: ClientChoice, file: Path) -> list[Report]:
+    """Works without a mesh."""
+    policy = zmesh.security.read_policy(read_file(file), str(file))
+    grants, parties = len(policy.grants), len({grant.party for grant in policy.grants})
+    line = f"{file} is sound, and its examples hold (parties: {parties}, grants: {grants}, examples: {policy.examples})"
+    fields = {"file": str(file), "grants": grants, "parties": parties, "examples": policy.examples}
+    return [Report("policy", [line], fields)]
+
+
+# -- in force ----------------------------------------------------------------------------------------------------------
+
+
+@network_command(
+    "policy apply",
+    "put a policy in force on all nodes, in place of the present one",
+    FILE,
+    Argument("--observed", "the one that is being observed, instead of a file", options=SWITCH),
+    on_disk=refuse_unsound,
+)
+async def apply(context: CommandContext, file: Path, observed: bool = False) -> Reports:
+    if not observed:
+        for report in await put_in_force(context, await asyncio.to_thread(read_file, file), str(file), "in force"):
+            yield report
+        return
+    if file.name != POLICY.name:
+        raise UsageError("give a file or --observed, not both")
+    await context.until_settled()
+    if not (text := (await context.network.policy_status()).observed_text):
+        raise UsageError(NONE_OBSERVED)
+    for report in await put_in_force(context, text.encode(), "the observed policy", "in force"):
+        yield report
+
+
+@network_command(
+    "policy observe",
+    "try a policy beside the one in force, and list what it would refuse: observe policy.toml, and later observe",
+    Argument("file", "the policy; without it, what would be refused so far", "FILE", user_path, {"nargs": "?"}),
+    Argument("--stop", "observe it no longer; the policy in force stays", options=SWITCH),
+    on_disk=refuse_unsound,
+)
+async def observe(context: CommandContext, file: Path | None, stop: bool = False) -> Reports:
+    if file is not None and stop:
+        raise UsageError("give a file or --stop, not both")
+    if file is not None:
+        text = await asyncio.to_thread(read_file, file)
+        for report in await put_in_force(context, text, str(file), "observed", observe=True):
+            yield report
+        return
+    await context.until_settled()
+    status = await context.network.policy_status()
+    if stop and not status.observed_text:
+        yield Report("policy_status", [NONE_OBSERVED], _fields(status))
+    elif stop:
+        for report in await put_in_force(context, b"", "", "observed no longer", observe=True):
+            yield report
+    else:
+        for report in chain(_refusals(status), gathered(await _not_counted(context, status))):
+            yield report
+
+
+async def _not_counted(context: CommandContext, status: PolicyStatus) -> Reach:
+    """The nodes whose refusals are missing in a status."""
+    silent = [zmesh.security.Unreached(name, "silent", "no answer for this policy") for name in status.missing]
+    absent = (await context.network.reach(GLANCE_S)).unreached if status.text else ()
+    off = [replace(each, detail="off or cut off") for each in absent if each.cause == "off"]
+    return zmesh.security.Reach((), (*silent, *(each for each in off if each.node_id not in status.missing)))
+
+
+def _refusals(status: PolicyStatus) -> list[Report]:
+    """What the observed policy would change comes first."""
+    refusals = sorted(status.refusals, key=lambda each: each.observed, reverse=True)
+    rows = table([[f"{_verb(each, status)} {each.count:,} x", _who_did_what(each)] for each in refusals])
+    reports = [
+        Report("refusal", [row], {**msgspec.to_builtins(each), "is_observed": _was_allowed(each, status)})
+        for each, row in zip(refusals, rows, strict=True)
+    ]
+    if not status.text:
+        reports.append(Report("", [ALL_ALLOWED]))
+    elif not any(_was_allowed(each, status) or not status.observed_text for each in refusals):
+        more = "" if status.is_observed else " more"
+        reports.append(
+            Report("", [f"nothing{more} would be refused so far" if status.observed_text else "nothing refused so far"])
+        )
+    return reports
+
+
+def _was_allowed(refusal: Refusal, status: PolicyStatus) -> bool:
+    return status.is_observed or refusal.observed == "refuses"
+
+
+def _verb(refusal: Refusal, status: PolicyStatus) -> str:
+    return (
+        "would be refused" if _was_allowed(refusal, status) else "would be allowed" if refusal.observed else "refused"
+    )
+
+
+def _who_did_what(refusal: Refusal) -> str:
+    return f"{refusal.node} {refusal.what}" if refusal.what else "(further kinds, too many to list)"
+
+
+@network_command("policy remove", "allow everything again")
+async def remove(context: CommandContext) -> Reports:
+    for report in await put_in_force(context, b"", "", "gone"):
+        yield report
+
+
+async def put_in_force(
+    context: CommandContext, text: bytes, name: str, what: str, *, observe: bool = False
+) -> Iterator[Report]:
+    """Apply a policy to all nodes. Its reports end with ``Incomplete`` if some do not have it in time."""
+    await context.until_settled()
+    before = await context.network.policy_status()
+    try:
+        status = await context.network.apply_policy(text, observe=observe, timeout_s=context.timeout_s)
+    except zmesh.security.PolicyError as error:
+        raise zmesh.security.PolicyError(name, error.problems) from None
+    now = status.observed_text if observe else _in_force(status)
+    if status.number != before.number and (bool(now) != bool(text) or not text.decode("utf-8-sig").startswith(now)):
+        raise NetworkError(
+            "another machine has changed the policy meanwhile: look at 'zmesh policy history', and try again"
+        )
+    enforcing = [node.node_id for node in status.nodes if node.enforces and node.node_id not in status.missing]
+    lines = [f"{what} on {', '.join(enforcing) or 'no node yet'}", *_unenforced(status)]
+    changes = await _changes(_in_force(before).encode(), text) if text and _in_force(before) else []
+    lines += [f"  {change}" for change in changes[:SHOWN_CHANGES]]
+    if len(changes) > SHOWN_CHANGES:
+        lines.append(f"  and {len(changes) - SHOWN_CHANGES:,} more changes")
+    if observe and _in_force(status):
+        lines.append("the policy in force stays" + ("; 'zmesh policy apply --observed' replaces it" if text else ""))
+    elif before.observed_text and not observe and before.observed_text != status.text:
+        lines.append("the policy that was observed is observed no longer")
+    report = Report("policy_applied", lines, {**_fields(status), "changes": changes})
+    return told(report, status.reach, status.warnings, says_where=True)
+
+
+def _in_force(status: PolicyStatus) -> str:
+    return "" if status.is_observed else status.text
+
+
+def _unenforced(status: PolicyStatus) -> list[str]:
+    old = [node.node_id for node in status.nodes if not node.enforces]
+    return [f"not enforced by {', '.join(old)}: install this version of zmesh there"] if old and status.text else []
+
+
+def _fields(status: PolicyStatus) -> dict[str, object]:
+    fields = {name: value for name, value in msgspec.to_builtins(status).items() if name not in ("reach", "warnings")}
+    return {**fields, "missing": status.missing}
+
+
+@network_command(
+    "policy show",
+    "print the policy in force, and the nodes that do not have it yet",
+    Argument("version", "an earlier one from 'zmesh policy history', or 'observed'", "VERSION", str, {"nargs": "?"}),
+)
+async def show(context: CommandContext, version: str | None = None) -> Reports:
+    """A pipe or file only gets the policy itself."""
+    if version is not None:
+        text = await _text_of(context, version)
+        shown = text.decode("utf-8-sig", "replace")
+        fields = {"version": version_of(text), "text": shown}
+        yield Report("policy_version", shown.expandtabs().splitlines() or [ALL_ALLOWED], fields, data=text or None)
+        return
+    await context.until_settled()
+    status = await context.network.policy_status()
+    if not status.number or not status.text:
+        yield Report("policy_status", [ALL_ALLOWED], _fields(status))
+        return
+    what = "observed, and not enforced," if status.is_observed else "in force"
+    about = [f"# {what}, as signed on {status.by} at {clock_time(status.at_ms)}"]
+    if status.observed_text and not status.is_observed:
+        about.append("# another is observed beside it: 'zmesh policy diff observed' compares them")
+    about += [f"# not in force yet on {', '.join(status.missing)}"] if status.missing else []
+    about += [f"# {line}" for line in _unenforced(status)]
+    yield Report("", about, beside_output=True)
+    yield Report("policy_status", status.text.expandtabs().splitlines(), _fields(status), data=status.text.encode())
+
+
+# -- earlier policies --------------------------------------------------------------------------------------------------
+
+
+def version_of(text: bytes) -> str:
+    """A short name for a policy, which is the same on all machines."""
+    return hashlib.blake2b(text).hexdigest()[:VERSION_CHARS]
+
+
+async def _changes(old: bytes, new: bytes) -> list[str]:
+    def compare() -> list[str]:
+        read = zmesh.security.read_policy
+        return zmesh.security.compare_policies(*(read(text, is_signed=True) if text else None for text in (old, new)))
+
+    return await asyncio.to_thread(compare)
+
+
+async def _history(context: CommandContext) -> list[PolicyOrder]:
+    await context.until_settled()
+    return await context.network.policy_history()
+
+
+async def _text_of(context: CommandContext, version: str) -> bytes:
+    """A policy of the history, or the observed one. Raises ``UsageError``."""
+    if version == "observed":
+        await context.until_settled()
+        if not (text := (await context.network.policy_status()).observed_text):
+            raise UsageError(NONE_OBSERVED)
+        return text.encode()
+    for order in await _history(context):
+        if version_of(order.text) == version.lower():
+            return order.text
+    raise UsageError(f"no policy has the version {version!r:.40}: 'zmesh policy history' lists them")
+
+
+@network_command("policy history", "list the policies that were in force, with what each has changed")
+async def history(context: CommandContext) -> Reports:
+    orders = await _history(context)
+    for at, order in enumerate(orders):
+        try:
+            changes = await _changes(orders[at + 1].text, order.text) if at + 1 < len(orders) else None
+        except zmesh.security.PolicyError:  # it was written for a later version
+            changes = []
+        version, mark = version_of(order.text), "" if at else " (in force)"
+        line = f"{version}  {clock_time(order.at_ms)}  by {order.by}{mark}: {_summary(order, changes)}"
+        fields = {"version": version, "number": order.number, "by": order.by, "at_ms": order.at_ms, "changes": changes}
+        yield Report("policy_version", [line], fields)
+    if not orders:
+        yield Report("", ["no policy has been in force, as far as this machine may know"])
+
+
+def _summary(order: PolicyOrder, changes: list[str] | None) -> str:
+    if not order.text:
+        return "no policy, everything is allowed"
+    if changes is None:
+        return "the earliest that is known"
+    more = f"; and {len(changes) - SUMMED_CHANGES:,} more" if len(changes) > SUMMED_CHANGES else ""
+    return "; ".join(changes[:SUMMED_CHANGES]) + more or "the same rights"
+
+
+@network_command(
+    "policy diff",
+    "say who gains and loses which rights: diff new.toml, or diff VERSION VERSION",
+    Argument(
+        "one",
+        f"a file, a version, or 'observed' (default: {POLICY})",
+        "NEW",
+        user_path,
+        {"nargs": "?", "default": POLICY},
+    ),
+    Argument("other", "with two, the first takes the place of the policy in force", "NEWER", user_path, {"nargs": "?"}),
+)
+async def diff(context: CommandContext, one: Path, other: Path | None) -> Reports:
+    async def text_of(named: Path) -> bytes:
+        is_version = re.fullmatch(f"observed|[0-9a-fA-F]{{{VERSION_CHARS}}}", named.name)
+        if is_version and not await asyncio.to_thread(named.exists):
+            return await _text_of(context, named.name)
+        return await asyncio.to_thread(read_file, named)
+
+    if other is not None:
+        old, new, about = await text_of(one), await text_of(other), f"from {one.name} to {other.name}"
+    else:
+        await context.until_settled()
+        status = await context.network.policy_status()
+        old, new = _in_force(status).encode(), await text_of(one)
+        about = f"from {'the policy in force' if old else 'no policy'} to {one.name}"
+    changes = await _changes(old, new)
+    yield Report("", [f"# {about}"], beside_output=True)
+    yield Report("policy_changes", changes or ["both give the same rights"], {"changes": changes})
+
+
+@network_command(
+    "policy undo",
+    "put the previous policy in force again, or an earlier one",
+    Argument("version", "from 'zmesh policy history' (default: the previous one)", "VERSION", str, {"nargs": "?"}),
+)
+async def undo(context: CommandContext, version: str | None) -> Reports:
+    if version is not None:
+        text = await _text_of(context, version)
+    else:
+        text = next((order.text for order in (await _history(context))[1:]), b"")
+    if not text:
+        raise UsageError("there is no such earlier policy to go back to: 'zmesh policy remove' allows everything")
+    name = version_of(text)
+    for report in await put_in_force(context, text, f"version {name}", f"version {name} is in force"):
+        yield report
+
+
+# -- questions ---------------------------------------------------------------------------------------------------------
+
+
+def explain_on_disk(choice: ClientChoice, words: Sequence[str], file: Path | None) -> list[Report] | None:
+    """Answer from a file, or from the policy stored on this machine. None if only the mesh knows the named node."""
+    if file is not None:
+        text = read_file(file)
+    else:
+        config = choice.network_config()
+        text = keystore_of(config).policy()
+        if not text:
+            return [Report("", [ALL_ALLOWED])]
+    policy = zmesh.security.read_policy(text, str(file or POLICY), is_signed=file is None)
+    sentence = zmesh.security.parse_sentence(" ".join(words), policy)
+    if file is None and not zmesh.security.is_named(sentence.who, policy):
+        return None
+    return [answer_report(sentence, zmesh.security.ask_policy(policy, sentence))]
+
+
+@network_command(
+    "policy explain",
+    "say which line allows something, or would: explain planners ask summarize",
+    Argument("words", "WHO ask WHAT, for example; a pattern with > stands in quotes", "WORD", str, {"nargs": "+"}),
+    Argument("--file", "ask this policy instead of the one in force", "FILE", user_path),
+    on_disk=explain_on_disk,
+)
+async def explain(context: CommandContext, words: Sequence[str], file: Path | None = None) -> Reports:
+    """``file`` is only given at the prompt, because in a shell ``explain_on_disk`` has answered."""
+    if file is not None:
+        policy = await asyncio.to_thread(lambda: zmesh.security.read_policy(read_file(file), str(file)))
+        sentence = zmesh.security.parse_sentence(" ".join(words), policy)
+        yield answer_report(sentence, zmesh.security.ask_policy(policy, sentence))
+        return
+    await context.until_settled()
+    yield answer_report(*context.network.explain_policy(" ".join(words)))
+
+
+def answer_report(sentence: PolicySentence, answer: PolicyAnswer) -> Report:
+    """The policy's answer, and the lines that it is based on."""
+    lines = [str(replace(sentence, is_allowed=answer.is_allowed))]
+    for grant in answer.grants:
+        lines.append(f"  line {grant.line}{'' if answer.is_allowed else ' allows some of it'}: {grant}")
+    if answer.missing:
+        lines.append(f"  this line would allow it: {answer.missing}")
+    fields = {"who": sentence.who, "act": str(sentence.act), "target": sentence.target, **msgspec.to_builtins(answer)}
+    return Report("policy_answer", lines, fields)

@@ -1,0 +1,85 @@
+"""``zmesh raft``, which looks after the nodes that hold the strong store."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from zmesh.tools.framework.console import Report
+from zmesh.tools.framework.context import CommandContext
+from zmesh.tools.framework.options import Argument, Reports, network_command
+from zmesh.tools.framework.output import table
+
+if TYPE_CHECKING:
+    from zmesh import (
+        StrongMember,
+        StrongStatus,
+    )
+
+
+@network_command("raft status", "show the leader and the voters of the strong store, and how far each is behind")
+async def raft_status(context: CommandContext) -> Reports:
+    yield _raft_report(await context.network.state.strong_status(timeout_s=context.timeout_s))
+
+
+@network_command("raft snapshot", "let all members write a snapshot and shorten their logs")
+async def raft_snapshot(context: CommandContext) -> Reports:
+    yield _raft_report(await context.network.state.strong_snapshot(timeout_s=context.timeout_s))
+
+
+@network_command(
+    "raft transfer",
+    "let another node lead, for example before this one is stopped",
+    Argument("to", "which voter (default: the most up-to-date one)", "NODE", options={"nargs": "?", "default": ""}),
+)
+async def raft_transfer(context: CommandContext, to: str) -> Reports:
+    yield _raft_report(await context.network.state.strong_transfer(to, timeout_s=context.timeout_s))
+
+
+_VOTER = Argument("node", "the node's name, as 'zmesh members' lists it", "NODE")
+
+
+@network_command("raft add", "let a node vote whenever it is up; another may lose its vote", _VOTER)
+async def raft_add(context: CommandContext, node: str) -> Reports:
+    yield _raft_report(await context.network.state.strong_set_voter(node, True, timeout_s=context.timeout_s))
+
+
+@network_command("raft remove", "take a node's vote away, and give it none again", _VOTER)
+async def raft_remove(context: CommandContext, node: str) -> Reports:
+    yield _raft_report(await context.network.state.strong_set_voter(node, False, timeout_s=context.timeout_s))
+
+
+@network_command("raft auto", "undo 'add' or 'remove': the mesh decides again whether a node votes", _VOTER)
+async def raft_auto(context: CommandContext, node: str) -> Reports:
+    yield _raft_report(await context.network.state.strong_set_voter(node, None, timeout_s=context.timeout_s))
+
+
+def _raft_report(status: StrongStatus) -> Report:
+    fields = msgspec.to_builtins(status)
+    if not status.voters:
+        line = "there is no strong store yet: the first strong key, lock or election makes it"
+        return Report("raft", [line], fields)
+    head = f"led by {status.leader}" if status.leader else "no leader"
+    rows = [_raft_row(member, "voter", status) for member in status.voters]
+    rows += [_raft_row(member, "learner", status) for member in status.learners]
+    log = f"log from {status.first_index} to {status.last_index}, committed to {status.commit_index}"
+    lines = [
+        f"{head} (term {status.term}, as {status.node_id} says)",
+        *(f"  {line}" for line in table(rows)),
+        f"{status.keys:,} keys at revision {status.revision}",
+        f"{log}, snapshot at {status.snapshot_index}",
+        *([f"added by 'zmesh raft add': {', '.join(status.added)}"] if status.added else []),
+        *([f"removed by 'zmesh raft remove': {', '.join(status.removed)}"] if status.removed else []),
+        *([status.absence] if status.absence else []),
+    ]
+    return Report("raft", lines, fields)
+
+
+def _raft_row(member: StrongMember, part: str, status: StrongStatus) -> list[str]:
+    if member.node_id == status.leader:
+        return [member.node_id, part, "leads"]
+    if status.role != "leader":
+        return [member.node_id, part, ""]
+    behind = status.last_index - member.match_index
+    return [member.node_id, part, f"{behind:,} entries behind, heard {member.silent_s:.1f} s ago"]

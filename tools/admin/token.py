@@ -1,0 +1,171 @@
+"""``zmesh token`` and related commands, which manage access to this machine's HTTP gateways."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+
+import zmesh.security
+from zmesh.base.config import NetworkConfig
+from zmesh.base.model import now_ms
+from zmesh.errors import ConfigurationError, KeystoreError
+from zmesh.tools.framework.console import Report
+from zmesh.tools.framework.context import CommandContext
+from zmesh.tools.framework.options import (
+    Argument,
+    ClientChoice,
+    Reports,
+    disk_command,
+    keystore_of,
+    network_command,
+    seconds,
+)
+from zmesh.tools.framework.output import clock_time, table, warned
+
+if TYPE_CHECKING:
+    from zmesh.security import Token, Tokens
+
+VALID_S: Final = 30 * 24 * 3600.0
+REPEATED: Final = {"action": "append", "default": []}
+
+
+def make_on_disk(
+    choice: ClientChoice, name: str | None, valid: float, role: Sequence[str], may: Sequence[str]
+) -> list[Report]:
+    """Prints only the token to standard output, for scripts, and its usage beside it."""
+    return _make(choice.network_config(), name, valid, role, may)
+
+
+def _make(
+    config: NetworkConfig,
+    name: str | None = None,
+    valid: float = VALID_S,
+    role: Sequence[str] = (),
+    may: Sequence[str] = (),
+) -> list[Report]:
+    tokens = _tokens(config)
+    keystore = keystore_of(config)
+    warnings = warned(keystore.inventory().warnings_of(list(dict.fromkeys(role))) if keystore.policy() else ())
+    text, token = tokens.make(name, now_ms(), valid, role, may)
+    lines = [f"the token {token.name!r} is good until {clock_time(token.expires_ms)}, and is not shown again"]
+    if role and not keystore_of(config).policy():
+        lines.append("there is no policy yet, and until then it may do everything: limit it with --may")
+    url = next(iter(keystore_of(config).gateways()), None)
+    if url is not None:
+        lines += [
+            f"in a browser:  {url}/#{text}",
+            f"in a shell:    curl -H 'Authorization: Bearer {text}' {url}/v1/nodes",
+        ]
+    return [
+        Report("token", [text], {"token": text, **_fields(token)}),
+        Report("", lines, beside_output=True),
+        *warnings,
+    ]
+
+
+@network_command(
+    "token",
+    "print a token for the HTTP gateways of this machine",
+    Argument("name", "who gets it, for you to tell tokens apart", "NAME", str, {"nargs": "?"}),
+    Argument(
+        "--valid", "how long it is good for: 600, 2h, 7d (default: 30d)", "SECONDS", seconds, {"default": VALID_S}
+    ),
+    Argument(
+        "--role", "it may do what the policy allows this role, such as guest; may be repeated", "ROLE", str, REPEATED
+    ),
+    Argument(
+        "--may",
+        "it may do only this, such as 'ask summarize' or 'read >'; may be repeated",
+        "'ACT WHAT'",
+        str,
+        REPEATED,
+    ),
+    on_disk=make_on_disk,
+)
+async def make_token(context: CommandContext, name: str | None = None) -> Reports:
+    """Used at the prompt. The token has the same rights as this machine."""
+    for report in await asyncio.to_thread(_make, context.config, name):
+        yield report
+
+
+def list_on_disk(choice: ClientChoice) -> list[Report]:
+    return _list(choice.network_config())
+
+
+def _list(config: NetworkConfig) -> list[Report]:
+    found = _tokens(config).all(now_ms())
+    rows = table([[token.name, f"until {clock_time(token.expires_ms)}", _rights(token)] for token in found])
+    none = [Report("", ["no tokens: 'zmesh token' makes one"])]
+    return [Report("token", [row], _fields(token)) for row, token in zip(rows, found, strict=True)] or none
+
+
+@network_command(
+    "tokens", "list the tokens for the HTTP gateways of this machine", on_disk=list_on_disk, listed_as="tokens"
+)
+async def list_tokens(context: CommandContext) -> Reports:
+    for report in await asyncio.to_thread(_list, context.config):
+        yield report
+
+
+def revoke_on_disk(choice: ClientChoice, name: str) -> list[Report]:
+    return _revoke(choice.network_config(), name)
+
+
+def _revoke(config: NetworkConfig, name: str) -> list[Report]:
+    tokens = _tokens(config)
+    try:
+        tokens.revoke(name, now_ms())
+    except KeystoreError as error:
+        raise KeystoreError(f"the token {name!r} was not revoked: {error}") from None
+    line = f"the token {name!r} is refused from now on; only the gateways of this machine have ever accepted it"
+    return [Report("token_revoked", [line], {"name": name})]
+
+
+@network_command(
+    "revoke-token",
+    "refuse a token from now on",
+    Argument("name", "as 'zmesh tokens' lists it", "NAME"),
+    on_disk=revoke_on_disk,
+)
+async def revoke_token(context: CommandContext, name: str) -> Reports:
+    for report in await asyncio.to_thread(_revoke, context.config, name):
+        yield report
+
+
+def _rights(token: Token) -> str:
+    """The token's rights, in words."""
+    rights = [f"as {' or '.join(token.roles)}"] if token.roles else []
+    rights += [f"only {', '.join(token.may)}"] if token.may else []
+    return "; ".join(rights) or "what this machine may"
+
+
+def _fields(token: Token) -> dict[str, object]:
+    return {
+        "name": token.name,
+        "made_ms": token.made_ms,
+        "expires_ms": token.expires_ms,
+        "roles": list(token.roles),
+        "may": list(token.may),
+    }
+
+
+def _tokens(config: NetworkConfig) -> Tokens:
+    if not keystore_of(config).exists():
+        raise ConfigurationError(f"there is no mesh {config.mesh_name!r} on this machine: start 'zmesh-node' first")
+    return zmesh.security.Tokens(config.home / config.mesh_name)
+
+
+# -- certificates for browsers -----------------------------------------------------------------------------------------
+
+
+@disk_command(
+    "certificate",
+    "print a certificate for the gateway of another machine, with its key, or the mesh's own for browsers to trust",
+    Argument("hosts", "names and addresses of that machine, such as desk.local", "HOST", str, {"nargs": "*"}),
+)
+def certificate(choice: ClientChoice, hosts: Sequence[str]) -> list[Report]:
+    """Prints PEM. Only works on the machine that founded the mesh."""
+    authority = keystore_of(choice.network_config()).authority().web_authority()
+    pem = (authority.issue(hosts) if hosts else authority.certificate()).decode()
+    return [Report("certificate", pem.splitlines(), {"pem": pem, "hosts": list(hosts)})]

@@ -1,0 +1,150 @@
+"""``zmesh completion``, which prints the scripts for shells to complete the commands and options of both programs."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from zmesh.base.config import CLIENT_SETTINGS, NODE_SETTINGS, Setting, ValueKind
+from zmesh.tools.framework.console import Report
+from zmesh.tools.framework.options import GROUPS, Argument, ClientChoice, disk_command, listed_commands, parse_as
+
+SHELLS = ("bash", "zsh", "fish")
+
+
+def _known(shell: str) -> str:
+    return SHELLS[SHELLS.index(shell)]
+
+
+SHELL = Argument("shell", "which shell", "|".join(SHELLS), parse_as(_known, "bash, zsh or fish"))
+
+
+@disk_command("completion", "print a script by which the Tab key completes these commands", SHELL)
+def completion(choice: ClientChoice, shell: str) -> list[Report]:
+    """For the shell's start-up file: eval "$(zmesh completion bash)", or in fish: zmesh completion fish | source."""
+    return [Report("completion", fields={"shell": shell}, data=_script(shell).encode())]
+
+
+class Word(NamedTuple):
+    """A command, an option, or one of the few values that an argument can have."""
+
+    text: str
+    help: str
+    takes_value: bool = False  # an option whose value is the next word
+    choices: Sequence[str] = ()  # of that value, if there are only a few
+
+
+def _words() -> Iterator[tuple[str, list[Word]]]:
+    """For each start of a command line, the words that may follow."""
+    yield "zmesh-node", _flags(NODE_SETTINGS)
+    commands = {name: each for name, each in listed_commands().items() if each.in_shell}
+    inner: dict[str, list[Word]] = {group: [] for group in GROUPS}
+    for name, command in commands.items():
+        group, _, last = name.rpartition(" ")
+        if group:
+            inner[group].append(Word(last, command.help))
+        own = {word.text: word for each in command.all_arguments() for word in _words_of(each)}
+        yield f"zmesh {name}", [*own.values(), *(flag for flag in _flags(CLIENT_SETTINGS) if flag.text not in own)]
+    for group, words in inner.items():
+        yield f"zmesh {group}", words
+    plain = [Word(name, each.help) for name, each in commands.items() if " " not in name]
+    yield "zmesh", plain + [Word(group, text) for group, text in GROUPS.items()] + _flags(CLIENT_SETTINGS)
+
+
+def _words_of(argument: Argument) -> list[Word]:
+    choices = argument.metavar.split("|") if re.fullmatch(r"[a-z]+(\|[a-z]+)+", argument.metavar) else []
+    if argument.name.startswith("--"):
+        return [Word(argument.name, argument.help, argument.options.get("action") != "store_true", choices)]
+    return [Word(choice, argument.help) for choice in choices]
+
+
+def _flags(settings: Sequence[Setting]) -> list[Word]:
+    return [Word(each.flag, each.help, each.kind is not ValueKind.SWITCH, each.choices) for each in settings]
+
+
+def _script(shell: str) -> str:
+    known = dict(_words())
+    choices = {word.text: " ".join(word.choices) for words in known.values() for word in words if word.choices}
+    valued = {line: _joined(word for word in words if word.takes_value) for line, words in known.items()}
+    if shell == "fish":
+        cases = "".join(f"    case '{line}'; echo ' {options} '\n" for line, options in valued.items())
+        offers = [
+            f"complete -c {line.split()[0]} -f -n '_zmesh_at {line}' -a '{word.text}' -d '{_plain(word.help)}'\n"
+            for line, words in known.items()
+            for word in words
+        ]
+        offers += [
+            f"complete -c {program} -f -n '_zmesh_at {option}' -a '{values}'\n"
+            for program in ("zmesh", "zmesh-node")
+            for option, values in choices.items()
+        ]
+        return _FISH % cases + "".join(offers)
+    cases = "".join(
+        f"    '{line}') words='{_joined(words)}' valued='{valued[line]}' ;;\n" for line, words in known.items()
+    )
+    values = "".join(f"    {option}) words='{values}' ;;\n" for option, values in choices.items())
+    return (_ZSH if shell == "zsh" else "") + _BASH % (cases, values)
+
+
+def _joined(words: Iterable[Word]) -> str:
+    return " ".join(word.text for word in words)
+
+
+def _plain(text: str) -> str:
+    """Remove quotation marks, so that the text can be quoted."""
+    return text.replace("'", "")
+
+
+_ZSH = "autoload -U +X compinit && compinit\nautoload -U +X bashcompinit && bashcompinit\n"
+# Both scripts read the words before the cursor. They skip the values of options, and a word that continues a known
+# command becomes part of ``line``. ``option`` remains if the cursor is at its value. Bash splits --mesh=lab in three.
+_BASH = """\
+_zmesh_command() {
+  case $1 in
+%s    *) return 1 ;;
+  esac
+}
+_zmesh() {
+  local line=${COMP_WORDS[0]##*/} words='' valued='' option='' word
+  _zmesh_command "$line"
+  for word in "${COMP_WORDS[@]:1:$((COMP_CWORD-1))}"; do
+    if [[ -n $option ]]; then
+      [[ $word == '=' ]] || option=''
+    elif [[ " $valued " == *" $word "* ]]; then
+      option=$word
+    elif _zmesh_command "$line $word"; then
+      line="$line $word"
+    fi
+  done
+  case $option in
+%s    --*) words='' ;;
+  esac
+  word=${COMP_WORDS[COMP_CWORD]}
+  COMPREPLY=($(compgen -W "$words" -- "${word#=}"))
+}
+complete -o default -F _zmesh zmesh zmesh-node
+"""
+_FISH = """\
+function _zmesh_valued
+  switch $argv[1]
+%s    case '*'; return 1
+  end
+end
+function _zmesh_at
+  set -l typed (commandline -opc)
+  set -l line (string replace -r '.*/' '' -- $typed[1])
+  set -l option ''
+  for word in $typed[2..]
+    if test -n "$option"
+      set option ''
+    else if contains -- $word (_zmesh_valued $line | string split -n ' ')
+      set option $word
+    else if _zmesh_valued "$line $word" >/dev/null
+      set line "$line $word"
+    end
+  end
+  test -n "$option"; and set line $option
+  test "$line" = "$argv"
+end
+"""

@@ -1,0 +1,510 @@
+"""``zmesh doctor`` finds what is wrong on any node, and why machines do not meet. Each finding says what to do."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import resource
+import shutil
+from collections import Counter
+from collections.abc import AsyncIterator, Container, Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+import zmesh
+from zmesh.base.config import PORTS_PER_NODE, parse_peer_address
+from zmesh.base.model import NodeStatus
+from zmesh.base.process.portability import open_descriptors
+from zmesh.errors import JournalError, NetworkError, RequestTimeout, UsageError
+from zmesh.tools.framework.command_socket import silent_node
+from zmesh.tools.framework.console import Report
+from zmesh.tools.framework.context import CommandContext
+from zmesh.tools.framework.options import Argument, ClientChoice, Reports, keystore_of, network_command
+from zmesh.tools.framework.output import clock_time, node_address, node_way
+
+if TYPE_CHECKING:
+    from zmesh import AgentNetwork, DialCheck, Incident, NetworkInfo, NodeActivity, NodeInfo
+
+CONNECT_S: Final = 3.0
+ANSWER_S: Final = 5.0
+ASKED_AT_ONCE: Final = 100  # nodes
+NAMED_NODES: Final = 8
+UNUSED_PREFIX: Final = "~doctor/"  # of strong keys; every node may read it
+WITHOUT_STORE: Final = "until then, strong keys, locks, singletons and keyed agents stand still"
+LEAST_DISK_BYTES: Final = 256 * 1024 * 1024
+SPARE_FILES: Final = 200
+ZMTP_START: Final = b"\xff"  # the first byte of any ZeroMQ connection, from either side
+PURPOSES: Final = ("introductions", "heartbeats", "messages", "groups")
+
+
+def _checked_address(text: str) -> str:
+    parse_peer_address(text)
+    return text
+
+
+ADDRESS: Final = Argument(
+    "addresses", "where a node of another machine should answer", "tcp://HOST:PORT", _checked_address, {"nargs": "*"}
+)
+
+
+class Finding(Struct, frozen=True):
+    """The result of one check."""
+
+    is_well: bool | None  # None: it could not be checked, which is no fault
+    text: str
+    advice: str = ""
+
+    def report(self) -> Report:
+        mark = {True: "ok", False: "!!", None: "??"}[self.is_well]
+        lines = [f"{mark}  {self.text}", *([f"    {self.advice}"] if self.advice else [])]
+        return Report("finding", lines, {"ok": self.is_well, "text": self.text, "advice": self.advice or None})
+
+
+class FaultsFound(NetworkError):
+    """The doctor has found faults, which scripts recognise by the exit code."""
+
+    def __init__(self, count: int) -> None:
+        super().__init__(f"{count} fault{'s' if count > 1 else ''} found")
+
+
+def without_node(choice: ClientChoice, addresses: Sequence[str]) -> Iterator[Report] | None:
+    """The checks that are possible without a running node; None if a node is running, because it knows more."""
+    config = choice.network_config()
+    keystore = keystore_of(config)
+    if keystore.exists() and keystore.running():
+        return None
+    advice = "start 'zmesh-node', and ask again: a running node knows why it is alone"
+    findings = [Finding(False, "no node of the mesh runs on this machine", advice)]
+    findings += [*local_findings(str(config.home.parent)), *asyncio.run(ports_of(addresses))]
+    if keystore.exists() and (config.bootstrap or keystore.remembered()):
+        findings += zmesh.run(_as_visitor(choice))
+    return _judged(findings)
+
+
+async def _as_visitor(choice: ClientChoice) -> list[Finding]:
+    """Join for a moment, to see whether a node of this machine could take part."""
+    network, quiet = zmesh.AgentNetwork(choice.network_config()), logging.NullHandler()
+    logging.getLogger("zmesh").addHandler(quiet)  # else Python prints the incidents, which become findings
+    try:
+        await network.join_network()
+        with suppress(RequestTimeout):
+            await network.registry.wait_for_others(choice.timeout)
+        return [*await dialling(network), *(incident_finding(each) for each in _without_way(network))]
+    except NetworkError as error:
+        return [Finding(False, f"this machine cannot join its mesh: {error}")]
+    finally:
+        await network.leave_network()
+        logging.getLogger("zmesh").removeHandler(quiet)
+
+
+def _judged(findings: Sequence[Finding]) -> Iterator[Report]:
+    """Yield all reports, then raise ``FaultsFound`` if there are any faults."""
+    yield from (finding.report() for finding in findings)
+    if faults := sum(finding.is_well is False for finding in findings):
+        raise FaultsFound(faults)
+
+
+@network_command(
+    "doctor",
+    "find what is wrong on any node, and why machines do not meet",
+    ADDRESS,
+    on_disk=without_node,
+    listed_as="findings",
+)
+async def doctor(context: CommandContext, addresses: Sequence[str] = ()) -> Reports:
+    faults = 0
+    await context.until_settled()
+    if context.is_client and (silence := await asyncio.to_thread(silent_node, context.config)):
+        faults += 1
+        advice = "it is stopped, or an agent's handler blocks it: look at its log, and restart it if it stays silent"
+        yield Finding(False, silence, advice).report()
+    async for finding in _findings(context.network, addresses):
+        faults += finding.is_well is False
+        yield finding.report()
+    if faults and context.is_shell:
+        raise FaultsFound(faults)
+
+
+async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIterator[Finding]:
+    store, dialled = await asyncio.gather(strong_store(network), dialling(network))
+    for finding in (
+        *members(network),
+        store,
+        *dialled,
+        *ways(network),
+        *local_findings(str(network.config.home)),
+    ):
+        yield finding
+    is_absent = store.advice == WITHOUT_STORE
+    for finding in (*await problems(network, is_store_absent=is_absent), *(() if is_absent else await jobs(network))):
+        yield finding
+    wanted = None if network.is_alone else network.info().discovery.get("bootstrap", "").replace(",", " ").split()
+    for incident in latest_incidents(network.past_incidents(), wanted):
+        if incident.kind == zmesh.IncidentKind.FOREIGN_MESH and incident.source in addresses:
+            continue  # ``other_mesh`` gives the advice, and the doctor itself may have caused the incident
+        is_elsewhere = incident.kind == zmesh.IncidentKind.MESSAGES_ELSEWHERE
+        if is_elsewhere and not await asyncio.to_thread(_still_wait, network, incident.source):
+            continue
+        yield incident_finding(incident)
+    silent = [
+        node
+        for node in network.registry.nodes()
+        if node.status is not NodeStatus.ACTIVE and node.address and not (node.has_left or node.relay)
+    ]
+    for address in dict.fromkeys((*addresses, *map(node_address, silent))):
+        found = await ports_of([address])
+        for finding in found:
+            yield finding
+        if all(finding.is_well for finding in found):
+            for finding in await other_mesh(network, address):
+                yield finding
+
+
+async def problems(network: AgentNetwork, *, is_store_absent: bool = False) -> list[Finding]:
+    """Ask every node for its lasting faults. Nodes that are silent or gone are left to ``members``."""
+    nodes = [node for node in network.registry.nodes() if node.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)]
+    answers: list[NodeActivity | Finding | None] = []
+    for first in range(0, len(nodes), ASKED_AT_ONCE):
+        answers += await asyncio.gather(*(_ask(network, node) for node in nodes[first : first + ASKED_AT_ONCE]))
+    told = [answer for answer in answers if isinstance(answer, zmesh.NodeActivity)]
+    # ``strong_store`` says it for all nodes that lack the store together with this one.
+    findings = [answer for answer in answers if isinstance(answer, Finding)]
+    findings += [
+        problem_finding(activity, problem)
+        for activity in told
+        for problem in _once_each(activity.problems or ())
+        if not (is_store_absent and problem.kind == "strong_store_absent")
+    ]
+    up = {node.node_id for node in nodes}
+    findings += [
+        Finding(False, f"{agent.node_id}: agent {agent.agent_id} fails its health check", "see the log of its node")
+        for agent in network.registry.agents()
+        if agent.status is NodeStatus.INACTIVE and agent.node_id in up
+    ]
+    clients = {node.node_id for node in nodes if node.is_client}
+    well = [activity.node_id for activity in told if not activity.problems and activity.node_id not in clients]
+    if well:
+        names = ", ".join(well) if len(well) <= NAMED_NODES else f"{len(well):,} nodes"
+        findings.insert(0, Finding(True, f"no lasting problem on {names}"))
+    return findings
+
+
+async def _ask(network: AgentNetwork, node: NodeInfo) -> NodeActivity | Finding | None:
+    """A node's answer, or why there is none. A client need not answer: it may be a command that has just ended."""
+    timeout_s = max(ANSWER_S, network.config.effective_timings.least_wait_s)
+    try:
+        activity = await network.activity(node.node_id, ANSWER_S if node.is_client else timeout_s)
+        if activity.problems is not None:
+            return activity
+    except UsageError:
+        pass
+    except NetworkError as error:
+        advice = (
+            "its event loop is blocked, or messages to or from it do not get through: see its log, open all its "
+            "ports, and check the MTU of the line with 'ping -M do -s 1472'"
+        )
+        text = f"{node.node_id} sends heartbeats, but does not say how it is: {error}"
+        return None if node.is_client else Finding(False, text, advice)
+    text = f"{node.node_id} was not checked: it runs an earlier version of zmesh, which does not tell its problems"
+    return None if node.is_client else Finding(None, text)
+
+
+def _once_each(problems: Sequence[Incident]) -> Iterator[Incident]:
+    """Problems of one kind read alike if the policy withholds their details. The oldest stands for all of them."""
+    alike: dict[tuple[str, str, str], list[Incident]] = {}
+    for problem in problems:
+        alike.setdefault((problem.kind, problem.source, problem.reason), []).append(problem)
+    for same in alike.values():
+        first = min(same, key=lambda problem: problem.at_ms)
+        yield first if len(same) == 1 else replace(first, reason=f"{len(same):,} times {first.reason}")
+
+
+def problem_finding(activity: NodeActivity, problem: Incident) -> Finding:
+    """Name the source unless the reason does. An agent that fails comes with its last error."""
+    is_named = problem.source == activity.node_id or problem.source in problem.reason
+    what = problem.reason if is_named else f"{problem.source}: {problem.reason}"
+    errors = [text for agent_id, _, text in activity.errors if problem.source == f"agent {agent_id}"]
+    advice = f"its last error: {errors[0]}" if errors and problem.kind == zmesh.IncidentKind.AGENT_FAILING else ""
+    return Finding(False, f"{activity.node_id}, since {clock_time(problem.at_ms)}: {what}", advice)
+
+
+def incident_finding(incident: Incident) -> Finding:
+    """Name the source once: some reasons begin with it."""
+    source = incident.source or "this node"
+    return Finding(False, f"{clock_time(incident.at_ms)}, {source}: {incident.reason.removeprefix(f'{source}: ')}")
+
+
+def _still_wait(network: AgentNetwork, name: str) -> bool:
+    """Whether messages wait in this node's journal, and it is stopped: it may have been started or purged since."""
+    keystore = keystore_of(network.config.with_changes(mesh=network.info().mesh))
+    path = keystore.journals().get(name)
+    if path is None or any(node.node_id == name for node in keystore.running()):
+        return False
+    try:
+        with zmesh.StoredDeadLetters(path) as stored:
+            return bool(stored.waiting())
+    except JournalError:
+        return True
+
+
+async def other_mesh(network: AgentNetwork, address: str) -> list[Finding]:
+    """Whether the node at this address belongs to another mesh. Two meshes that were founded separately never join."""
+    mesh = await network.other_mesh_at(address)
+    if mesh is None:
+        return []
+    name = f", {mesh.name!r} of {mesh.node_id}" if mesh.node_id else ""
+    advice = (
+        "to join it, type 'zmesh invite' on the machine that founded it; here stop 'zmesh-node', and type "
+        "'zmesh-node --join STRING'"
+    )
+    return [Finding(False, f"the node at {address} is of another mesh{name}", advice)]
+
+
+def _local_nodes(network: AgentNetwork) -> set[str]:
+    keystore = keystore_of(network.config.with_changes(mesh=network.info().mesh))
+    return {node.node_id for node in keystore.running()} if keystore.exists() else set()
+
+
+def members(network: AgentNetwork) -> list[Finding]:
+    """Check which nodes are there, and which are missing. Nodes that left properly are not a fault."""
+    others = [node for node in network.registry.nodes() if not (node.is_self or node.is_client or node.has_left)]
+    advice = (
+        "check that its machine is on and its node runs; if so, type 'zmesh doctor' there too, and look for a firewall"
+    )
+    reasons = {problem.source: problem.reason for problem in _without_way(network)}
+    findings = [
+        Finding(
+            False, f"{node.node_id} is {node.status.value}, last {node_way(node)}", reasons.get(node.node_id, advice)
+        )
+        for node in others
+        if node.status not in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)
+    ]
+    up = [node.node_id for node in others if node.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)]
+    local = _local_nodes(network).intersection(up)
+    there = len(up) - bool(network.config.client and local)  # a command's own node stands for one that runs here
+    if there:
+        where = ", but none on another machine" if len(local) == len(up) else ""
+        findings.insert(0, Finding(True, f"this node sees {there} other{'s' if there > 1 else ''}{where}"))
+    elif not (findings or reasons or network.info().relays):
+        addresses = " or ".join(
+            [node_address(node) for node in others if node.node_id in local and "127.0.0." not in node.address]
+            or network.info().addresses
+        )
+        advice = f"on the other machine: zmesh doctor {addresses}"
+        findings.append(Finding(False, "this node has met no other node of its mesh", advice))
+    shared = Counter(agent.agent_id for agent in network.registry.agents())
+    twice = [str(agent_id) for agent_id, times in shared.items() if times > 1]
+    if twice:
+        findings.append(Finding(False, f"on two nodes: agent {', '.join(twice)}", "give each agent an id of its own"))
+    return findings
+
+
+async def strong_store(network: AgentNetwork) -> Finding:
+    """Read from the strong store, if the mesh has one. This does not create it."""
+    timeout_s = max(ANSWER_S, network.config.effective_timings.least_wait_s)
+    try:
+        if network.config.strong is not None:
+            await network.state.strong_items(UNUSED_PREFIX, timeout_s=timeout_s)
+            return Finding(True, "the strong store, an etcd, answers")
+        status = await network.state.strong_status(timeout_s=timeout_s)
+    except NetworkError as error:
+        return Finding(False, str(error).removesuffix("; nothing was changed"), WITHOUT_STORE)
+    if status.absence:
+        return Finding(False, status.absence, WITHOUT_STORE)
+    if not status.voters:
+        return Finding(True, "no node that this one sees knows of a strong store; its first use creates it")
+    up = {node.node_id for node in network.registry.nodes() if node.status is not NodeStatus.DISCONNECTED}
+    voters = [voter.node_id for voter in status.voters]
+    text = f"the strong store answers; its voters: {', '.join(voters)}"
+    if gone := [name for name in voters if name not in up]:
+        advice = f"start {', '.join(gone)} again; if that is not intended, type 'zmesh raft remove {gone[0]}'"
+        return Finding(False, f"{text}, of which {', '.join(gone)} cannot be reached", advice)
+    return Finding(True, text)
+
+
+async def jobs(network: AgentNetwork) -> list[Finding]:
+    """Name the functions whose jobs no worker can take. A mesh without jobs gets no finding."""
+    try:
+        counts = await network.jobs.counts()
+    except NetworkError as error:
+        return [Finding(None, f"the jobs were not checked: {error}")]
+    waiting = [(each, each.queued + each.running + each.asking) for each in counts]
+    stuck = [
+        Finding(
+            False, f"no worker can take the {count:,} open job{'s' * (count > 1)} of {each.function}", each.obstacle
+        )
+        for each, count in waiting
+        if count and each.obstacle
+    ]
+    total = sum(count for _, count in waiting)
+    return stuck or [Finding(True, f"open jobs: {total:,}, and none lacks a worker")][: bool(counts)]
+
+
+def ways(network: AgentNetwork) -> list[Finding]:
+    """Check the ways by which this node looks for others."""
+    return [Finding("failed" not in state, f"{way}: {state}") for way, state in network.info().discovery.items()]
+
+
+def _without_way(network: AgentNetwork) -> list[Incident]:
+    """The problems with peers that have answered, but only in one direction. They say more than a general finding."""
+    kinds = (zmesh.IncidentKind.NOT_DIALLED, zmesh.IncidentKind.ONE_SIDED)
+    return [problem for problem in network.problems() if problem.kind in kinds]
+
+
+async def dialling(network: AgentNetwork) -> list[Finding]:
+    """Ask other machines to dial back. If one cannot, an answer to a request proves its way through a relay."""
+    timeout_s = max(ANSWER_S, network.config.effective_timings.least_wait_s)
+    check = await network.check_dialling(timeout_s)
+    info, nodes = network.info(), network.registry.nodes()
+    if not (check.reached_by or check.failures or info.relays) and not _outer(info.addresses):
+        advice = "connect the machine to a network, or start the node without --listen tcp://127.0.0.1"
+        return [Finding(False, "only programs of this machine can dial this node", advice)]
+    failed = [node for node in nodes if node.node_id in check.failures]
+    answers = await asyncio.gather(*(_ask(network, node) for node in failed))
+    served = [answer.node_id for answer in answers if isinstance(answer, zmesh.NodeActivity)]
+    findings = dial_findings(check, network.info(), served)
+    if not findings and not _without_way(network):
+        why = f"the version of zmesh on {_some(check.outdated)} is too old to be asked" if check.outdated else ""
+        why = why or "no node of another machine is there to ask"
+        findings = [Finding(None, f"whether others can dial {', '.join(info.addresses)} was not checked: {why}")]
+    return [*findings, *relay_findings(nodes, check.outdated)]
+
+
+def dial_findings(check: DialCheck, info: NetworkInfo, served: Container[str]) -> list[Finding]:
+    """``served`` has the members that cannot dial this node, and have answered a request nevertheless."""
+    own = "this command" if info.is_client else "this node"  # whose ports are not those of a running node
+    findings = [Finding(True, f"{_some(check.reached_by)} can dial {own} directly")] if check.reached_by else []
+    for name, trouble in check.failures.items():
+        text = f"{name} cannot dial {own} ({trouble})"
+        if name in served and info.relays:
+            findings.append(Finding(True, f"{text}, and reaches it through the relay of {' or '.join(info.relays)}"))
+        else:
+            advice = (
+                "open this node's ports, and give it --advertise HOST if others reach it at another address, as in a "
+                "cloud; or let a member that both can reach relay, with all its ten ports open"
+            )
+            findings.append(Finding(False, text, advice))
+    if check.unanswered:
+        findings.append(Finding(None, f"{_some(check.unanswered)} did not say in time whether it can dial {own}"))
+    return findings
+
+
+def relay_findings(nodes: Sequence[NodeInfo], outdated: Sequence[str]) -> list[Finding]:
+    """Name this node's relays if all are gone, and all members that need an update because any node has relays."""
+    there = {node.node_id: node for node in nodes if node.status is not NodeStatus.DISCONNECTED}
+    findings = [
+        Finding(False, f"this node's relay, {' or '.join(node.relays)}, is gone", "start it, or check the way to it")
+        for node in nodes
+        if node.is_self and node.relays and there.keys().isdisjoint(node.relays)
+    ]
+    if outdated and (relayed := [name for name, node in there.items() if node.relays]):
+        text = f"members with an earlier version of zmesh cannot use the relays of {_some(relayed)}"
+        findings.append(Finding(False, text, f"update {', '.join(outdated)}"))
+    return findings
+
+
+def _some(names: Sequence[str]) -> str:
+    more = f" and {len(names) - NAMED_NODES:,} more" if len(names) > NAMED_NODES else ""
+    return ", ".join(names[:NAMED_NODES]) + more
+
+
+def _outer(addresses: Sequence[str]) -> list[str]:
+    return [address for address in addresses if "127.0.0." not in address and "[::1]" not in address]
+
+
+def local_findings(directory: str) -> list[Finding]:
+    """Check the free disk space and the free file descriptors."""
+    free = shutil.disk_usage(directory).free
+    has_room, disk = free >= LEAST_DISK_BYTES, f"{free // 1024**2:,} MB are free in {directory}"
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    spare = limit - len(open_descriptors())
+    has_files, files = spare >= SPARE_FILES, f"{spare:,} more files and connections can be opened"
+    return [
+        Finding(has_room, disk, "" if has_room else "make room: nodes keep messages there"),
+        Finding(has_files, files, "" if has_files else "raise the limit: ulimit -n 20000"),
+    ]
+
+
+def latest_incidents(incidents: Iterable[Incident], wanted: Container[str] | None = None) -> list[Incident]:
+    """The last incident of each kind and source, without those of revocations that were undone.
+
+    The beginnings of lasting faults are omitted: ``problems`` has those that have not ended.
+    ``wanted`` has the addresses that the user configured, and is None if this node is alone. Once the node has found
+    others, a silent address that it only remembers is no fault: it may belong to a program that has ended.
+    """
+    kinds = zmesh.IncidentKind
+    searches = (kinds.NOBODY_ANSWERED, kinds.NOBODY_FOUND, kinds.SEED_UNANSWERED)
+    latest: dict[tuple[str, str], Incident] = {}
+    for incident in incidents:
+        if incident.kind == kinds.REINSTATED:  # other incidents may have resulted from the revocation
+            revoked = (
+                f"{incident.source} was taken out of the mesh",
+                f"belongs to {incident.source}, which was taken out",
+            )
+            latest = {key: each for key, each in latest.items() if not any(map(each.reason.__contains__, revoked))}
+        elif incident.is_lasting or incident.kind == kinds.AUDIT_RESTORED:
+            continue
+        elif wanted is None or incident.kind not in searches or incident.source in wanted:
+            latest[incident.kind, incident.source] = incident
+    return list(latest.values())
+
+
+# -- ports -------------------------------------------------------------------------------------------------------------
+
+
+async def ports_of(addresses: Sequence[str]) -> list[Finding]:
+    """Check whether the four ports of a node answer at each address."""
+    places = [(address, *parse_peer_address(address)) for address in dict.fromkeys(addresses)]
+    return [finding for place in places for finding in await _ports(*place)]
+
+
+async def _ports(address: str, host: str, port: int) -> list[Finding]:
+    states = await asyncio.gather(*(_state(host, each) for each in range(port, port + PORTS_PER_NODE)))
+    if all(state == ANSWERS for state in states):
+        return [Finding(True, f"all ports of a node answer at {address}")]
+    if states[0] in ADVICE and len(set(states)) == 1:
+        return [Finding(False, f"{address}: {states[0]}", ADVICE[states[0]])]
+    found = zip(range(port, port + PORTS_PER_NODE), PURPOSES, states, strict=True)
+    return [
+        Finding(state == ANSWERS, f"port {each} of {host} ({purpose}): {state}", ADVICE.get(state, ""))
+        for each, purpose, state in found
+    ]
+
+
+ANSWERS: Final = "a node answers"
+REFUSED: Final = "nothing listens there"
+SILENT: Final = "no answer, not even a refusal"
+FOREIGN: Final = "another program listens there"
+MUTE: Final = "a program listens there, and does not answer"
+UNREACHABLE: Final = "there is no route to this machine"
+ADVICE: Final = {
+    REFUSED: "start 'zmesh-node' there, and compare the port with the one that it prints",
+    SILENT: "most likely a firewall blocks it: open the port that the node prints, and the next three (TCP)",
+    FOREIGN: "compare the port with the one that 'zmesh-node' prints there",
+    MUTE: "if it is the node, it is frozen or stopped, as by Ctrl-Z; else compare the port with the one that it prints",
+    UNREACHABLE: "compare the address with those that the node prints, and try 'ping' to it",
+}
+
+
+async def _state(host: str, port: int) -> str:
+    """Connect to a port, and describe what answers."""
+    writer = None
+    try:
+        async with asyncio.timeout(CONNECT_S):
+            reader, writer = await asyncio.open_connection(host, port)
+            writer.write(ZMTP_START + bytes(8) + b"\x7f")
+            return ANSWERS if await reader.readexactly(1) == ZMTP_START else FOREIGN
+    except ConnectionRefusedError:
+        return REFUSED
+    except (asyncio.IncompleteReadError, ConnectionResetError):
+        return FOREIGN
+    except TimeoutError:
+        return SILENT if writer is None else MUTE
+    except OSError:
+        return UNREACHABLE
+    finally:
+        if writer is not None:
+            writer.close()

@@ -1,0 +1,277 @@
+"""``zmesh functions`` and ``zmesh call``."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+import zmesh.security
+from zmesh.base.model import Capability, Choice
+from zmesh.errors import (
+    HandlerFailed,
+    InvalidArguments,
+    PeerError,
+    RequestTimeout,
+    UnknownAgent,
+    UnknownFunction,
+    UsageError,
+)
+from zmesh.gateway.services.jobs import OutsiderJobs
+from zmesh.tools.framework.console import Report
+from zmesh.tools.framework.context import CommandContext
+from zmesh.tools.framework.options import SWITCH, Argument, Reports, network_command, seconds
+from zmesh.tools.framework.value_parser import (
+    Assignment,
+    Schema,
+    alternatives,
+    arguments_of,
+    is_bytes,
+    parse_assignment,
+)
+
+if TYPE_CHECKING:
+    from zmesh import FunctionInfo
+
+SHOWN_NODES: Final = 5
+SHOWN_CHOICES: Final = 8
+SHOWN_LEVELS: Final = 4  # of classes within classes, in the description of one function
+_TYPE_NAMES: Final = {"string": "str", "integer": "int", "number": "float", "boolean": "bool", "null": "None"}
+
+
+@network_command(
+    "functions",
+    "list the functions of the mesh, or describe one",
+    Argument("name", "the function to describe", "NAME", options={"nargs": "?"}),
+    listed_as="functions",
+)
+async def functions(context: CommandContext, name: str | None = None) -> Reports:
+    if name is not None:
+        info = await _described(context, name)
+        yield Report("function", list(_description(info)), _fields(info))
+        return
+    await context.until_settled()
+    found = await context.network.functions()
+    for info in found:
+        about = [f"{'durable, ' * info.durable}on {_nodes(info)}", *info.description.splitlines()[:1]]
+        yield Report("function", [signature_of(info), f"    {': '.join(about)}"], _fields(info))
+    if not found:
+        yield Report("", ["no node serves a function: start one with 'zmesh-node --agent MODULE'"], beside_output=True)
+
+
+@network_command(
+    "call",
+    "call a function, and print its result",
+    Argument("name", "the function", "NAME"),
+    Argument(
+        "assignments",
+        "NAME=VALUE, or values alone in the order of the parameters; @FILE is a file's contents, @- standard input",
+        "ARGUMENT",
+        parse_assignment,
+        {"nargs": "*"},
+    ),
+    Argument(
+        "--idle-timeout",
+        "wait as long as the function reports progress, and give up when it has been silent for this time",
+        "SECONDS",
+        seconds,
+    ),
+    Argument("--spawn", "start a job of a durable function instead, and print its id", options=SWITCH),
+    Argument("--id", "start a job with this id, unless there is one already", "ID", options={"dest": "job_id"}),
+    files=lambda arguments: [each.text for each in arguments["assignments"] if each.is_file],
+    listed_as="results",
+)
+async def call(
+    context: CommandContext,
+    name: str,
+    assignments: Sequence[Assignment],
+    files: Mapping[str, bytes],
+    idle_timeout: float | None = None,
+    *,
+    spawn: bool = False,
+    job_id: str | None = None,
+) -> Reports:
+    if spawn or job_id is not None:
+        async for report in _spawn(context, name, assignments, files, job_id):
+            yield report
+        return
+    info = await _described(context, name)
+    if info.stream and not context.is_shell:
+        raise UsageError(f"{name} is a stream, which could block this prompt: run 'zmesh call {name}' in a shell")
+    payload = msgspec.json.encode(arguments_of(name, info.arguments, assignments, files))
+    to = Capability(name, Choice.LEAST_OUTSTANDING)
+    limit: dict[str, Any] = {"timeout_s": context.timeout_s}
+    if info.stream or idle_timeout is not None:
+        limit = {"idle_timeout_s": idle_timeout or context.timeout_s}
+    try:
+        async with context.agent() as agent:
+            if not info.stream:
+                answer = await agent.request(to, payload, on_progress=context.show_progress, **limit)
+                yield result_report("result", info.result, answer.payload)
+                return
+            async with agent.stream(to, payload, on_progress=context.show_progress, **limit) as items:
+                async for item in items:
+                    yield result_report("item", info.result, item)
+    except RequestTimeout as error:
+        raise RequestTimeout(f"{error} ('zmesh call --timeout SECONDS' can wait longer)") from None
+    except HandlerFailed as error:
+        if error.error_type == "InvalidArguments":
+            raise InvalidArguments(error.error_text) from None
+        raise PeerError(f"{name} raised {error.error_type}: {error.error_text}".removesuffix(": ")) from None
+
+
+async def _spawn(
+    context: CommandContext,
+    name: str,
+    assignments: Sequence[Assignment],
+    files: Mapping[str, bytes],
+    job_id: str | None,
+) -> Reports:
+    """Only the id goes to standard output, for scripts."""
+    jobs = OutsiderJobs(context.rights)
+    try:
+        schema: Schema = (await _described(context, name)).arguments
+    except UnknownFunction:
+        if name not in [each.function for each in await jobs.counts()]:
+            raise
+        schema = _without_worker(name, assignments)
+        line = f"no worker of {name!r} runs: the job waits for one, which checks the arguments then"
+        yield Report("", [line], beside_output=True, is_for_logs=True)
+    arguments = msgspec.json.encode(arguments_of(name, schema, assignments, files))
+    job = await jobs.spawn(name, arguments, job_id=job_id)
+    state = job.found.state.value
+    yield Report("job_spawned", [job.id], {"function": name, "id": job.id, "is_new": job.is_new, "state": state})
+    if not job.is_new:
+        yield Report("", [f"a job with this id was started before, and is {state}"], beside_output=True)
+
+
+def _without_worker(name: str, assignments: Sequence[Assignment]) -> Schema:
+    """Only workers know the parameters. So each word names its own, and counts as for one without an annotation."""
+    if not all(each.name for each in assignments):
+        raise UsageError(f"no worker of {name!r} runs to name its parameters: start one, or write each as NAME=VALUE")
+    names = (each.name.partition(".")[0].replace("-", "_") for each in assignments)
+    return {"type": "object", "properties": {each: {} for each in names}}
+
+
+async def _described(context: CommandContext, name: str) -> FunctionInfo:
+    """Raises ``Refused``, and ``UnknownFunction`` with the nearest names."""
+    context.network.check_roles(None, zmesh.security.Act.ASK, name)
+    if not context.is_there(Capability(name)):
+        await context.until_settled()
+    for info in await context.network.functions(name):
+        return info
+    if any("function" in each.metadata for each in context.network.registry.agents(capability=name)):
+        raise PeerError(f"the nodes that serve {name!r} do not answer: 'zmesh doctor' says what is wrong with them")
+    if context.is_there(Capability(name)):
+        raise UnknownAgent(
+            f"{name!r} is a capability of agents that take bytes: ask it with 'zmesh request {name} TEXT'"
+        )
+    from zmesh.functions.catalog import unknown_function  # 'zmesh --help' does not import the library
+
+    error = unknown_function(name, [info.name for info in await context.network.functions()])
+    raise UnknownFunction(f"{error}{context.why_missing()}")
+
+
+def result_report(event: str, schema: Schema, payload: bytes) -> Report:
+    """A text is printed as it is, bytes as they are, and all else as JSON."""
+    try:
+        value = msgspec.json.decode(payload)
+        msgspec.msgpack.encode(value)  # the local door carries MessagePack
+    except (msgspec.DecodeError, RecursionError, OverflowError):
+        value = payload.decode(errors="backslashreplace").rstrip("\n")
+    data = payload.rstrip(b"\n") + b"\n"
+    if isinstance(value, str):
+        data = value.encode() + (b"" if value.endswith("\n") else b"\n")
+        if any(map(is_bytes, alternatives(schema))):
+            with contextlib.suppress(ValueError):
+                data = base64.b64decode(value, validate=True)
+    lines = (
+        data.decode(errors="backslashreplace").splitlines() if len(data) < PROMPT_BYTES else [f"{len(data):,} bytes"]
+    )
+    if value is None and schema.get("type") == "null":
+        return Report(event, fields={event: None})
+    return Report(event, lines, {event: value}, data=data)
+
+
+PROMPT_BYTES: Final = 64 * 1024  # of a result at the prompt of a node
+
+
+# -- descriptions ------------------------------------------------------------------------------------------------------
+
+
+def _fields(info: FunctionInfo) -> dict[str, object]:
+    return msgspec.structs.asdict(info)
+
+
+def _nodes(info: FunctionInfo) -> str:
+    more = f" and {len(info.nodes) - SHOWN_NODES} more" if len(info.nodes) > SHOWN_NODES else ""
+    return ", ".join(info.nodes[:SHOWN_NODES]) + more
+
+
+def signature_of(info: FunctionInfo) -> str:
+    """The signature as Python would write it."""
+    parameters = ", ".join(_parameter(name, info.arguments) for name in info.arguments.get("properties", ()))
+    result = type_name(info.result)
+    return f"{info.name}({parameters}) -> {f'Iterator[{result}]' if info.stream else result}"
+
+
+def _parameter(name: str, holder: Schema) -> str:
+    schema = holder["properties"][name]
+    default = f" = {schema['default']!r:.60}" if "default" in schema else " = ..."
+    return f"{name}: {type_name(schema)}{'' if name in holder.get('required', ()) else default}"
+
+
+def type_name(schema: Any) -> str:
+    return " | ".join(map(_member_name, alternatives(schema))) if isinstance(schema, Mapping) else "Any"
+
+
+def _member_name(schema: Schema) -> str:
+    if choices := [schema["const"]] if "const" in schema else schema.get("enum"):
+        return " | ".join([*map(repr, choices[:SHOWN_CHOICES]), *["..."][: len(choices) > SHOWN_CHOICES]])
+    kind = schema.get("type")
+    if "properties" in schema:
+        return str(schema.get("title", "dict"))
+    if kind == "array" and "prefixItems" in schema:
+        return f"tuple[{', '.join(map(type_name, schema['prefixItems']))}]"
+    if kind == "array":
+        return f"list[{type_name(schema['items'])}]" if schema.get("items") else str(schema.get("format", "list"))
+    if kind == "object":
+        values = schema.get("additionalProperties")
+        return f"dict[str, {type_name(values)}]" if values else str(schema.get("title", "dict"))
+    return "bytes" if is_bytes(schema) else str(schema.get("format", _TYPE_NAMES.get(str(kind), "Any")))
+
+
+def _description(info: FunctionInfo) -> Iterator[str]:
+    yield signature_of(info)
+    if info.description:
+        yield from ["", *info.description.splitlines()]
+    for title, lines in (("arguments", members_of(info.arguments, 1)), ("result", members_of(info.result, 1))):
+        if found := list(lines):
+            yield from ["", f"{title}:", *found]
+    yield ""
+    if info.raises:
+        yield f"raises {', '.join(info.raises)}"
+    yield f"served on {_nodes(info)}"
+    words = [f"{name}=..." for name in info.arguments.get("required", ())]
+    yield f"call it with: {' '.join(['zmesh call', info.name, *words])}"
+    if info.durable:
+        yield f"it is durable; start a job with: {' '.join(['zmesh call --spawn', info.name, *words])}"
+
+
+def members_of(schema: Any, level: int) -> Iterator[str]:
+    """A line for each field of the classes in a schema."""
+    for each in alternatives(schema) if isinstance(schema, Mapping) and level <= SHOWN_LEVELS else ():
+        yield from members_of(each.get("items"), level)
+        for name, field in each.get("properties", {}).items():
+            limits = [f"{key} {json.dumps(field[key])}" for key in _LIMITS if key in field]
+            samples = [f"such as {one!s:.60}" for part in alternatives(field) for one in part.get("examples", ())]
+            notes = "; ".join([*str(field.get("description", "")).splitlines()[:1], *limits, *samples[:1]])
+            yield "  " * level + _parameter(name, each) + (f"  # {notes}" if notes else "")
+            yield from members_of(field, level + 1)
+
+
+_LIMITS: Final = ("minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum", "minLength", "maxLength", "pattern")

@@ -1,0 +1,290 @@
+"""``zmesh jobs``: the jobs of the mesh, with their steps, questions and results."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import timedelta
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+import zmesh
+from zmesh.base.config import nearest
+from zmesh.base.model import clean
+from zmesh.errors import HandlerFailed, MinorityPartition, PeerError, RequestTimeout, UsageError, WrongJobState
+from zmesh.gateway.services.jobs import OutsiderJob, OutsiderJobs
+from zmesh.tools.commands.functions import members_of, result_report, type_name
+from zmesh.tools.framework.console import Report
+from zmesh.tools.framework.context import CommandContext
+from zmesh.tools.framework.options import Argument, Reports, check_utf_8, network_command, whole_number
+from zmesh.tools.framework.output import clock_time, payload_text, table
+from zmesh.tools.framework.value_parser import Schema, alternatives, arguments_of, parse_assignment
+
+if TYPE_CHECKING:
+    from zmesh import JobCounts, JobStatus, JobStep
+
+STATES: Final = ("queued", "running", "asking", "done", "failed", "cancelled")  # 'zmesh --help' has no JobState
+LISTED: Final = 20
+PAGE: Final = 1000  # jobs that are read at once
+SHORT_S: Final = 100.0  # a longer step is shown in hours, minutes and seconds
+NOTE_CHARACTERS: Final = 60  # of a question or an error in a list
+ANSWER: Final = "answer"
+AGAIN_S: Final = 0.5  # between two searches for a job, while the strong store cannot be used
+
+
+def _state(word: str) -> str:
+    state = {"canceled": "cancelled"}.get(word.strip().lower(), word.strip().lower())
+    if state not in STATES:
+        raise UsageError(f"{word!r:.60} is no state of a job{nearest(state, STATES)}")
+    return state
+
+
+JOB: Final = Argument("job_id", "as 'zmesh jobs' lists it", "ID", lambda word: check_utf_8(word).strip())
+FUNCTION: Final = Argument("--function", "whose job it is, if several have this id", "NAME")
+
+
+async def _jobs(context: CommandContext) -> OutsiderJobs:
+    await context.until_settled()
+    return OutsiderJobs(context.rights)
+
+
+async def _job(context: CommandContext, job_id: str, function: str | None) -> OutsiderJob:
+    try:
+        return await (await _jobs(context)).job(job_id, function)
+    except UsageError as error:
+        if str(error).endswith("name the function too"):
+            raise UsageError(f"{error}, with --function NAME") from None
+        raise
+
+
+@network_command(
+    "jobs list",
+    "count the jobs of each function, and list the newest; 'zmesh jobs' does the same",
+    Argument("function", "only the jobs of this function", "FUNCTION", options={"nargs": "?"}),
+    Argument("--state", "only the jobs in this state", "|".join(STATES), _state),
+    Argument("--count", f"list N jobs (default: {LISTED})", "N", whole_number, {"default": LISTED}),
+)
+async def list_jobs(context: CommandContext, function: str | None, state: str | None, count: int) -> Reports:
+    jobs, before, wanted = await _jobs(context), "", None if state is None else zmesh.JobState(state)
+    every = await jobs.counts()
+    counts = [each for each in every if function in (None, each.function)]
+    for report in _counted(counts):
+        yield report
+    listed = 0
+    while listed < count:
+        page = await jobs.list(function, state=wanted, limit=min(PAGE, count - listed), before=before)
+        if page and not listed:
+            yield Report("", [""], beside_output=True)
+        for line, status in zip(table([_row(status) for status in page]), page, strict=True):
+            yield Report("job", [line], msgspec.to_builtins(status))
+        listed += len(page)
+        if len(page) < PAGE:
+            break
+        before = page[-1].cursor
+    total = sum(getattr(each, name) for each in counts for name in ([state] if state else STATES))
+    if listed == count < total:
+        yield Report("", [f"{total - listed:,} older ones: --count lists more"], beside_output=True)
+    elif function is not None and every and not counts:
+        yield Report("", [f"{function!r} has no jobs{nearest(function, [each.function for each in every])}"])
+    elif not listed:
+        advice = "" if state else ": start one with 'zmesh call --spawn FUNCTION'"
+        yield Report("", [f"no {state + ' ' if state else ''}jobs{advice}"], beside_output=True)
+
+
+def _counted(counts: Sequence[JobCounts]) -> Iterator[Report]:
+    for each in counts:
+        numbers = ", ".join(f"{number:,} {state}" for state in STATES if (number := getattr(each, state)))
+        workers = f"{each.workers:,} worker{'s' * (each.workers != 1)}"
+        lines = [
+            f"{each.function}: {numbers or 'no jobs'}; {workers}",
+            *[f"  ! {each.obstacle}"][: bool(each.obstacle)],
+        ]
+        yield Report("job_counts", lines, msgspec.to_builtins(each))
+
+
+def _row(status: JobStatus) -> list[str]:
+    note = clean(" ".join(_note(status).split()))
+    note = note if len(note) <= NOTE_CHARACTERS else f"{note[: NOTE_CHARACTERS - 3]}..."
+    return [status.id, status.function, status.state.value, clock_time(status.created_ms), note]
+
+
+def _note(status: JobStatus) -> str:
+    """What matters most about a job beside its state."""
+    if status.obstacle:
+        return status.obstacle.partition(":")[0]
+    if status.question:
+        return status.question
+    if status.error_type and status.state != "running":
+        return _error(status)
+    if status.wakes_ms:
+        return f"sleeps until {clock_time(status.wakes_ms)}"
+    return "" if status.has_ended else _progress(status)
+
+
+def _error(status: JobStatus) -> str:
+    return f"{status.error_type}: {status.error_text}".removesuffix(": ")
+
+
+def _progress(status: JobStatus) -> str:
+    return ("" if status.fraction is None else f"{status.fraction:.0%} ") + status.text
+
+
+@network_command(
+    "jobs show", "say how a job stands, with its steps, its question, its error or its result", JOB, FUNCTION
+)
+async def show(context: CommandContext, job_id: str, function: str | None) -> Reports:
+    job = await _job(context, job_id, function)
+    status, steps = job.found, await job.steps()
+    name = "result" if status.state == "done" else "arguments"
+    data = await job.result_json() if name == "result" else await job.arguments_json()
+    facts = {**_facts(status), name: payload_text(data or b"")}
+    lines = table([row for term, text in facts.items() for row in _wrapped(term, text)])
+    if steps:
+        lines += ["", *table([_step_row(step) for step in steps])]
+    if advice := list(_advice(status, function)):
+        lines += ["", *advice]
+    fields = {**msgspec.to_builtins(status), "steps": msgspec.to_builtins(steps)}
+    yield Report("job", lines, fields | {name: data and result_report(name, {}, data).fields[name]})
+
+
+def _wrapped(term: str, text: str) -> Iterator[list[str]]:
+    """Further lines of a text are indented, so that none can pass for a fact."""
+    for number, line in enumerate(text.splitlines()):
+        yield ["" if number else term, line]
+
+
+def _facts(status: JobStatus) -> dict[str, str]:
+    where = f" on {status.node}" if status.node and status.state != "queued" else ""
+    runs = f", run {status.starts}" if status.starts > 1 else ""
+    return {
+        "job": status.id,
+        "function": status.function,
+        "state": f"{status.state.value}{where}{runs}",
+        "stuck": status.obstacle,
+        "progress": "" if status.state == "done" else _progress(status),
+        "question": status.question,
+        "last answer": status.complaint,
+        "goes on": clock_time(status.wakes_ms) if status.wakes_ms else "",
+        "error": _error(status),
+        "started": f"{clock_time(status.created_ms)} by {f'token {status.owner} at ' if status.owner else ''}"
+        + status.caller,
+        "ended" if status.has_ended else "changed": clock_time(status.changed_ms),
+        "tags": ", ".join(f"{name}={value}" for name, value in status.tags.items()),
+        "trace": status.trace_id,
+    }
+
+
+def _step_row(step: JobStep) -> list[str]:
+    took_s = max(0, step.ended_ms - step.began_ms) / 1000
+    took = f"{took_s:.3f} s" if took_s < SHORT_S else str(timedelta(seconds=round(took_s)))
+    return [clock_time(step.began_ms), step.kind, clean(step.name)[:NOTE_CHARACTERS], step.node, took]
+
+
+def _advice(status: JobStatus, function: str | None) -> Iterator[str]:
+    job = [*(["--function", function] if function else []), *["--"][: status.id.startswith("-")], status.id]
+    if status.state == "asking":
+        schema = status.schema or {}
+        words = [f"{name}=..." for name in schema.get("required", ())] or ["yes|no" if _is_bool(schema) else "VALUE"]
+        yield f"it takes {type_name(schema)}"
+        yield from members_of(schema, 1)
+        yield f"answer it with: zmesh jobs answer {shlex.join(job)} {' '.join(words)}"
+    elif status.state in ("failed", "cancelled"):
+        yield f"continue it from its steps with: zmesh jobs retry {shlex.join(job)}"
+
+
+def _is_bool(schema: Schema) -> bool:
+    return schema.get("type") == "boolean"
+
+
+async def _job_in_time(context: CommandContext, job_id: str, function: str | None) -> tuple[OutsiderJob, float]:
+    """Wait for a store that cannot be used, as ``Job.result`` does. Also returns what is left of the timeout."""
+    clock = asyncio.get_running_loop().time
+    deadline, left_s = clock() + context.timeout_s, context.timeout_s
+    while True:
+        try:
+            return await _job(context, job_id, function), left_s
+        except MinorityPartition:
+            if (left_s := round(deadline - clock() - AGAIN_S, 1)) <= 0:
+                raise
+        await asyncio.sleep(AGAIN_S)
+
+
+@network_command("jobs result", "wait for the end of a job, and print its result as 'zmesh call' does", JOB, FUNCTION)
+async def result(context: CommandContext, job_id: str, function: str | None) -> Reports:
+    job, left_s = await _job_in_time(context, job_id, function)
+    try:
+        data = await job.result_json(left_s)
+    except RequestTimeout as error:
+        raise RequestTimeout(f"{error} ('zmesh jobs result --timeout SECONDS' can wait longer)") from None
+    except HandlerFailed as error:
+        raise PeerError(f"{job.function} raised {error.error_type}: {error.error_text}".removesuffix(": ")) from None
+    described = await context.network.functions(job.function)
+    yield result_report("result", described[0].result if described else {}, data)
+
+
+@network_command(
+    "jobs answer",
+    "answer the question of a job",
+    JOB,
+    Argument(
+        "words",
+        "the answer, or NAME=VALUE for each of its fields; @FILE is a file's contents, @- standard input",
+        "VALUE",
+        options={"nargs": "+"},
+    ),
+    FUNCTION,
+    Argument("--question", "the question_id of 'jobs show --json': refuse if the job asks something else now", "ID"),
+    files=lambda arguments: [each.text for each in map(parse_assignment, arguments["words"]) if each.is_file],
+)
+async def answer(
+    context: CommandContext,
+    job_id: str,
+    words: Sequence[str],
+    files: Mapping[str, bytes],
+    function: str | None,
+    question: str | None,
+) -> Reports:
+    job = await _job(context, job_id, function)
+    status = job.found
+    if status.state != "asking":
+        raise WrongJobState(f"the job {job.id!r} asks nothing: it is {status.state.value}")
+    data = msgspec.json.encode(answer_of(job.function, status.schema or {}, words, files))
+    await job.answer_json(data, question or status.question_id)
+    line = f"answered {status.question!r:.200} with {payload_text(data)}"
+    yield Report("job_answered", [line], {"function": job.function, "id": job.id, "question_id": status.question_id})
+
+
+def answer_of(function: str, schema: Schema, words: Sequence[str], files: Mapping[str, bytes]) -> object:
+    """The words mean what they would for a parameter of this type. Only the fields of an object have names."""
+    kinds = {each.get("type") for each in alternatives(schema)} - {"null"}
+    if kinds == {"string"} and len(words) > 1:
+        return " ".join(word.removeprefix("@") if word.startswith("@@") else word for word in words)
+    given = []
+    for word in words:
+        if "object" in kinds and parse_assignment(word).name:
+            given.append(parse_assignment(f"{ANSWER}.{word}"))
+        else:
+            given.append(parse_assignment(ANSWER + word if word.startswith(":=") else f"{ANSWER}={word}"))
+    return arguments_of(function, {"type": "object", "properties": {ANSWER: schema}}, given, files)[ANSWER]
+
+
+@network_command("jobs cancel", "cancel a job", JOB, FUNCTION)
+async def cancel(context: CommandContext, job_id: str, function: str | None) -> Reports:
+    job = await _job(context, job_id, function)
+    was_open = await job.cancel()
+    state = (await job.status()).state.value
+    line = f"the job {job.id!r} is cancelled" if was_open else f"the job {job.id!r} had ended already: it is {state}"
+    yield Report(
+        "job_cancelled", [line], {"function": job.function, "id": job.id, "was_open": was_open, "state": state}
+    )
+
+
+@network_command("jobs retry", "continue a failed or cancelled job from its recorded steps", JOB, FUNCTION)
+async def retry(context: CommandContext, job_id: str, function: str | None) -> Reports:
+    job = await _job(context, job_id, function)
+    await job.retry()
+    obstacle = (await job.status()).obstacle
+    lines = [f"the job {job.id!r} goes on from its recorded steps", *[f"! {obstacle}"][: bool(obstacle)]]
+    yield Report("job_retried", lines, {"function": job.function, "id": job.id, "obstacle": obstacle})

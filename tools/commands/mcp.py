@@ -1,0 +1,283 @@
+"""``zmesh mcp``, by which an AI assistant takes part in the mesh over standard input and output.
+
+The assistant starts this program, and gets its first answers at once: the library is imported and the mesh joined while
+it already knows the tools. The node has the same name and keys at each start.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import sys
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from importlib import import_module
+from itertools import chain
+from math import inf
+from typing import Final
+
+import msgspec
+
+import zmesh
+from zmesh.base.config import CLIENT_SETTINGS, LISTEN, NAME_FORM, NetworkConfig
+from zmesh.errors import UsageError
+from zmesh.gateway.mcp.assistant import Assistant, group_to_hear
+from zmesh.gateway.mcp.function_tools import patterns_in
+from zmesh.gateway.mcp.jsonrpc import LISTEN as LISTEN_METHOD
+from zmesh.gateway.mcp.jsonrpc import Message, Notify, RpcError, changes, read, respond
+from zmesh.tools.framework.console import ExitCode, Report, discard_output, run_program
+from zmesh.tools.framework.options import (
+    Argument,
+    ClientChoice,
+    Parser,
+    add_flags,
+    choose,
+    disk_command,
+    local_addresses,
+)
+from zmesh.tools.framework.terminal import StopRequest, reading, stop_on_signals
+
+
+def _name(text: str) -> str:
+    if text.isascii() and text.isdigit():
+        raise UsageError(f"{text!r:.80} is no name for an assistant: others would take it for an id, so add a letter")
+    if re.fullmatch(r"[A-Za-z0-9][\w.-]{0,62}", text, re.ASCII):
+        return text
+    raise UsageError(f"{text!r:.80} is no name for an assistant: it must be {NAME_FORM}")
+
+
+ARGUMENTS: Final = (
+    Argument(
+        "--as", "how others find the assistant", "NAME", _name, options={"dest": "own_name", "default": "assistant"}
+    ),
+    Argument(
+        "--group",
+        "also get the messages of this group; may be repeated",
+        "GROUP",
+        group_to_hear,
+        options={"dest": "groups", "action": "append", "default": []},
+    ),
+    Argument(
+        "--functions",
+        "list these functions as tools; * matches any text",
+        "NAME,...",
+        patterns_in,
+        options={"action": "append", "default": []},
+    ),
+)
+
+
+HELP: Final = "let an AI assistant take part: it starts this command as a server of the Model Context Protocol (MCP)"
+HANDOVER_S: Final = 15.0  # for the process that served the assistant before to end
+LAST_ANSWERS_S: Final = 5.0  # after joining, for requests that are still open when standard input ends
+
+
+@disk_command("mcp", HELP, *ARGUMENTS)
+def mcp(choice: ClientChoice, own_name: str, groups: Sequence[str], functions: Sequence[list[str]]) -> list[Report]:
+    """Serve the assistant until it ends."""
+    level = choice.log_level.upper()
+    handler = logging.StreamHandler()  # on standard error, because standard output carries the protocol
+    handler.setLevel(level)  # the root logger's level does not limit libraries that set their own, such as zeroconf
+    logging.basicConfig(level=level, handlers=[handler])
+    with stop_on_signals() as stop:
+        asyncio.run(_until_stopped(partial(_serve, choice, own_name, groups, [*chain(*functions)]), stop))
+    if stop.is_set:
+        raise KeyboardInterrupt
+    return []
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run ``zmesh mcp`` directly. ``argv`` has the arguments after it. Returns the exit code."""
+    return run_program("zmesh mcp", lambda: _main(argv))
+
+
+def _main(argv: Sequence[str]) -> int:
+    parser = Parser(prog="zmesh mcp", description=HELP)
+    add_flags(parser, CLIENT_SETTINGS)
+    for argument in ARGUMENTS:
+        argument.add_to(parser)
+    parsed = parser.parse_args(argv)
+    mcp(choose(ClientChoice, (*CLIENT_SETTINGS, LISTEN), parsed), parsed.own_name, parsed.groups, parsed.functions)
+    return ExitCode.OK
+
+
+async def _until_stopped(serve: Callable[[], Coroutine[object, object, None]], stop: StopRequest) -> None:
+    stop.attach()
+    await stop.unless_set(serve())
+
+
+async def _serve(choice: ClientChoice, name: str, groups: Sequence[str], functions: Sequence[str]) -> None:
+    assistant = Assistant(name)
+    serving = assistant.tasks.spawn(_serve_standard_streams(assistant, functions), "the assistant's standard streams")
+    try:
+        config = await asyncio.to_thread(_config, choice, name)
+        assistant.tasks.spawn(_join(assistant, config, groups), "joining the mesh")
+        await serving
+    finally:
+        await assistant.tasks.close()
+
+
+async def _join(assistant: Assistant, config: NetworkConfig, groups: Sequence[str]) -> None:
+    """Import the library, join the mesh and stay in it. The tools tell the assistant of an error that prevents it."""
+    try:
+        await asyncio.to_thread(import_module, "zmesh.api")
+        await _until_name_is_free(assistant, config)
+        async with zmesh.AgentNetwork(config) as network:
+            await network.wait_for_news()  # otherwise the first look would show no other nodes
+            await assistant.enter(network)
+            await assistant.hear(groups, may_wait=True)
+            await asyncio.Event().wait()
+    except Exception as error:  # noqa: BLE001  # whatever it is, the assistant is told
+        assistant.fail(error)
+        logging.getLogger("zmesh.mcp").error("the mesh could not be joined: %s", error)  # for users
+
+
+async def _until_name_is_free(assistant: Assistant, config: NetworkConfig) -> None:
+    """Wait while another process is this assistant: one that was restarted leaves the mesh a moment later."""
+    from zmesh.security import Keystore  # it is loaded by now
+
+    keystore, loop = Keystore(config.home, config.mesh_name), asyncio.get_running_loop()
+    ends_at = loop.time() + HANDOVER_S
+    while keystore.exists() and any(node.node_id == config.node_id for node in keystore.running()):
+        if loop.time() > ends_at:
+            ends_at = inf
+            assistant.fail(
+                UsageError(
+                    f"another process is {config.node_id} on this machine: end it, or give this assistant another name "
+                    "with --as NAME"
+                )
+            )
+        await asyncio.sleep(0.2)
+
+
+def _config(choice: ClientChoice, name: str) -> NetworkConfig:
+    """The configuration of a node named after the assistant, next to the machine's own.
+
+    It keeps its keys and messages.
+    """
+    from zmesh.security import Keystore, default_node_name  # slow imports
+
+    config = choice.network_config()
+    keystore = Keystore(config.home, config.mesh_name)
+    machine = next((each for each in keystore.names() if "/" not in each), "") if keystore.exists() else ""
+    own = config.with_changes(client=False, node_id=f"{machine or default_node_name()}/{name}")
+    return own.with_changes(bootstrap=(*own.bootstrap, *local_addresses(own)))
+
+
+# -- the streams -------------------------------------------------------------------------------------------------------
+
+
+class Requests:
+    """Answers the messages of one assistant."""
+
+    def __init__(self, assistant: Assistant, write: Callable[[object], None], functions: Sequence[str] = ()) -> None:
+        self._functions = functions  # the names and patterns of those that are tools
+        self._assistant = assistant
+        self._write = write
+        self._open: dict[object, asyncio.Task[None]] = {}  # by request id
+        self._unfinished: dict[asyncio.Task[None], None] = {}
+        self._last_read: Message | None = None  # the last answered 'read'
+        self._endless: set[asyncio.Task[None]] = set()  # they tell of changes, and have no answer to wait for
+        self._is_initialized = False
+
+    def receive(self, line: bytes) -> None:
+        """Receive a message or a batch, and start to answer it."""
+        if not line.strip():
+            return
+        try:
+            received = read(line)
+        except RpcError as error:
+            self._write(error.response())
+            return
+        for given_up in received.cancelled:
+            if self._last_read is not None and given_up == self._last_read["id"]:
+                self._assistant.inbox.take_back(self._last_read)  # the answer came too late
+            if given_up in self._open:
+                self._open[given_up].cancel()
+        responses, tasks = list(received.errors), []
+        for message in received.requests:
+            task = self._start(self._answer(message, responses.append if received.is_batch else self._write))
+            self._open[message["id"]] = task
+            task.add_done_callback(partial(self._forget, message["id"]))
+            tasks.append(task)
+            if message["method"] == LISTEN_METHOD and self._functions:
+                self._keep_open(task)
+            elif message["method"] == "initialize" and self._functions and not self._is_initialized:
+                self._is_initialized = True
+                self._keep_open(self._start(self._tell_changes()))
+        if received.is_batch:
+            self._start(self._answer_batch(tasks, responses))
+
+    def _start(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
+        task = self._assistant.tasks.spawn(work)
+        self._unfinished[task] = None
+        task.add_done_callback(self._unfinished.pop)
+        return task
+
+    def _keep_open(self, task: asyncio.Task[None]) -> None:
+        self._endless.add(task)
+        task.add_done_callback(self._endless.discard)
+
+    async def _tell_changes(self) -> None:
+        """Clients that begin with ``initialize`` hear of changes without asking."""
+        async for change in changes(self._assistant, self._functions):
+            self._write(change)
+
+    def _forget(self, request: object, task: asyncio.Task[None]) -> None:
+        if self._open.get(request) is task:  # else a later request has the same id
+            del self._open[request]
+
+    async def _answer(self, message: Message, tell: Notify) -> None:
+        response = await respond(self._assistant, message, self._write, functions=self._functions)
+        if message["params"].get("name") == "read":
+            self._last_read = message
+        tell(response)
+
+    async def _answer_batch(self, tasks: list[asyncio.Task[None]], responses: list[dict[str, object]]) -> None:
+        await asyncio.gather(*tasks, return_exceptions=True)
+        if responses:
+            self._write(responses)
+
+    async def finish(self) -> None:
+        """Wait for the open answers after the end of input: with ``echo ... | zmesh mcp``, the output is still read."""
+        if tasks := [task for task in self._unfinished if task not in self._endless]:
+            await self._assistant.entered()
+            await asyncio.wait(tasks, timeout=LAST_ANSWERS_S)
+
+    async def close(self) -> None:
+        """Cancel the open answers, because the assistant has gone."""
+        tasks = list(self._unfinished)
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _write(message: object) -> None:
+    try:
+        sys.stdout.buffer.write(msgspec.json.encode(message) + b"\n")
+        sys.stdout.buffer.flush()
+    except BrokenPipeError:  # the assistant has gone, and standard input will end too
+        discard_output()
+
+
+async def _serve_standard_streams(assistant: Assistant, functions: Sequence[str]) -> None:
+    """Serve the assistant that started this program, one message a line, until it closes standard input."""
+    requests, ended, parts = Requests(assistant, _write, functions), asyncio.Event(), list[bytes]()
+
+    def receive(data: bytes) -> None:
+        for number, part in enumerate(data.split(b"\n")):
+            if number:
+                requests.receive(b"".join(parts))
+                parts.clear()
+            parts.append(part)
+        if not data:
+            requests.receive(b"".join(parts))
+            ended.set()
+
+    try:
+        with reading(sys.stdin.fileno(), receive):
+            await ended.wait()
+        await requests.finish()
+    finally:
+        await requests.close()

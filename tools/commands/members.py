@@ -1,0 +1,151 @@
+"""The commands that list nodes and agents, and take a node out of service."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec.structs import replace
+
+from zmesh.base.model import AgentNode, NodeInfo, NodeStatus, now_ms
+from zmesh.errors import UsageError
+from zmesh.tools.framework.command_socket import silent_node
+from zmesh.tools.framework.console import Incomplete, Report
+from zmesh.tools.framework.context import CommandContext, in_rows, is_unheard
+from zmesh.tools.framework.options import SWITCH, Argument, Reports, network_command, parse_as
+from zmesh.tools.framework.output import MINORITY, cut_line, node_address, node_way, relays_text
+
+if TYPE_CHECKING:
+    from zmesh import (
+        RouteInfo,
+    )
+
+
+# -- nodes and agents --------------------------------------------------------------------------------------------------
+
+
+@network_command("members", "list the nodes of the mesh", listed_as="nodes")
+async def members(context: CommandContext) -> Reports:
+    """JSON has all fields of ``NodeInfo``."""
+    await context.until_settled()
+    nodes = [node for node in context.network.registry.nodes() if not (context.is_client and node.is_self)]
+    if context.is_shell:  # hide the answering node's special role, and the clients of earlier commands
+        nodes = [node for node in nodes if not node.is_client or node.status is NodeStatus.ACTIVE]
+        nodes = [replace(node, is_self=False, last_heartbeat=now_ms()) if node.is_self else node for node in nodes]
+    status = context.network.coordinator.status()
+    missing = {node.node_id for node in status.missing}
+    for report in in_rows("member", nodes, lambda node: node_row(node, is_cut_off=node.node_id in missing)):
+        yield report
+    lines = [cut_line(status)] if missing else []
+    if status.has_majority is False:
+        lines.append(MINORITY)
+    if lines:
+        yield Report("", [f"! {line}" for line in lines], beside_output=True)
+
+
+# By ``NodeInfo.connection``, which is empty if nothing was sent recently.
+CONNECTIONS = {"unix": ", by Unix socket", "tls": ", by TLS", "tcp": ", by TCP", "": ""}
+
+
+def node_row(node: NodeInfo, *, is_cut_off: bool = False) -> list[str]:
+    """The columns of ``members``."""
+    standing = "cut off" if is_cut_off else "left" if node.has_left else _standing(node)
+    return [
+        node.node_id,
+        node.status.value if node.is_self else standing,
+        _way(node),
+        ", ".join(map(str, node.agents)) or "no agents",
+    ]
+
+
+def _way(node: NodeInfo) -> str:
+    if node.relay:
+        return node_way(node) + CONNECTIONS[node.connection]
+    direct = "this node" if node.is_self else node_address(node) + CONNECTIONS[node.connection]
+    return f"{direct}; relayed by {relays_text(node)}" if node.relays else direct
+
+
+@network_command(
+    "agents",
+    "list the agents of the mesh",
+    Argument("--capability", "only those with this capability", "NAME"),
+    listed_as="agents",
+)
+async def agents(context: CommandContext, capability: str | None = None) -> Reports:
+    """JSON has all fields of ``AgentNode``, and the agent's routing data."""
+    await context.until_settled()
+    network = context.network
+    routes = {(route.agent_id, route.node_id): route for route in network.routes(capability)}
+    found = [
+        (agent, routes.get((agent.agent_id, agent.node_id))) for agent in network.registry.agents(capability=capability)
+    ]
+    shared = Counter(agent.agent_id for agent, _ in found)
+
+    def row(each: tuple[AgentNode, RouteInfo | None]) -> list[str]:
+        *columns, standing = agent_row(*each)
+        return [*columns, standing + (", on two nodes" if shared[each[0].agent_id] > 1 else "")]
+
+    for report in in_rows("agent", found, row, lambda each: _agent_fields(*each)):
+        yield report
+
+
+def agent_row(agent: AgentNode, route: RouteInfo | None = None) -> list[str]:
+    """The columns of ``agents``."""
+    standing = _standing(agent)
+    if route is not None:
+        standing += f", load {route.load}" if route.load else ""
+        standing += f", breaker {route.breaker}" if route.breaker != "closed" else ""
+    return [str(agent.agent_id), ", ".join(agent.capabilities) or "-", agent.node_id, standing]
+
+
+def _agent_fields(agent: AgentNode, route: RouteInfo | None) -> dict[str, object]:
+    known = {} if route is None else {name: getattr(route, name) for name in ("load", "outstanding", "breaker")}
+    return {**msgspec.to_builtins(agent), **known}
+
+
+def _standing(node: NodeInfo | AgentNode) -> str:
+    return f"{node.status.value}, not heard yet" if is_unheard(node) else node.status.value
+
+
+# -- maintenance -------------------------------------------------------------------------------------------------------
+
+DRAIN_TIMEOUT_S = 10.0  # short, because the prompt is blocked meanwhile; the command can be repeated
+
+
+@network_command(
+    "maintenance",
+    "take this node out of service, or back: it gets no new work by capability",
+    Argument("is_on", "which", "on|off", parse_as(lambda word: bool(["off", "on"].index(word)), "on or off")),
+    in_shell=False,
+)
+async def maintenance(context: CommandContext, is_on: bool) -> Reports:
+    context.network.set_maintenance(is_on)
+    line = "in maintenance: no new work by capability" if is_on else "out of maintenance"
+    yield Report("maintenance", [line], {"on": is_on})
+
+
+@network_command(
+    "drain",
+    "take a node out of service: give its work to others, and wait until the rest is done",
+    Argument("node", "the node's name (default: the node that runs here)", "NODE", options={"nargs": "?"}),
+    Argument("--end", "put it back into service", options=SWITCH),
+)
+async def drain(context: CommandContext, node: str | None = None, end: bool = False) -> Reports:
+    if node is None and context.is_client:
+        raise UsageError(
+            silent_node(context.config) or "no node of the mesh runs on this machine: say which one to drain"
+        )
+    node = node or context.network.node_id
+    if end:
+        await context.network.end_maintenance(node)
+        yield Report("drained", [f"{node} is back in service"], {"node": node, "drained": False})
+        return
+    timeout_s = max(DRAIN_TIMEOUT_S, context.timeout_s)
+    left = await context.network.drain(timeout_s, node_id=node)
+    counts: dict[str, int] = msgspec.to_builtins(left)
+    rest = ", ".join(f"{number} {what}" for what, number in counts.items() if number)
+    line = f"in maintenance; still here after {timeout_s:g} s: {rest}" if left else "drained: nothing is left to do"
+    yield Report("drained", [line], {"node": node, "drained": not left, **counts})
+    if left:
+        raise Incomplete(f"{node} is not drained yet: run this again, or give a longer --timeout")

@@ -1,0 +1,330 @@
+"""The commands that send and receive messages, and ``zmesh why``."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import msgspec
+
+import zmesh
+import zmesh.security
+from zmesh.base.model import Capability, destination, payload_fields
+from zmesh.errors import JournalError, RequestTimeout, UsageError
+from zmesh.tools.framework.console import Report
+from zmesh.tools.framework.context import CommandContext
+from zmesh.tools.framework.options import (
+    SWITCH,
+    Argument,
+    ClientChoice,
+    Reports,
+    check_utf_8,
+    keystore_of,
+    network_command,
+    seconds,
+    whole_number,
+)
+from zmesh.tools.framework.output import clock_time, message_report, missed_report, payload_text
+
+if TYPE_CHECKING:
+    from zmesh import (
+        Explanation,
+    )
+
+
+# -- messages ----------------------------------------------------------------------------------------------------------
+
+
+def parse_destination(word: str) -> int | Capability:
+    """Parse a destination: an agent id if it is a number, else a capability. Raises ``UsageError``."""
+    return destination(check_utf_8(word))
+
+
+def parse_agent_id(text: str) -> int:
+    to = parse_destination(text)
+    if not isinstance(to, int):
+        raise UsageError(f"{text!r} is not a whole number from 0 to 2**64 - 1")
+    return to
+
+
+TO = Argument("to", "an agent's id, or a capability", "TO", parse_destination)
+# Passed to the function as ``payload``, in bytes. In a shell these may have any encoding.
+TEXT = Argument("text", "the payload; - reads it from standard input", "TEXT", str)
+
+
+DURABLE = Argument(
+    "--durable", "store it on this machine's disk, and do not wait: it arrives even if nodes restart", options=SWITCH
+)
+
+
+def _check_disk(context: CommandContext, durable: bool) -> None:
+    if durable and context.is_client:
+        raise JournalError(
+            "--durable needs a running node of this machine to keep the message: start 'zmesh-node', and give this "
+            "command none of --bootstrap, --discover, --mdns, --strong and --log-level"
+        )
+
+
+@network_command("send", "send a message to an agent, and wait until its node has it", TO, TEXT, DURABLE)
+async def send(context: CommandContext, to: int | Capability, payload: bytes, durable: bool = False) -> Reports:
+    _check_disk(context, durable)
+    async with context.agent() as agent:
+        if not durable:
+            await context.until_known(to)
+            context.check_alive(to)
+        receipt = await agent.send(to, payload, durable=durable)
+        if not durable:
+            await receipt.delivered(context.timeout_s)
+    name = to.name if isinstance(to, Capability) else str(to)
+    done = "stored" if durable else "delivered"
+    line = f"{done} {len(payload):,} bytes {'for' if durable else 'to'} {name}, as message {receipt.message_id}"
+    yield Report("sent", [line], {"to": name, "message_id": receipt.message_id})
+
+
+@network_command(
+    "request",
+    "ask an agent, and print its answer",
+    TO,
+    TEXT,
+    Argument("--stream", "print each item of the answer as it comes", options=SWITCH),
+    Argument(
+        "--idle-timeout",
+        "wait as long as the agent is working, and give up when it has been silent for this time",
+        "SECONDS",
+        seconds,
+    ),
+)
+async def request(
+    context: CommandContext,
+    to: int | Capability,
+    payload: bytes,
+    stream: bool = False,
+    idle_timeout: float | None = None,
+) -> Reports:
+    """With ``idle_timeout``, in seconds, the answer may take any time, as long as the agent reports progress."""
+    async with context.agent() as agent:
+        await context.until_known(to)
+        if stream:
+            silence_s = context.timeout_s if idle_timeout is None else idle_timeout
+            async with agent.stream(to, payload, idle_timeout_s=silence_s, on_progress=context.show_progress) as items:
+                async for item in items:
+                    yield Report("item", fields=payload_fields(item), data=item)
+            return
+        if idle_timeout is None:
+            try:
+                answer = await agent.request(to, payload, timeout_s=context.timeout_s)
+            except RequestTimeout as error:
+                raise RequestTimeout(f"{error} ('zmesh request --timeout SECONDS' can wait longer)") from None
+        else:
+            answer = await agent.request(to, payload, idle_timeout_s=idle_timeout, on_progress=context.show_progress)
+    line = f"{answer.from_agent} on {answer.sender_node or 'this node'} answers: {payload_text(answer.payload)}"
+    sender = {"from_agent": answer.from_agent, "from_node": answer.sender_node}
+    yield Report("answer", [line], {**sender, **payload_fields(answer.payload)}, data=answer.payload)
+
+
+@network_command(
+    "publish",
+    "publish a message to a group, and wait until its members' nodes have it",
+    Argument("group", "its name: sensors.hall.temp", "GROUP"),
+    TEXT,
+    Argument(
+        "--key",
+        "what the message is about: publishers keep the last message of each key",
+        "KEY",
+        options={"default": ""},
+    ),
+    DURABLE,
+    Argument(
+        "--priority",
+        "low, normal, high or critical: urgent messages overtake others",
+        "LEVEL",
+        options={"choices": ["low", "normal", "high", "critical"], "default": "normal"},
+    ),
+)
+async def publish(
+    context: CommandContext, group: str, payload: bytes, key: str = "", durable: bool = False, priority: str = "normal"
+) -> Reports:
+    _check_disk(context, durable)
+    async with context.agent() as agent:
+        await context.until_settled()
+        receipt = await agent.publish(
+            group, payload, key=key, priority=zmesh.MessagePriority[priority.upper()], durable=durable
+        )
+        if not durable:
+            await receipt.delivered(context.timeout_s)
+    line = f"published {len(payload):,} bytes to #{group}, as message {receipt.message_id}"
+    yield Report("published", [line], {"message_id": receipt.message_id, "group": group})
+
+
+@network_command(
+    "listen",
+    "print broadcasts and messages until interrupted",
+    Argument(
+        "--group",
+        "also print what is published to this group; may be repeated; 'sensors.>' stands for all below sensors",
+        "NAME",
+        options={"action": "append", "default": []},
+    ),
+    (
+        Argument("--last-values", "begin with the last message of each key, which publishers keep", options=SWITCH),
+        Argument("--last", "begin with the last N messages of each group, which publishers keep", "N", whole_number),
+    ),
+    Argument(
+        "--id", "the agent id to listen as (default: a random one)", "AGENT", parse_agent_id, {"dest": "agent_id"}
+    ),
+    Argument("--count", "stop after N messages", "N", whole_number),
+    Argument("--newest", "skip the messages of groups that newer ones have replaced", options=SWITCH),
+    is_endless=True,
+)
+async def listen(
+    context: CommandContext,
+    group: Sequence[str],
+    last_values: bool,
+    last: int | None,
+    agent_id: int | None,
+    count: int | None,
+    newest: bool = False,
+) -> Reports:
+    """Print messages until interrupted, or until ``count`` have arrived. Retained messages come first, if requested."""
+    async with context.listener(agent_id) as agent:
+        agent.on_missed(lambda missed: context.show(missed_report(missed)))
+        for name in group:
+            await agent.join_group(name, last=last or 0, last_values=last_values, newest=newest)
+        listening = {"agent_id": agent.agent_id, "groups": list(group)}
+        yield Report("listening", [f"listening as agent {agent.agent_id}"], listening)
+        received = 0
+        async for message in agent:
+            yield message_report(message)
+            received += 1
+            if received == count:
+                return
+
+
+def _parse_group(word: str) -> str:
+    if " " in word:
+        raise UsageError(f"{word!r} is more than one word")
+    return word.removeprefix("#")
+
+
+GROUP = Argument("group", "its name, with or without a #", "GROUP", _parse_group)
+
+
+@network_command("join", "listen to a group, or to many: join lab, join sensors.>", GROUP, in_shell=False)
+async def join(context: CommandContext, group: str) -> Reports:
+    async with context.agent() as agent:
+        await agent.join_group(group)
+    yield Report("joined", [f"listening to #{group}"], {"group": group})
+
+
+@network_command("leave", "stop listening to a group", GROUP, in_shell=False)
+async def leave(context: CommandContext, group: str) -> Reports:
+    async with context.agent() as agent:
+        await agent.leave_group(group)
+    yield Report("left_group", [f"no longer listening to #{group}"], {"group": group})
+
+
+def _parse_say(text: str) -> tuple[str | None, str]:
+    """Split into the group, if there is one, and the text. The ``#`` marks a group."""
+    if not text.startswith("#"):
+        return None, text
+    group, _, rest = text.removeprefix("#").partition(" ")
+    if not (group and rest.strip()):
+        raise UsageError("write '#GROUP TEXT' to speak to a group")
+    return group, rest.strip()
+
+
+@network_command(
+    "say",
+    "speak to every agent: say hello; to a group: say #lab hello",
+    Argument("words", "what to say", "TEXT", _parse_say),
+    in_shell=False,
+)
+async def say(context: CommandContext, words: tuple[str | None, str]) -> Reports:
+    group, text = words
+    async with context.agent() as agent:
+        receipt = await (agent.publish(group, text.encode()) if group else agent.broadcast(text.encode()))
+    line = f"said to #{group}" if group else "said to every agent"
+    yield Report("said", [line], {"group": group, "message_id": receipt.message_id})
+
+
+# -- message states ----------------------------------------------------------------------------------------------------
+
+
+def why_on_disk(choice: ClientChoice, message_id: str, node: str | None) -> list[Report] | None:
+    """What the journals of stopped nodes have about a message; None for nothing.
+
+    Raises ``UsageError``, ``JournalError``.
+    """
+    config = choice.network_config()
+    keystore = keystore_of(config)
+    journals = keystore.journals()
+    running = [each.node_id for each in keystore.running()]
+    if node is not None:
+        if node in running:
+            raise UsageError(f"the node {node!r} is running: leave --node out to ask it over the mesh")
+        if node not in journals:
+            raise UsageError(f"no node {node!r} here has stored messages (there are: {', '.join(journals) or '-'})")
+        journals = {node: journals[node]}
+    accounts = [
+        account
+        for name, path in journals.items()
+        if name not in running and (account := zmesh.why_in_journal(path, name, message_id)) is not None
+    ]
+    if not accounts and node is None:
+        return None
+    if not accounts:
+        accounts = [
+            zmesh.NodeAccount(node_id=node or "", state="unknown", detail="not in its journal, or no longer there")
+        ]
+    best = accounts[0]
+    return [
+        _why_report(
+            zmesh.Explanation(message_id=message_id, state=best.state, cause=best.cause, accounts=tuple(accounts)),
+        )
+    ]
+
+
+@network_command(
+    "why",
+    "say what happened to a message, by its id",
+    Argument("message_id", "the id that 'zmesh send' printed, or that a receipt has", "ID"),
+    Argument("--node", "look only into the journal of this stopped node", "NAME"),
+    on_disk=why_on_disk,
+)
+async def why(context: CommandContext, message_id: str, node: None = None) -> Reports:
+    """``node`` is only used by ``why_on_disk``, which answers if it is given."""
+    await context.until_settled()
+    found = await context.network.why(message_id)
+    if context.is_client:  # it has joined only to ask
+        accounts = tuple(each for each in found.accounts if each.node_id != context.network.node_id)
+        found = msgspec.structs.replace(found, accounts=accounts or found.accounts)
+    yield _why_report(found)
+
+
+def _why_report(found: Explanation) -> Report:
+    """The state, a line for each node's account, and advice. A single line if no node knows the message."""
+    is_unknown = found.state == "unknown"
+    lines = [f"{found.state}: {found.cause.replace('_', ' ')}" if found.cause else found.state]
+    for account in found.accounts:
+        if account.detail:
+            when = f", {clock_time(account.when_ms)}" if account.when_ms else ""
+            lines.append(f"  node {account.node_id}{when}: {payload_text(account.detail.encode())}")
+    if found.trace_id:
+        lines.append(f"trace {found.trace_id}")
+    if found.advice:
+        lines.append(f"what to do: {found.advice}")
+    if is_unknown:
+        nodes: dict[str, list[str]] = {}
+        for account in found.accounts:
+            nodes.setdefault(account.detail, []).append(account.node_id)
+        reasons = [f"{zmesh.security.some_of(names)}: {detail}" for detail, names in nodes.items() if detail]
+        lines = [f"no node has a record of the message {found.message_id!r}: {'; '.join(reasons)}"]
+    fields = {
+        "message_id": found.message_id,
+        "state": found.state,
+        "cause": found.cause or None,
+        "advice": found.advice or None,
+        "trace_id": found.trace_id or None,
+        "accounts": msgspec.to_builtins(found.accounts),
+    }
+    return Report("why", lines, fields, is_failure=is_unknown)

@@ -1,0 +1,277 @@
+"""Commands for monitoring: round trips, events, losses, rates, and a report with all data for support."""
+
+from __future__ import annotations
+
+import asyncio
+import platform
+import resource
+import time
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import fields
+from math import isfinite
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+import zmesh
+import zmesh.security
+from zmesh.base.config import nearest
+from zmesh.base.incidents import IncidentLog
+from zmesh.base.model import Capability, NodeStatus, now_ms
+from zmesh.base.process.portability import open_descriptors
+from zmesh.base.process.tasks import Tasks
+from zmesh.base.version import __version__
+from zmesh.errors import NetworkError, UsageError
+from zmesh.tools.commands.messages import parse_destination
+from zmesh.tools.framework.command_socket import silent_node
+from zmesh.tools.framework.console import Report
+from zmesh.tools.framework.context import CommandContext
+from zmesh.tools.framework.options import SWITCH, Argument, Reports, network_command, seconds, whole_number
+from zmesh.tools.framework.output import RegistryReports, clock_time, gathered, incident_report, payload_text, table
+
+if TYPE_CHECKING:
+    from zmesh import AgentNetwork, Loss, Statistics
+
+COUNT = Argument("--count", "stop after N", "N", whole_number)
+INTERVAL_S: Final = 1.0
+HEADER_EVERY: Final = 20  # lines of ``top``
+
+
+def percentiles(samples_s: Sequence[float]) -> dict[str, float]:
+    """The percentiles, in milliseconds."""
+    ordered = sorted(samples_s)
+    last = len(ordered) - 1
+    return {
+        f"{name}_ms": round(1000 * ordered[min(last, int(len(ordered) * share))], 3)
+        for name, share in (("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("slowest", 1.0))
+    }
+
+
+@network_command("ready", "say whether the node of this machine has joined, for probes of containers", needs_node=True)
+async def ready(context: CommandContext) -> Reports:
+    info = context.network.info()
+    others = sum(not node.is_self and not node.is_client for node in context.network.registry.nodes(NodeStatus.ACTIVE))
+    line = f"{info.node_id} is in the mesh {info.mesh!r}, with {others} other node{'' if others == 1 else 's'}"
+    yield Report("ready", [line], {"node_id": info.node_id, "mesh": info.mesh, "others": others})
+
+
+@network_command(
+    "ping", "measure the round trip to a node", Argument("node", "its name", "NODE"), COUNT, listed_as="answers"
+)
+async def ping(context: CommandContext, node: str, count: int | None = None) -> Reports:
+    await context.until_settled()
+    samples_s = []
+    for number in range(count or 5):
+        if number:
+            await asyncio.sleep(INTERVAL_S / 5)
+        samples_s.append(await context.network.ping(node, context.timeout_s))
+        took_ms = round(1000 * samples_s[-1], 3)
+        yield Report("ping", [f"{node} answers in {took_ms:.2f} ms"], {"node_id": node, "took_ms": took_ms})
+
+
+@network_command(
+    "bench",
+    "measure how fast an agent answers",
+    Argument("to", "an agent's id, or a capability", "TO", parse_destination),
+    Argument("--seconds", "how long (default: 5)", "SECONDS", seconds, {"default": 5.0, "dest": "duration"}),
+    Argument("--at-once", "how many requests are open at a time (default: 1)", "N", whole_number, {"default": 1}),
+    Argument("--size", "bytes of each payload (default: 64)", "BYTES", whole_number, {"default": 64}),
+)
+async def bench(
+    context: CommandContext, to: int | Capability, duration: float = 5.0, at_once: int = 1, size: int = 64
+) -> Reports:
+    samples_s: list[float] = []
+    failures: list[NetworkError] = []
+    async with context.agent() as agent:
+        await context.until_known(to)
+        await agent.request(to, bytes(size), timeout_s=context.timeout_s)  # the first request finds the route
+        until = time.monotonic() + duration
+
+        async def ask() -> None:
+            while (began := time.monotonic()) < until or not (samples_s or failures):
+                try:
+                    await agent.request(to, bytes(size), timeout_s=context.timeout_s)
+                except NetworkError as error:
+                    failures.append(error)
+                else:
+                    samples_s.append(time.monotonic() - began)
+
+        began = time.monotonic()
+        await asyncio.gather(*(ask() for _ in range(at_once)))
+        took_s = time.monotonic() - began
+    if not samples_s:
+        raise failures[0]
+    rate, times = len(samples_s) / took_s, percentiles(samples_s)
+    spread = ", ".join(f"{name.removesuffix('_ms')} {value:.2f} ms" for name, value in times.items())
+    lines = [f"{rate:,.0f} answers a second, {len(failures):,} requests failed; {spread}"]
+    yield Report("bench", lines, {"per_second": round(rate), "failed": len(failures), **times})
+
+
+# -- events ------------------------------------------------------------------------------------------------------------
+
+
+@network_command(
+    "events", "print nodes and agents that come and go, and what is refused, until interrupted", COUNT, is_endless=True
+)
+async def events(context: CommandContext, count: int | None) -> Reports:
+    shown = 0
+    async for report in _events(context.network):
+        yield report
+        shown += 1
+        if shown == count:
+            return
+
+
+async def _events(network: AgentNetwork) -> AsyncIterator[Report]:
+    found: asyncio.Queue[Report] = asyncio.Queue()
+    tasks = Tasks(IncidentLog(lambda incident: found.put_nowait(incident_report(incident))))
+
+    async def members() -> None:
+        reports = RegistryReports(node.node_id for node in network.registry.nodes())
+        async for event in network.registry.watch():
+            if report := reports.report(event):
+                found.put_nowait(report)
+
+    async def incidents() -> None:
+        async for incident in network.incidents():
+            found.put_nowait(incident_report(incident))
+
+    tasks.keep("events of members", members)
+    tasks.keep("events of incidents", incidents)
+    try:
+        while True:
+            yield await found.get()
+    finally:
+        await tasks.close()
+
+
+@network_command(
+    "losses",
+    "list the last messages that the node of this machine has lost, and why",
+    Argument("--all", "list those of all nodes", options=SWITCH | {"dest": "every"}),
+    COUNT,
+    listed_as="losses",
+)
+async def losses(context: CommandContext, every: bool = False, count: int | None = None) -> Reports:
+    if not every:
+        _check_running(context)
+    await context.until_settled()
+    away: list[zmesh.security.Unreached] = []
+    found = await context.network.all_losses(on_unreached=away.append) if every else context.network.losses()
+    found = found[-(count or 50) :]
+    if not found:
+        yield Report("", ["the nodes that have answered have lost no message" if away else "no message was lost"])
+    for line, loss in zip(table([_loss_row(loss) for loss in found]), found, strict=True):
+        yield Report("loss", [line], msgspec.to_builtins(loss))
+    for report in gathered(zmesh.security.Reach((), tuple(away))):
+        yield report
+
+
+def _loss_row(loss: Loss) -> list[str]:
+    return [
+        clock_time(loss.when_ms),
+        f"{loss.count:,} x {loss.cause.replace('_', ' ')}",
+        f"from {loss.from_node or '?'} to {loss.to_node or '?'}",
+        loss.message_id,
+        payload_text(loss.detail.encode()),
+    ]
+
+
+def _check_running(context: CommandContext) -> None:
+    if context.is_client:
+        silence = silent_node(context.config)
+        raise UsageError(
+            silence or "no node of the mesh runs on this machine: start 'zmesh-node', or give the command there"
+        )
+
+
+# -- rates -------------------------------------------------------------------------------------------------------------
+
+COLUMNS: Final = (
+    "sent/s",
+    "handled/s",
+    "published/s",
+    "kB/s in",
+    "kB/s out",
+    "resent/s",
+    "failed/s",
+    "lost/s",
+    "late ms",  # the longest delay of the event loop
+)
+
+
+@network_command(
+    "top",
+    "print once a second what a node does",
+    Argument(
+        "node", "the node's name (default: the node that runs here)", "NODE", options={"nargs": "?", "default": ""}
+    ),
+    COUNT,
+    is_endless=True,
+)
+async def top(context: CommandContext, node: str = "", count: int | None = None) -> Reports:
+    if not node:
+        _check_running(context)
+    await context.until_settled()
+    name = node or context.network.node_id
+    there = [each.node_id for each in context.network.registry.nodes()]
+    if name not in there:
+        raise UsageError(f"no node {name!r} is in the mesh{nearest(name, there)}")
+    before, began, shown = await context.network.activity(name, context.timeout_s), time.monotonic(), 0
+    while shown != count:
+        await asyncio.sleep(INTERVAL_S)
+        current, now = await context.network.activity(name, context.timeout_s), time.monotonic()
+        late = current.statistics.loop_delays - before.statistics.loop_delays
+        rates = [*_rates(before.statistics, current.statistics, now - began), 1000 * late.percentile(1.0)]
+        row = [f"{value:,.0f}" for value in rates[:-1]] + [f"{rates[-1]:g}"]
+        head = [" ".join(COLUMNS)] if shown % HEADER_EVERY == 0 else []  # 78 characters, as a terminal may have only 80
+        line = " ".join(each.rjust(len(name)) for name, each in zip(COLUMNS, row, strict=True))
+        told = [round(each, 3) if isfinite(each) else None for each in rates]  # JSON has no infinity
+        yield Report("rates", [*head, line], dict(zip(COLUMNS, told, strict=True)))
+        before, began, shown = current, now, shown + 1
+
+
+def _rates(before: Statistics, now: Statistics, took_s: float) -> list[float]:
+    def rate(*names: str) -> float:
+        return sum(getattr(now, name) - getattr(before, name) for name in names) / took_s
+
+    lost = [name for name in zmesh.Statistics.__struct_fields__ if name.startswith("lost_")]
+    lost.remove("lost_superseded")  # at its receiver's wish
+    return [
+        rate("messages_sent"),
+        rate("messages_delivered"),
+        rate("messages_published"),
+        rate("bytes_received") / 1000,
+        rate("bytes_sent") / 1000,
+        rate("frames_resent"),
+        rate("handlers_failed", "requests_timed_out"),
+        rate(*lost),
+    ]
+
+
+# -- the report for support --------------------------------------------------------------------------------------------
+
+
+@network_command("report", "print a report for somebody who helps you, without secrets and payloads")
+async def report(context: CommandContext) -> Reports:
+    """Versions, members, counters, losses and incidents, as one JSON object."""
+    await context.until_settled()
+    network = context.network
+    # Fields with a token or password are also hidden in ``repr``.
+    config = {each.name: getattr(network.config, each.name) for each in fields(network.config) if each.repr}
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    content = {
+        "time": clock_time(now_ms()),
+        "versions": {"zmesh": __version__, "python": platform.python_version(), "system": platform.platform()},
+        "open_files": {"now": len(open_descriptors()), "limit": limit},
+        "node": network.info(),
+        "config": {name: str(value) for name, value in config.items() if value is not None},
+        "members": network.registry.nodes(),
+        "agents": network.registry.agents(),
+        "statistics": network.statistics(),
+        "losses": network.losses()[-100:],
+        "problems": network.problems(),
+        "incidents": network.past_incidents(),
+    }
+    data = msgspec.json.format(msgspec.json.encode(content)) + b"\n"
+    yield Report("report", fields=msgspec.to_builtins(content), data=data)

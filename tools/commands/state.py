@@ -1,0 +1,161 @@
+"""``zmesh state``, which reads, writes and watches the shared state."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import AsyncGenerator
+from typing import Any
+
+from zmesh.base.model import DistributedState, payload_fields
+from zmesh.errors import UsageError
+from zmesh.gateway.json_input import for_json
+from zmesh.gateway.services.state import OutsiderState
+from zmesh.tools.framework.console import NoSuchKey, Report
+from zmesh.tools.framework.context import CommandContext, in_rows
+from zmesh.tools.framework.options import SWITCH, Argument, Reports, network_command, parse_as, seconds, whole_number
+from zmesh.tools.framework.output import payload_text
+
+
+def _value_fields(key: str, kind: str, value: Any) -> dict[str, object]:
+    """A value in a form for JSON; null if the key has no value."""
+    shown = payload_fields(value) if isinstance(value, bytes) else {"value": for_json(value)}
+    return {"key": key, "kind": kind, **shown}
+
+
+def _value_text(value: Any) -> str:
+    if not isinstance(value, bytes):
+        value = json.dumps(for_json(value), ensure_ascii=False).encode()
+    return payload_text(value)
+
+
+KEY = Argument("key", "the name of the value", "KEY")
+PREFIX = Argument("prefix", "only keys that begin with this", "PREFIX", options={"nargs": "?", "default": ""})
+STRONG = Argument("--strong", "use the strong store, which all nodes agree on", options=SWITCH | {"dest": "is_strong"})
+
+
+def _shared(context: CommandContext) -> OutsiderState:
+    return OutsiderState(context.rights, context.timeout_s)
+
+
+@network_command("state get", "print what a key holds; bytes go to a pipe or file as they are", KEY, STRONG)
+async def get(context: CommandContext, key: str, is_strong: bool) -> Reports:
+    state = _shared(context)
+    if is_strong:
+        item = await state.get_strong(key)
+        found: dict[str, Any] = {} if item is None else {"strong": item[0]}
+    else:
+        found = await state.contents(key)
+    if not found:
+        where = "the strong store" if is_strong else "the weak store; --strong looks in the strong one"
+        raise NoSuchKey(f"there is nothing under {key!r} ({where})")
+    if not is_strong and "versioned" in found:
+        await state.siblings(key)  # raises ``Refused`` if it is sealed for other nodes
+    for kind, value in found.items():
+        data = value if isinstance(value, bytes) else None
+        yield Report("value", [_value_text(value)], _value_fields(key, kind, value), data=data)
+
+
+@network_command(
+    "state put",
+    "write bytes under a key",
+    KEY,
+    Argument("text", "what to write; - reads it from standard input", "VALUE", str),
+    Argument("--ttl", "remove the key after this time", "SECONDS", seconds),
+    STRONG,
+)
+async def put(context: CommandContext, key: str, payload: bytes, ttl: float | None, is_strong: bool) -> Reports:
+    if is_strong:
+        revision = (await _shared(context).put_strong(key, payload, ttl_s=ttl)).version
+        line = f"written, as revision {revision}" if revision else "written"
+        yield Report("written", [line], {"key": key, "revision": revision})
+        return
+    written = await _shared(context).replace(key, payload, ttl_s=ttl)
+    replaced = [payload_text(each) for each in written.replaced]
+    lines = [f"written, as version {written.version}" if written.version else "written"]
+    if len(replaced) > 1:  # the user may not know that there were several
+        lines.append(f"in place of {len(replaced)} values that were written at the same time: {', '.join(replaced)}")
+    fields = {"key": key, "version": written.version, "replicas": written.replicas, "replaced": replaced}
+    yield Report("written", lines, fields)
+
+
+@network_command("state delete", "remove a key", KEY, STRONG)
+async def delete(context: CommandContext, key: str, is_strong: bool) -> Reports:
+    state = _shared(context)
+    was_there = await (state.delete_strong(key) if is_strong else state.delete(key))
+    yield Report("deleted", ["deleted" if was_there else "nothing was there"], {"key": key, "was_there": was_there})
+
+
+@network_command("state list", "list keys with their kinds and values", PREFIX, STRONG)
+async def list_keys(context: CommandContext, prefix: str, is_strong: bool) -> Reports:
+    found = await _shared(context).items(prefix, is_strong=is_strong)
+    for report in in_rows(
+        "value", found, lambda each: [each[0], each[1], _value_text(each[2])], lambda each: _value_fields(*each)
+    ):
+        yield report
+
+
+@network_command(
+    "state watch",
+    "print all keys, and then each change, until interrupted",
+    PREFIX,
+    Argument("--count", "stop after N lines", "N", whole_number),
+    STRONG,
+    is_endless=True,
+)
+async def watch(context: CommandContext, prefix: str, count: int | None, is_strong: bool) -> Reports:
+    """Print the present values, then each change, until ``count`` lines are printed."""
+    if is_strong and not prefix:
+        raise UsageError("say which key to watch: 'zmesh state watch KEY --strong'")
+    shown = 0
+    async with contextlib.aclosing((_strong_changes if is_strong else _changes)(context, prefix)) as changes:
+        async for key, kind, value in changes:
+            line = f"{key}  {_value_text(value)}" if kind else f"{key}  (removed)"
+            yield Report("changed", [line], _value_fields(key, kind, value), timed=True)
+            shown += 1
+            if shown == count:
+                return
+
+
+async def _changes(context: CommandContext, prefix: str) -> AsyncGenerator[tuple[str, str, Any], None]:
+    """Yield key, kind and value. The kind is empty for a key that has no value any more."""
+    async with contextlib.aclosing(_shared(context).watch(prefix)) as changes:
+        async for key, contents in changes:
+            for kind, value in contents.items() or [("", None)]:
+                yield key, kind, value
+
+
+async def _strong_changes(context: CommandContext, key: str) -> AsyncGenerator[tuple[str, str, Any], None]:
+    async with contextlib.aclosing(_shared(context).watch_strong(key)) as values:
+        async for value in values:
+            yield key, "" if value is None else "strong", value
+
+
+@network_command("state siblings", "print all values of a key that were written at the same time, the latest last", KEY)
+async def siblings(context: CommandContext, key: str) -> Reports:
+    found = await _shared(context).siblings(key)
+    if not found:
+        raise NoSuchKey(f"there is no versioned value under {key!r} ('zmesh state list' has all keys)")
+    for report in in_rows("sibling", found, _sibling_row, _sibling_fields):
+        yield report
+
+
+def _sibling_row(state: DistributedState) -> list[str]:
+    return [f"version {state.version}", f"by agent {state.agent_id}", payload_text(state.data)]
+
+
+def _sibling_fields(state: DistributedState) -> dict[str, object]:
+    about = {"key": state.state_id, "version": state.version, "vector_clock": state.vector_clock}
+    return {**about, "agent_id": state.agent_id, **payload_fields(state.data)}
+
+
+@network_command(
+    "state counter",
+    "print a counter",
+    KEY,
+    Argument("--add", "add a whole number first", "N", parse_as(int, "a whole number"), {"default": 0}),
+)
+async def counter(context: CommandContext, key: str, add: int) -> Reports:
+    value = await (_shared(context).add(key, add) if add else _shared(context).count(key))
+    line = "added; this node may not read the sum" if value is None else str(value)
+    yield Report("counter", [line], {"key": key, "value": value})

@@ -1,0 +1,83 @@
+"""The commands that work on the files of stopped nodes: copies of the shared state, and encryption."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+
+import zmesh
+from zmesh.base.config import user_path
+from zmesh.errors import UsageError
+from zmesh.tools.framework.console import Report
+from zmesh.tools.framework.options import SWITCH, Argument, ClientChoice, disk_command, keystore_of
+from zmesh.tools.framework.output import damage_reports
+
+if TYPE_CHECKING:
+    from zmesh.security import StateFiles
+
+
+OF_COPY = (
+    Argument("file", "the copy", "FILE", user_path),
+    Argument("--node", "the stopped node (default: the only one here)", "NAME"),
+    Argument(
+        "--strong",
+        "the strong store; restore it only when most voters are lost for good",
+        options=SWITCH | {"dest": "is_strong"},
+    ),
+)
+
+
+@disk_command("state backup", "copy a stopped node's shared state to a new file", *OF_COPY)
+def back_up(choice: ClientChoice, file: Path, node: str | None, is_strong: bool) -> list[Report]:
+    name, files = _files_of(choice, node)
+    if is_strong:
+        path, what, losses = files.strong, "strong store", zmesh.back_up_strong_state(files.strong, file)
+    else:
+        path, what, losses = files.weak, "shared state", zmesh.back_up_state(files.weak, file)
+    copied = Report("backed_up", [f"copied the {what} of {name} to {file}"], {"node_id": name, "file": str(file)})
+    return [*damage_reports(losses, path), copied]
+
+
+@disk_command("state restore", "replace a stopped node's shared state by such a copy", *OF_COPY)
+def restore(choice: ClientChoice, file: Path, node: str | None, is_strong: bool) -> list[Report]:
+    name, files = _files_of(choice, node)
+    if is_strong:
+        replaced = zmesh.restore_strong_state(file, files.strong, name)
+        lines = [f"{name} will start the strong store from {file}: first remove strong.sqlite of all other nodes"]
+    else:
+        replaced = zmesh.restore_state(file, files.weak)
+        lines = [f"{name} has the shared state of {file}, and gets later changes from other nodes"]
+    if replaced is not None:
+        lines.append(f"its earlier state is in {replaced}")
+    fields = {"node_id": name, "file": str(file), "replaced": None if replaced is None else str(replaced)}
+    return [Report("restored", lines, fields)]
+
+
+def _files_of(choice: ClientChoice, name: str | None) -> tuple[str, StateFiles]:
+    """The stopped node that the user means, and its files. Raises ``UsageError``."""
+    config = choice.network_config()
+    keystore = keystore_of(config)
+    files = keystore.state_files()
+    if name is None and len(files) > 1:
+        raise UsageError(f"there are several nodes here: say which with --node, {' or '.join(files)}")
+    name = next(iter(files), "") if name is None else name
+    if name not in files:
+        raise UsageError(f"no node {name!r} here (--node; there are: {', '.join(files) or 'none'})")
+    for node in keystore.running():
+        if node.node_id == name:
+            raise UsageError(f"the node {name!r} is running (process {node.pid}) and uses its files: stop it first")
+    return name, files[name]
+
+
+@disk_command("encrypt", "encrypt what the stopped nodes of this machine have stored, and will store")
+def encrypt(choice: ClientChoice) -> list[Report]:
+    config = choice.network_config()
+    done = keystore_of(config).encrypt()
+    lines = [
+        f"encrypted {len(done.files)} files and the audit log; what the nodes store from now on is encrypted too",
+        f"the key is in {done.key_file}: without it none of this can be read, so keep a copy elsewhere",
+        *(f"not encrypted, remove it by hand: {each}" for each in done.remaining),
+    ]
+    return [Report("encrypted", lines, msgspec.to_builtins(done))]

@@ -1,0 +1,47 @@
+"""The socket of the local door (``zmesh.tools.main``), and which node does not answer there."""
+
+from __future__ import annotations
+
+import os
+import socket
+from pathlib import Path
+from typing import Any, Final
+
+from zmesh.base.config import NetworkConfig
+from zmesh.base.process.portability import PeerProcess, is_process_stopped, socket_path
+
+DOOR: Final = "door"  # the socket's name in the directory of a node
+SILENCE_S: Final = 3.0  # a node that is silent for this long is stopped, or blocked by a handler
+
+
+def door_of(config: NetworkConfig, node_id: str) -> Path:
+    """The path of the socket of the node with this name."""
+    return config.home / config.mesh_name / "nodes" / node_id.replace("/", "+") / DOOR
+
+
+def silent_node(config: NetworkConfig) -> str:
+    """Which running node of this machine does not answer, as words for the user; empty if there is none."""
+    from zmesh.security import Keystore  # slow to import, and needed only here
+
+    keystore = Keystore(config.home, config.mesh_name)
+    for node in keystore.running() if keystore.exists() else ():
+        try:
+            with socket_path(door_of(config, node.node_id)) as name, socket.socket(socket.AF_UNIX) as connection:
+                connection.settimeout(SILENCE_S)
+                connection.connect(name)
+                connection.recv(1)
+        except TimeoutError:
+            return f"the node {node.node_id!r} of this machine (process {node.pid}) runs, and does not answer"
+        except OSError:  # a program's node takes no commands
+            continue
+    return ""
+
+
+def is_of_this_user(connection: Any) -> bool:
+    """Whether the process at the other end has the same user, according to the kernel."""
+    return PeerProcess.of(connection).uid == os.geteuid()
+
+
+def is_stopped(connection: Any) -> bool:
+    """Whether a signal has stopped the process at the other end, as Ctrl-Z does."""
+    return is_process_stopped(PeerProcess.of(connection).pid)

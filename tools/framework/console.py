@@ -1,0 +1,310 @@
+"""The writer of standard output, and the exit of a program.
+
+A ``Report`` is one item to print, with lines for people and fields for JSON. Control characters in data from the
+network are escaped, so that a payload cannot move the terminal's cursor or forge a line.
+
+This module does not import the network: ``zmesh`` prints the answers of a running node with this module alone.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import errno
+import io
+import json
+import logging
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from enum import IntEnum
+from typing import NoReturn, TextIO
+
+import msgspec
+
+from zmesh.base.model import clean, now_ms
+from zmesh.errors import (
+    ConfigurationError,
+    InvitationError,
+    NetworkError,
+    Refused,
+    UnknownAgent,
+    UnknownJob,
+    UsageError,
+)
+
+
+class Report(msgspec.Struct, frozen=True):
+    """One item to print."""
+
+    event: str  # its name in JSON; "" if it is only for people
+    lines: Sequence[str] = ()  # for people; empty if it is only for JSON
+    fields: Mapping[str, object] = {}
+    timed: bool = False  # print the time before the lines, because this is not the answer to a typed command
+    data: bytes | None = None  # replaces the lines for people; written unchanged to a pipe or file
+    beside_output: bool = False  # for people, on standard error, and only if that is a terminal
+    is_for_logs: bool = False  # with ``beside_output``: always print to standard error, even with --json
+    is_failure: bool = False  # nothing is known about the requested item; the only line says so, and ends ``zmesh``
+
+
+# -- standard output ---------------------------------------------------------------------------------------------------
+
+NARROW_COLUMNS = 80  # if the terminal does not report its width
+DISK_IS_FULL = (errno.ENOSPC, errno.EDQUOT)
+
+
+class Console:
+    """Writes reports to ``out``, above the line that the user is typing.
+
+    ``lost`` is called once, when writing fails for good. With ``is_log``, this does not include a full disk, which may
+    have room again later. The lock is needed because log records come from other threads.
+    """
+
+    def __init__(self, out: TextIO, *, as_json: bool, lost: Callable[[OSError], None], is_log: bool = False) -> None:
+        self.as_json = as_json
+        self.loss: OSError | None = None
+        self._out = out
+        self._lost = lost
+        self._is_log = is_log
+        self._typed_row: Callable[[int], str] | None = None
+        self._lock = threading.RLock()
+
+    def report(self, report: Report) -> None:
+        """Write one report."""
+        if report.is_for_logs:
+            _print_beside(report)
+        elif self.as_json:
+            if report.event:
+                self._write(json.dumps({"event": report.event, "time_ms": now_ms(), **report.fields}) + "\n")
+        elif report.beside_output:
+            if sys.stderr.isatty():
+                _print_beside(report)
+        elif report.data is None:
+            now = time.strftime("%H:%M:%S  ") if report.timed else ""
+            self.lines([now + line for line in report.lines])
+        elif self._out.isatty():
+            self.lines(report.data.decode(errors="backslashreplace").expandtabs().splitlines() or [""])
+        else:
+            self._write(report.data)
+
+    def lines(self, lines: Sequence[str]) -> None:
+        """Write plain lines, with escapes for characters that could move a terminal's cursor."""
+        if lines:
+            self._write("".join(f"{clean(line)}\n" for line in lines))
+
+    def keep_below(self, typed_row: Callable[[int], str] | None) -> None:
+        """Draw this line below all later output. None removes it.
+
+        It is a function of the terminal's width, and ends with the cursor in its position.
+        """
+        with self._lock:
+            self._typed_row = typed_row
+            self._write("" if typed_row is not None else "\r\x1b[K")
+
+    def redraw(self) -> None:
+        """Draw the typed line again."""
+        self._write("")
+
+    def end(self) -> None:
+        """Stop writing. Output for which the disk has no room is dropped."""
+        try:
+            self._out.flush()
+        except OSError:
+            discard_output()
+
+    def _write(self, output: str | bytes) -> None:
+        with self._lock:
+            if self.loss is not None:
+                return
+            try:
+                if isinstance(output, bytes):
+                    self._out.buffer.write(output)
+                elif self._typed_row is None:
+                    self._out.write(output)
+                else:
+                    self._out.write(f"\r\x1b[K{output}{self._typed_row(self._columns())}")
+                self._out.flush()
+            except OSError as error:  # the reader of our pipe, or our terminal, is gone, or a disk is full
+                if self._is_log and error.errno in DISK_IS_FULL:
+                    return  # the stream keeps some lines, and writes them first when there is room
+                self.loss = error
+                self._lost(error)
+
+    def _columns(self) -> int:
+        try:
+            return os.get_terminal_size(self._out.fileno()).columns or NARROW_COLUMNS
+        except OSError:
+            return NARROW_COLUMNS
+
+
+def _print_beside(report: Report) -> None:
+    complain(*report.lines)
+
+
+def complain(*lines: str) -> None:
+    """Write to standard error, with escapes as ``Console.lines`` does. If that fails, only these lines are lost."""
+    with contextlib.suppress(OSError):
+        print(*map(clean, lines), sep="\n", file=sys.stderr, flush=True)
+
+
+@contextlib.contextmanager
+def logging_to(console: Console, level: str) -> Iterator[None]:
+    """Log to standard error, or through the console if that is the same terminal."""
+    on_its_terminal = sys.stderr.isatty() and sys.stdout.isatty() and not console.as_json
+    handler = ConsoleLogHandler(console) if on_its_terminal else logging.StreamHandler()
+    handler.setFormatter(LogFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
+    # The root logger's level does not limit libraries that set the level of their own logger, such as zeroconf.
+    handler.setLevel(level.upper())
+    root = logging.getLogger()
+    before = root.level
+    root.addHandler(handler)
+    root.setLevel(level.upper())
+    try:
+        yield
+    finally:
+        root.removeHandler(handler)
+        root.setLevel(before)
+
+
+class LogFormatter(logging.Formatter):
+    """Keeps a message on one line, and indents a traceback, so that no text in them can pass for another record."""
+
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 -- the name in ``logging``
+        return clean(super().formatMessage(record))
+
+    def format(self, record: logging.LogRecord) -> str:
+        first, *traceback = super().format(record).split("\n")
+        return "\n".join([first, *(f"  {clean(line)}" for line in traceback)])
+
+
+class ConsoleLogHandler(logging.Handler):
+    """Writes log records through the console, so that they do not interrupt the line being typed."""
+
+    def __init__(self, console: Console) -> None:
+        super().__init__()
+        self._console = console
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Write the record, with the traceback of an exception."""
+        self._console.lines(self.format(record).splitlines())
+
+
+MAX_INPUT_BYTES = 64 * 1024 * 1024  # the largest message
+
+
+def read_input(name: str) -> bytes:
+    """The contents of a file that an argument names; - is standard input. Raises ``UsageError``."""
+    try:
+        with contextlib.nullcontext(sys.stdin.buffer) if name == "-" else open(os.path.expanduser(name), "rb") as file:
+            data = file.read(MAX_INPUT_BYTES + 1)
+    except OSError as error:
+        advice = f"; a text that begins with @ is written @@{name}" if isinstance(error, FileNotFoundError) else ""
+        raise UsageError(f"{name!r} cannot be read: {error.strerror}{advice}") from None
+    if len(data) > MAX_INPUT_BYTES:
+        raise UsageError(f"{name!r} is larger than a message may be ({MAX_INPUT_BYTES >> 20} MiB): send it in parts")
+    return data
+
+
+# -- exit: one sentence on standard error, and an exit code for scripts ------------------------------------------------
+
+
+class ExitCode(IntEnum):
+    """The exit codes of ``zmesh-node`` and ``zmesh`` (docs/commands.md)."""
+
+    OK = 0
+    FAILED = 1
+    USAGE = 2
+    REFUSED = 3
+    NOBODY = 4
+    INCOMPLETE = 5
+    INTERRUPTED = 130
+
+
+class NoSuchKey(NetworkError):
+    """A requested key has no value."""
+
+
+class NoSuchMessage(NetworkError):
+    """No node knows the state of a message."""
+
+
+class Incomplete(NetworkError):
+    """A command has done its work, but not on all machines, or not all of it. Its reports came before this."""
+
+
+# All other errors are failures at run time.
+_CODES: tuple[tuple[type[NetworkError], ExitCode], ...] = (
+    (Incomplete, ExitCode.INCOMPLETE),
+    (InvitationError, ExitCode.REFUSED),
+    (Refused, ExitCode.REFUSED),
+    (UnknownAgent, ExitCode.NOBODY),
+    (UnknownJob, ExitCode.NOBODY),
+    (NoSuchKey, ExitCode.NOBODY),
+    (NoSuchMessage, ExitCode.NOBODY),
+    (UsageError, ExitCode.USAGE),
+)
+
+
+def exit_code_of(error: NetworkError) -> ExitCode:
+    """The exit code for an error that ended the program."""
+    return next((code for kind, code in _CODES if isinstance(error, kind)), ExitCode.FAILED)
+
+
+def error_lines(error: NetworkError) -> list[str]:
+    """The text of an error, escaped. It may quote others, so only a list of mistakes in a file has several lines."""
+    is_list = isinstance(error, ConfigurationError) and hasattr(error, "problems")
+    return [clean(line) for line in (str(error).split("\n") if is_list else [str(error)])]
+
+
+def run_program(program: str, body: Callable[[], int]) -> int:
+    """Run a program, and convert whatever ends it to an exit code and at most one sentence.
+
+    An exception that is not a ``NetworkError`` is a bug. It is not caught, because a bug report needs the traceback.
+    """
+    try:
+        _prepare_streams()
+        return body()
+    except NetworkError as error:
+        first, *more = error_lines(error)
+        complain(f"{program}: {first}", *more)
+        return exit_code_of(error)
+    except KeyboardInterrupt:
+        # A second interruption, while Python exits, would change the code.
+        atexit.register(signal.signal, signal.SIGINT, signal.SIG_IGN)
+        return ExitCode.INTERRUPTED
+    except BrokenPipeError:
+        # The reader of our output is gone. Prevent another error from the flush at Python's exit.
+        discard_output()
+        return ExitCode.FAILED
+    except SystemExit as ended:  # argparse, after --help
+        return ended.code if isinstance(ended.code, int) else ExitCode.OK
+
+
+def output_lost(error: OSError) -> NoReturn:
+    """End the program because it cannot write any more. The reason is only printed if there may be a reader."""
+    if error.errno in (errno.EPIPE, errno.EIO):  # EIO means that the terminal is gone
+        raise BrokenPipeError from error
+    discard_output()
+    raise NetworkError(f"cannot write to standard output: {error.strerror}") from error
+
+
+def _prepare_streams() -> None:
+    """Open substitutes for closed standard streams, and make the output accept every character.
+
+    Otherwise the first socket would get the number of a closed stream, and receive whatever is printed; and a character
+    missing from the terminal's encoding would end the program.
+    """
+    for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):  # the lowest free number is assigned first
+        if getattr(sys, name) is None:
+            setattr(sys, name, os.fdopen(os.open(os.devnull, os.O_RDWR), mode, encoding="utf-8"))
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="backslashreplace")
+
+
+def discard_output() -> None:
+    """Redirect standard output to /dev/null, so that later output causes no errors."""
+    with contextlib.suppress(OSError, ValueError):  # a standard output without a descriptor needs no redirection
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -1,0 +1,182 @@
+"""What the commands of ``zmesh`` and of the prompt of ``zmesh-node`` share. Each is in the file of its subject.
+
+A command is a function that yields reports, each with lines for people and fields for JSON. The decorator above it has
+its name, its help and its arguments. The same function serves both programs; a ``CommandContext`` has what differs
+between them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import difflib
+import zlib
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from zmesh.base.config import NetworkConfig
+from zmesh.base.model import AgentNode, Capability, NodeInfo, NodeStatus
+from zmesh.errors import UnknownAgent
+from zmesh.gateway.services.authorization import Door, Rights
+from zmesh.tools.framework.console import Report
+from zmesh.tools.framework.output import table
+
+if TYPE_CHECKING:
+    from zmesh import (
+        Agent,
+        AgentNetwork,
+        JoinRequest,
+        Progress,
+    )
+
+
+class CommandContext:
+    """The network that a command works with.
+
+    A client has only joined for this one command. It waits until it has learned the state of the mesh, and registers
+    its own agent. On a running node, the command uses ``agent``.
+    """
+
+    def __init__(
+        self,
+        network: AgentNetwork,
+        timeout_s: float,
+        show: Callable[[Report], None],
+        *,
+        agent: Agent | None = None,
+        stop: Callable[[], None] = lambda: None,
+        is_shell: bool = False,
+    ) -> None:
+        """``is_shell`` means that a running node executes a command typed in a shell, not at its own prompt."""
+        self.network = network
+        self.rights = Rights(network, Door.COMMAND)
+        self.timeout_s = timeout_s  # how long to wait for other nodes
+        self.show = show  # prints reports before the command has a result
+        self.stop = stop
+        self.is_client = agent is None
+        self.is_shell = self.is_client or is_shell
+        self.join_requests: list[JoinRequest] = []
+        self._agent = agent
+
+    @property
+    def config(self) -> NetworkConfig:
+        """The configuration with the joined mesh: the home directory may have other meshes, joined later."""
+        return self.network.config.with_changes(mesh=self.network.info().mesh)
+
+    @contextlib.asynccontextmanager
+    async def agent(self) -> AsyncIterator[Agent]:
+        """The agent that sends for the user of the command."""
+        if self._agent is not None:
+            yield self._agent
+            return
+        async with self.listener(None) as agent:
+            yield agent
+
+    @contextlib.asynccontextmanager
+    async def listener(self, agent_id: int | None) -> AsyncIterator[Agent]:
+        """A new agent, whose messages the command reads."""
+        agent = await self.network.register_agent(
+            free_agent_id(self.network, "client") if agent_id is None else agent_id
+        )
+        try:
+            yield agent
+        finally:
+            await agent.close()
+
+    async def until_known(self, to: int | Capability) -> None:
+        """Wait until an agent has that id or capability. Raises ``UnknownAgent``."""
+        if not self.is_shell:
+            return
+        what = f"the capability {to.name!r}" if isinstance(to, Capability) else f"the id {to}"
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self.timeout_s):
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(SILENT_WAIT_S):
+                        await self._until_there(to)
+                        return
+                waiting = f"no agent has {what}{self._meant(to)}: waiting for one, {self.timeout_s:g} s at most"
+                self.show(Report("", [waiting], beside_output=True, is_for_logs=True))
+                await self._until_there(to)
+                return
+        raise UnknownAgent(f"no agent has {what}{self._meant(to)} ('zmesh agents' lists them){self.why_missing()}")
+
+    def why_missing(self) -> str:
+        """The end of an error about an unknown agent, if connections to a peer work in only one direction."""
+        kinds = ("not_dialled", "one_sided")
+        return "".join([f"; {each.reason}" for each in self.network.problems() if each.kind in kinds][:1])
+
+    async def _until_there(self, to: int | Capability) -> None:
+        async for _ in self.network.registry.watch():  # yields the existing agents first
+            if self.is_there(to):
+                return
+
+    def check_alive(self, to: int | Capability) -> None:
+        """Raise ``PeerLost`` if the agent's node is dead, because then nothing would be delivered."""
+        there = self.network.registry.agent(to) if isinstance(to, int) else None
+        if there is not None:
+            self.network.registry.check_alive(there.node_id)
+
+    def is_there(self, to: int | Capability) -> bool:
+        registry = self.network.registry
+        return bool(registry.agents(capability=to.name) if isinstance(to, Capability) else registry.agent(to))
+
+    def _meant(self, to: int | Capability) -> str:
+        """Suggest the existing capability that is most similar to this one."""
+        there = {name for agent in self.network.registry.agents() for name in agent.capabilities}
+        close = difflib.get_close_matches(to.name, there, n=1) if isinstance(to, Capability) else []
+        return f"; did you mean {close[0]!r}?" if close else ""
+
+    async def until_settled(self) -> None:
+        """Wait until the mesh sends no more news and every active node has been heard, or the time is over."""
+        if not self.is_client:
+            return
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self.timeout_s):
+                news = self.network.registry.watch()
+                with contextlib.suppress(TimeoutError):
+                    while True:
+                        await asyncio.wait_for(anext(news), QUIET_S)
+                while any(is_unheard(node) for node in self.network.registry.nodes()):  # noqa: ASYNC110 -- no event
+                    await asyncio.sleep(UNHEARD_POLL_S)
+
+    def show_progress(self, progress: Progress) -> None:
+        """Print the progress of the agent's answer."""
+        done = "" if progress.fraction is None else f"{progress.fraction:.0%} "
+        self.show(
+            Report("progress", [f"[{done}{progress.text}]"], msgspec.structs.asdict(progress), beside_output=True)
+        )
+
+
+# Members report other nodes in their heartbeats, four a second on a LAN. After two without news, all is known.
+QUIET_S = 0.6
+SILENT_WAIT_S = 1.0  # after this, users want to know what a command waits for
+UNHEARD_POLL_S = 0.05  # the registry has no event for a heartbeat
+
+FIRST_ID, LAST_ID = 100_000, 999_999  # six digits are quick to type, and even a thousand nodes rarely choose the same
+
+
+def free_agent_id(network: AgentNetwork, name: str) -> int:
+    """An agent id derived from the names of the node and the agent, or the next one that seems unused."""
+    span = LAST_ID - FIRST_ID + 1
+    offset = zlib.crc32(f"{network.node_id}\n{name}".encode()) % span
+    while network.registry.agent(FIRST_ID + offset) is not None:
+        offset = (offset + 1) % span
+    return FIRST_ID + offset
+
+
+def in_rows(
+    event: str,
+    found: Sequence[Any],
+    row: Callable[[Any], Sequence[str]],
+    fields: Callable[[Any], Mapping[str, object]] = msgspec.to_builtins,
+) -> Iterator[Report]:
+    """One report for each item, with its row, aligned with the others, and its JSON fields."""
+    for line, each in zip(table([row(each) for each in found]), found, strict=True):
+        yield Report(event, [line], fields(each))
+
+
+def is_unheard(node: NodeInfo | AgentNode) -> bool:
+    """Whether only other nodes report it as active. They may not have noticed yet that it has stopped."""
+    return node.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE) and not node.last_heartbeat

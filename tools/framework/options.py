@@ -1,0 +1,516 @@
+"""How the programs declare options and commands: the settings of ``zmesh.base.config``, and commands' arguments."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from datetime import timedelta
+from itertools import pairwise
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+import msgspec
+
+import zmesh.security
+from zmesh.base.config import (
+    ALL_SETTINGS,
+    PLAIN_SETTINGS,
+    NetworkConfig,
+    PresetName,
+    Setting,
+    ValueKind,
+    chosen_elsewhere,
+    count,
+    nearest,
+    parse_address,
+    positive,
+)
+from zmesh.base.version import __version__
+from zmesh.errors import ConfigurationError, NetworkError, UsageError
+from zmesh.tools.framework.console import Report
+
+if TYPE_CHECKING:
+    from zmesh.security import Keystore
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MeshChoice:
+    """The settings that both programs have. None means the default of ``NetworkConfig``."""
+
+    mesh: str | None = None
+    home: Path | None = None
+    bootstrap: tuple[str, ...] = ()
+    discover: tuple[str, ...] = field(default=(), repr=False)  # may have a token or password
+    mdns: bool = True
+    unix_sockets: bool = True
+    tls: bool = True
+    strong: str | None = field(default=None, repr=False)  # it may have a password
+    preset: PresetName = "lan"
+    json: bool = False
+    log_level: str = "error"
+
+    def network_config(self) -> NetworkConfig:
+        """The configuration for joining. Raises ``ConfigurationError``."""
+        # The variables have already been read. ``NetworkConfig`` must not apply those for a node to a client.
+        names = ("mesh", "home", "bootstrap", "discover", "mdns", "unix_sockets", "tls", "strong", "preset")
+        own = {name: getattr(self, name) for name in names}
+        return NetworkConfig(**PLAIN_SETTINGS | own)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeChoice(MeshChoice):
+    """The settings of ``zmesh-node``."""
+
+    name: str | None = None
+    listen: str | None = None
+    advertise: tuple[str, ...] = ()
+    zone: str = ""
+    voter: bool = True
+    voter_count: int | None = None
+    relay: bool = True
+    join: str | None = field(default=None, repr=False)  # a secret
+    agent: tuple[str, ...] = ()
+    http: str | None = None
+    http_certificate: str | None = None
+    http_key: str | None = None
+    http_origin: tuple[str, ...] = ()
+    durable_limit_bytes: int | None = None
+    durable_inbox_limit_bytes: int | None = None
+    durable_attempts: int | None = None
+    durable_silence_s: float | None = None
+    durable_takeover_s: float | None = None
+    durable_absence_s: float | None = None
+
+    def network_config(self) -> NetworkConfig:
+        """The configuration for joining. Raises ``ConfigurationError``."""
+        # zero-argument super() does not work in a dataclass with slots before Python 3.14
+        own = {field.name: getattr(self, field.name) for field in fields(self) if field.name.startswith("durable_")}
+        return MeshChoice.network_config(self).with_changes(
+            node_id=self.name,
+            listen=self.listen,
+            advertise=self.advertise,
+            zone=self.zone,
+            voter=self.voter,
+            voter_count=self.voter_count,
+            relay=self.relay,
+            join=self.join,
+            **{key: value for key, value in own.items() if value is not None},
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClientChoice(MeshChoice):
+    """The settings of ``zmesh``."""
+
+    timeout: float = 10.0
+    listen: str | None = None  # the setting of this machine's nodes: a client uses their interface, with free ports
+
+    def network_config(self) -> NetworkConfig:
+        """The configuration for joining. Raises ``ConfigurationError``."""
+        config = MeshChoice.network_config(self).with_changes(client=True)
+        if self.listen is None:
+            return config
+        host, _ = parse_address(self.listen)
+        return config.with_changes(listen=f"tcp://[{host}]:0" if ":" in host else f"tcp://{host}:0")
+
+
+ChoiceT = TypeVar("ChoiceT", bound=MeshChoice)
+
+
+def choose(
+    kind: type[ChoiceT],
+    settings: Sequence[Setting],
+    arguments: argparse.Namespace,
+    environment: Mapping[str, str] = os.environ,
+) -> ChoiceT:
+    """Collect the settings of a program from its arguments, the variables and the file.
+
+    Raises ``ConfigurationError``.
+    """
+    return kind(**cast("dict[str, Any]", chosen_elsewhere(settings, vars(arguments), environment)))
+
+
+def keystore_of(config: NetworkConfig) -> Keystore:
+    """The keys of the configured mesh on this machine."""
+    return zmesh.security.Keystore(config.home, config.mesh_name)
+
+
+def local_addresses(config: NetworkConfig) -> list[str]:
+    """The addresses of this machine's nodes in this mesh, from their files in the home directory."""
+    if config.mesh is None and config.join is not None:
+        return []  # the join string has the mesh's name and addresses
+    keystore = keystore_of(config)
+    return [address for node in keystore.running() for address in node.addresses] if keystore.exists() else []
+
+
+# -- the command line --------------------------------------------------------------------------------------------------
+
+
+class Parser(argparse.ArgumentParser):
+    """An argparse parser that raises ``ConfigurationError`` with one sentence, instead of printing it and exiting."""
+
+    def __init__(self, **keywords: Any) -> None:
+        # An abbreviation could change its meaning when a similar flag is added.
+        super().__init__(allow_abbrev=False, formatter_class=argparse.RawDescriptionHelpFormatter, **keywords)
+        self._words: list[str] = []  # the arguments being parsed
+        if self.add_help:
+            self.add_argument("--version", action="version", version=f"zmesh-agents {__version__}")
+
+    def error(self, message: str) -> Any:
+        """Raise the message as a ``ConfigurationError``."""
+        words, self._words = self._words, []
+        if "arguments are required" in message:  # an argument may be there, but was taken for an option
+            for word in words[: words.index("--") if "--" in words else None]:
+                self._check_known(word)
+        for option, value in pairwise(words):
+            if message == f"argument {option}: expected one argument" and value.startswith("-"):
+                message += f"; write a value that begins with - as {option}={value}"
+        advice = f" ('{self.prog} --help' lists all)" if self.add_help else ""
+        raise ConfigurationError(f"{message}{advice}")
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        """Parse the arguments. An unknown one is an error with a suggestion."""
+        if (default := DEFAULTS.get(self.prog.removeprefix("zmesh "))) is not None:
+            first = args[0] if args else "-"
+            args = [default, *args] if first.startswith("-") and first not in ("-h", "--help") else args
+        self._words = list(args or ())
+        if self._subparsers is not None and args and args[0][:1] == "-":  # else the command would seem missing
+            self._check_known(args[0])
+        arguments, unknown = super().parse_known_args(args, namespace)
+        lists = [each for each in self._actions if each.nargs == "*" and not each.option_strings]
+        while lists and unknown and not unknown[0].startswith("-"):  # argparse ends a list at the first option
+            word = self._get_value_or_fail(lists[0], unknown.pop(0))
+            setattr(arguments, lists[0].dest, [*getattr(arguments, lists[0].dest), word])
+        if unknown:
+            self._check_known(unknown[0])
+            self.error(f"unknown argument {unknown[0]!r}{self._advice(unknown[0])}")
+        return arguments, unknown
+
+    def _get_value_or_fail(self, action: argparse.Action, word: str) -> Any:
+        try:
+            return self._get_value(action, word)
+        except argparse.ArgumentError as error:
+            return self.error(str(error))
+
+    def _check_known(self, argument: str) -> None:
+        flag = argument.partition("=")[0]
+        if not flag.startswith("-") or flag == "-" or flag in self._option_string_actions:
+            return
+        if flag in [setting.flag for setting in ALL_SETTINGS]:
+            advice = f"; it is an option of '{'zmesh' if self.prog == NODE_PROGRAM else NODE_PROGRAM}'"
+        else:
+            advice = nearest(flag, self._option_string_actions)
+            if "did you mean" not in advice and any(each.metavar in ("TEXT", "VALUE") for each in self._actions):
+                advice = ": write -- before a text that begins with -"
+        self.error(f"unknown argument {flag!r}{advice}")
+
+    def _advice(self, word: str) -> str:
+        """Advice about a superfluous word."""
+        if self.prog == NODE_PROGRAM:
+            if word == "join" or word.startswith("zmesh1."):
+                return f": to join a mesh, write '{NODE_PROGRAM} --join STRING'"
+            return f": commands are typed after 'zmesh', or at the prompt of '{NODE_PROGRAM}'"
+        general = {"help", "version", *(setting.key for setting in ALL_SETTINGS)}
+        own = [each.option_strings[0] for each in self._actions if each.option_strings and each.dest not in general]
+        advice = [f"options are {', '.join(own)}"] if own else []
+        if any(each.metavar in ("TEXT", "VALUE") for each in self._actions):
+            advice.insert(0, "put a text with blanks in quotes")
+        return f"; {', and '.join(advice)}" if advice else f": '{self.prog}' takes only options"
+
+    def _check_value(self, action: argparse.Action, value: Any) -> None:
+        if action.choices is None or value in action.choices:
+            return
+        if value in _HABITS and self.prog == "zmesh":
+            advice = f"; '{_HABITS[value]}' does that"
+        elif value in (*COMMANDS, "admit") and self.prog == "zmesh":  # ``admit`` is in ``zmesh.tools.node``
+            advice = f"; it is typed at the prompt of '{NODE_PROGRAM}'"
+        elif f"{self.prog} {value}" in COMMANDS:  # typed at the node's prompt
+            advice = f": run 'zmesh {self.prog} {value}' in a shell"
+        else:
+            advice = nearest(value, list(action.choices))
+        raise argparse.ArgumentError(action, f"invalid choice: {value!r}{advice}")
+
+
+NODE_PROGRAM = "zmesh-node"
+_HABITS = {  # commands of other programs, and the equivalents here
+    "help": "zmesh --help",
+    "version": "zmesh --version",
+    **dict.fromkeys(("list", "ls", "nodes", "peers", "status"), "zmesh members"),
+    **dict.fromkeys(("node", "run", "start", "up"), NODE_PROGRAM),
+    "join": f"{NODE_PROGRAM} --join STRING",
+    **dict.fromkeys(("sub", "subscribe"), "zmesh listen --group NAME"),
+    **dict.fromkeys(("broadcast", "pub"), "zmesh publish GROUP TEXT"),
+}
+
+
+def add_flags(parser: argparse._ActionsContainer, settings: Sequence[Setting]) -> None:
+    """Add a flag for each setting, whose help names the variable and the key."""
+    for setting in settings:
+        described = f"{setting.help} [{setting.variable}{', ' + setting.key if setting.in_file else ''}]"
+        if setting.kind is ValueKind.SWITCH:
+            parser.add_argument(
+                setting.flag,
+                dest=setting.key,
+                action=argparse.BooleanOptionalAction,
+                default=argparse.SUPPRESS,
+                help=described,
+            )
+            continue
+        parser.add_argument(
+            setting.flag,
+            dest=setting.key,
+            action="append" if setting.kind is ValueKind.LIST else "store",
+            metavar=setting.metavar or "|".join(setting.choices) or setting.key.upper(),
+            default=argparse.SUPPRESS,
+            help=described,
+        )
+
+
+def check_utf_8(text: str) -> str:
+    """Return the text. Raises ``UsageError`` if it came as bytes that are not UTF-8."""
+    try:
+        text.encode()
+    except UnicodeEncodeError as error:
+        shown = text.encode(errors="surrogateescape").decode(errors="backslashreplace")
+        raise UsageError(
+            f"character {error.start + 1} of {shown!r:.200} is not UTF-8: have your terminal or program write UTF-8"
+        ) from None
+    return text
+
+
+class Argument(msgspec.Struct, frozen=True):
+    """An argument of a command, or an option if its name begins with dashes.
+
+    At the prompt, only the commands of a group, such as ``state get``, have options, and those that ask for them. For
+    other commands, a word with dashes is text.
+    """
+
+    name: str
+    help: str
+    metavar: str = ""
+    parse: Callable[[str], Any] = check_utf_8  # raises ``NetworkError``
+    options: Mapping[str, Any] = {}  # further arguments for ``ArgumentParser.add_argument``
+
+    @property
+    def parameter(self) -> str:
+        """The name of the function's parameter."""
+        return str(self.options.get("dest", self.name.lstrip("-").replace("-", "_")))
+
+    @property
+    def is_optional(self) -> bool:
+        """Whether this positional argument may be omitted."""
+        return self.options.get("nargs") in ("?", "*")
+
+    @property
+    def is_list(self) -> bool:
+        """Whether it takes several words."""
+        return self.options.get("nargs") in ("*", "+")
+
+    @property
+    def usage(self) -> str:
+        """Its form in the usage line."""
+        text = f"{self.metavar}..." if self.is_list else self.metavar
+        return f"[{text}]" if self.is_optional else text
+
+    def add_to(self, parser: argparse._ActionsContainer) -> None:
+        """Add it to an argparse parser."""
+        given = dict(self.options)
+        if self.metavar:
+            given |= {"metavar": self.metavar, "type": self._parse_for_argparse}
+        parser.add_argument(self.name, help=self.help, **given)
+
+    def _parse_for_argparse(self, text: str) -> Any:
+        try:
+            return self.parse(text)
+        except NetworkError as error:
+            raise argparse.ArgumentTypeError(str(error)) from None
+
+
+Reports = AsyncGenerator[Report, None]
+
+
+class NodeRuns(UsageError):
+    """A command needs the files of a running node, which has locked them."""
+
+    def __init__(self, node_id: str, text: str) -> None:
+        super().__init__(text)
+        self.node_id = node_id
+
+
+class Command(msgspec.Struct, frozen=True):
+    """One command. ``state get`` is the command ``get`` of the group ``state``.
+
+    ``run(context, **arguments)`` works with a running network. ``on_disk(choice, **arguments)`` works with the files of
+    this machine's nodes. In a shell, ``on_disk`` is called first, and the mesh is only joined if there is none or it
+    returns None.
+    """
+
+    name: str
+    help: str
+    arguments: tuple[Argument | tuple[Argument, ...], ...] = ()  # at most one of those in an inner tuple may be given
+    run: Callable[..., Reports] | None = None
+    on_disk: Callable[..., Iterable[Report] | None] | None = None
+    in_node: Callable[..., Reports] | None = None  # like ``run``, for a node that has locked its files
+    alone: Callable[..., Iterable[Report]] | None = None  # like ``on_disk``, after no node has answered
+    listed_as: str = ""  # the JSON name for the list of reports at the prompt; empty if there is always one report
+    in_shell: bool = True
+    has_prompt_options: bool = False  # at the prompt it is typed as in a shell, like the commands of a group
+    needs_node: bool = False  # only a running node of this machine can execute it; it never joins the mesh
+    # Names the files of the caller that these arguments refer to. ``run`` gets their contents by name, as ``files``.
+    files: Callable[[Mapping[str, Any]], Iterable[str]] | None = None
+    is_endless: bool = False  # runs until interrupted, so the prompt, which waits for each command, does not have it
+
+    def all_arguments(self) -> Iterator[Argument]:
+        """All arguments, including those in tuples."""
+        for each in self.arguments:
+            yield from each if isinstance(each, tuple) else (each,)
+
+    def parameters(self) -> set[str]:
+        """The names of the function's parameters."""
+        return {argument.parameter for argument in self.all_arguments()}
+
+    def add_arguments(self, parser: Parser) -> None:
+        """Add the arguments to an argparse parser."""
+        for each in self.arguments:
+            if isinstance(each, tuple):
+                exclusive = parser.add_mutually_exclusive_group()
+                for one in each:
+                    one.add_to(exclusive)
+            else:
+                each.add_to(parser)
+
+    def values(self, parsed: argparse.Namespace) -> dict[str, Any]:
+        """The function's arguments, from argparse's result."""
+        return {argument.parameter: getattr(parsed, argument.parameter) for argument in self.all_arguments()}
+
+
+def parse_as(parse: Callable[[str], T], wanted: str) -> Callable[[str], T]:
+    """Wrap ``parse`` so that a ``ValueError`` becomes a ``UsageError`` that names the wanted form."""
+
+    def parsed(text: str) -> T:
+        try:
+            return parse(text)
+        except ValueError:
+            raise UsageError(f"{text!r} is not {wanted}") from None
+
+    return parsed
+
+
+_UNITS = {
+    "weeks": "w|weeks?",
+    "days": "d|days?",
+    "hours": "h|hours?",
+    "minutes": "m|min|minutes?",
+    "seconds": "s|sec|seconds?",
+    "milliseconds": "ms",
+}
+_DURATION = "".join(rf"(?:(?P<{name}>[\d.]+) ?(?:{spellings}) ?)?" for name, spellings in _UNITS.items())
+
+
+def duration(text: str) -> timedelta:
+    """Parse a duration with units, such as ``90m``, ``1h30m`` or ``2 days``. Raises ``ValueError``."""
+    found = re.fullmatch(_DURATION, text.strip())
+    if found is None or found.lastgroup is None:
+        raise ValueError(text)
+    try:
+        return timedelta(**{name: float(number) for name, number in found.groupdict("0").items()})
+    except OverflowError:
+        raise ValueError(text) from None
+
+
+def _seconds(text: str) -> float:
+    return positive(duration(text).total_seconds() if text.rstrip()[-1:].isalpha() else text)
+
+
+seconds = parse_as(_seconds, f"{ValueKind.SECONDS.value}, or a time such as 90m, 2h or 7d")
+whole_number = parse_as(count, ValueKind.COUNT.value)
+SWITCH = {"action": "store_true"}
+
+COMMANDS: dict[str, Command] = {}  # filled by the modules that have commands, in the order of their import
+# The first words of all commands, by task. Help and documentation list them in this order.
+TOPICS = {
+    "everyday": ("functions", "call", "jobs", "members", "agents", "invite", "doctor"),
+    "messages": (
+        "send",
+        "request",
+        "publish",
+        "listen",
+        "say",
+        "join",
+        "leave",
+        "why",
+        "dead-letters",
+        "replay",
+        "purge",
+    ),
+    "shared state": ("state", "raft"),
+    "machines": (
+        "machines",
+        "role",
+        "admit",
+        "revoke",
+        "reinstate",
+        "revoked",
+        "drain",
+        "maintenance",
+        "authority",
+        "init",
+    ),
+    "who may do what": ("policy", "token", "tokens", "revoke-token", "certificate", "audit"),
+    "stored data": ("backup", "restore", "encrypt"),
+    "watching and measuring": ("top", "events", "losses", "ping", "bench", "ready", "report"),
+    "other": ("mcp", "completion", "help", "quit"),
+}
+GROUPS = {
+    "jobs": "list, inspect, answer, cancel and retry jobs",
+    "dead-letters": "list, replay or purge durable messages that a node's handlers could not process",
+    "state": "read, write and watch what agents share",
+    "audit": "say who did what, and check that nobody has changed that record",
+    "policy": "say who may do what in the mesh",
+    "authority": "manage who may let machines in and take them out: list them, give a share, take it back, restore it",
+    "raft": "look after the nodes that hold the strong store",
+}
+DEFAULTS = {"jobs": "list"}  # the command that a group's name means alone
+
+Run = TypeVar("Run", bound=Callable[..., Reports])
+OnDisk = TypeVar("OnDisk", bound=Callable[..., Iterable[Report] | None])
+
+
+def listed_commands() -> dict[str, Command]:
+    """``COMMANDS`` in the order in which they are shown, whichever module was imported first."""
+    places = {word: place for place, word in enumerate(word for words in TOPICS.values() for word in words)}
+    listed = sorted(COMMANDS.values(), key=lambda each: places[each.name.partition(" ")[0]])
+    return {each.name: each for each in listed}
+
+
+def by_topic(items: Mapping[str, T]) -> dict[str, list[T]]:
+    """Arrange items under the topics of their keys, which are the first words of commands."""
+    arranged = {topic: [items[word] for word in words if word in items] for topic, words in TOPICS.items()}
+    return {topic: found for topic, found in arranged.items() if found}
+
+
+def network_command(
+    name: str, text: str, *arguments: Argument | tuple[Argument, ...], **more: Any
+) -> Callable[[Run], Run]:
+    """Register the decorated function as a command. ``more`` has further fields of ``Command``."""
+
+    def add(run: Run) -> Run:
+        COMMANDS[name] = Command(name, text, arguments, run, **more)
+        return run
+
+    return add
+
+
+def disk_command(name: str, text: str, *arguments: Argument, **more: Any) -> Callable[[OnDisk], OnDisk]:
+    """Register the decorated function as a command that never joins the mesh."""
+
+    def add(on_disk: OnDisk) -> OnDisk:
+        COMMANDS[name] = Command(name, text, arguments, on_disk=on_disk, **more)
+        return on_disk
+
+    return add

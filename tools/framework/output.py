@@ -1,0 +1,340 @@
+"""Reports about nodes, agents, messages and incidents for both programs, and the banner of ``zmesh-node``."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from msgspec.structs import replace
+
+import zmesh
+import zmesh.security
+from zmesh.base.model import (
+    AgentMessage,
+    AgentNode,
+    MeshStatus,
+    MessageType,
+    MissedMessages,
+    NodeInfo,
+    NodeStatus,
+    clean,
+    payload_fields,
+)
+from zmesh.tools.framework.console import Incomplete, Report
+
+if TYPE_CHECKING:
+    from zmesh import Agent, Incident, NetworkInfo, RegistryEvent, RegistryEventKind
+
+if TYPE_CHECKING:
+    from zmesh.security import Reach
+
+# -- text and fields ---------------------------------------------------------------------------------------------------
+
+SHOWN_CHARACTERS = 400  # of a payload on one line, which takes a few terminal rows
+
+
+def payload_text(payload: bytes) -> str:
+    """A payload on one line, truncated to a few terminal rows."""
+    text = clean(payload[: 4 * SHOWN_CHARACTERS].decode(errors="backslashreplace"))
+    if len(payload) <= 4 * SHOWN_CHARACTERS and len(text) <= SHOWN_CHARACTERS:
+        return text
+    return f"{text[:SHOWN_CHARACTERS]}... ({len(payload):,} bytes)"
+
+
+def table(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Format rows as lines with aligned columns."""
+    widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))] if rows else []
+    return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
+
+
+def clock_time(time_ms: int) -> str:
+    """Format a time in this machine's time zone."""
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(time_ms / 1000))
+
+
+def node_address(node: NodeInfo) -> str:
+    """The address of a node, in the form for ``--bootstrap``."""
+    if not node.address:
+        return "an unknown address"
+    return f"tcp://[{node.address}]:{node.port}" if ":" in node.address else f"tcp://{node.address}:{node.port}"
+
+
+def node_way(node: NodeInfo) -> str:
+    """How a node is reached. The address of a relayed one means nothing here."""
+    return f"through {node.relay}" if node.relay else f"at {node_address(node)}"
+
+
+def relays_text(node: NodeInfo) -> str:
+    return " or ".join(node.relays)
+
+
+# -- events in the mesh ------------------------------------------------------------------------------------------------
+
+RELAYS = "relays"  # the event for a node that begins or ceases to need them
+
+
+class RegistryReports:
+    """Converts the registry's events to reports. It remembers each node and agent, to describe changes."""
+
+    def __init__(self, known: Iterable[str] = ()) -> None:
+        """``known`` has the names of nodes that joined before the first event."""
+        self._known = set(known)
+        self._nodes: dict[str, NodeInfo] = {}
+        self._agents: dict[tuple[str, int], AgentNode] = {}
+
+    def report(self, event: RegistryEvent) -> Report | None:
+        """The report of an event; None for events of this node, which the banner describes, but for its relays."""
+        node, agent = event.node, event.agent
+        lines, before = self._lines(event), self._nodes.get(node.node_id)
+        self._nodes[node.node_id] = node
+        if event.kind is zmesh.RegistryEventKind.NODE_FORGOTTEN:
+            del self._nodes[node.node_id]
+        if agent is not None and event.kind is zmesh.RegistryEventKind.AGENT_REMOVED:
+            self._agents.pop((node.node_id, agent.agent_id), None)
+        elif agent is not None:
+            self._agents[node.node_id, agent.agent_id] = agent
+        if not node.is_self:
+            return Report(event.kind.name.lower(), lines, _registry_fields(event), timed=True)
+        is_news = bool(node.relays) != bool(before and before.relays) and not node.is_client
+        return _relays_report(node) if is_news else None
+
+    def _lines(self, event: RegistryEvent) -> list[str]:
+        node, agent = event.node, event.agent
+        because = f": {event.reason}" if event.reason else ""
+        if agent is not None:
+            sign, verb = _agent_phrase(event.kind, agent, self._agents.get((node.node_id, agent.agent_id)))
+            able = f" ({', '.join(agent.capabilities)})" if agent.capabilities else ""
+            return [f"{sign} agent {agent.agent_id}{able} on {node.node_id} {verb}{because}"]
+        what = f"{'client' if node.is_client else 'node'} {node.node_id}"
+        if event.kind is zmesh.RegistryEventKind.NODE_CHANGED:
+            return [f"{sign} {what} {phrase}" for sign, phrase in _changes(self._nodes.get(node.node_id, node), node)]
+        if event.kind.name not in _NODE_PHRASES:
+            return []
+        sign, phrase = _NODE_PHRASES[event.kind.name]
+        if event.kind is zmesh.RegistryEventKind.NODE_JOINED and node.node_id in self._known:
+            self._known.discard(node.node_id)
+            phrase = "is there, {way}"
+        is_out = ", in maintenance" if node.status is NodeStatus.MAINTENANCE else ""
+        return [f"{sign} {what} {phrase.format(way=node_way(node))}{is_out}{because}"]
+
+
+def _relays_report(own: NodeInfo) -> Report:
+    relayed = f"+ this node is reached through {relays_text(own)}, since not all members can dial it"
+    line = relayed if own.relays else "+ this node needs no relay any more"
+    return Report(RELAYS, [line], {"relays": list(own.relays)}, timed=True)
+
+
+def _registry_fields(event: RegistryEvent) -> dict[str, object]:
+    fields: dict[str, object] = {"node": msgspec.to_builtins(event.node)}
+    if event.agent is not None:
+        fields["agent"] = msgspec.to_builtins(event.agent)
+    if event.reason:
+        fields["reason"] = event.reason
+    return fields
+
+
+def mesh_report(before: MeshStatus, now: MeshStatus) -> Report:
+    """Describe the changes: nodes that are cut off or reachable again, and whether strong keys can be used."""
+    lines = []
+    if now.missing and now.missing != before.missing:
+        lines.append(f"! {cut_line(now)}")
+    elif before.missing and not now.missing:
+        lines.append("+ no node is cut off any more")
+    if now.has_majority is False:
+        lines += [f"! {MINORITY}"] if before.has_majority is not False else []
+    elif before.has_majority is False:
+        lines.append("+ strong keys and locks can be used again")
+    return Report("mesh_status", lines, {**msgspec.to_builtins(now), "is_whole": now.is_whole}, timed=True)
+
+
+SHOWN_MISSING = 5
+MINORITY = "strong keys and locks cannot be used here: most of the nodes that hold them are missing"
+
+
+def cut_line(status: MeshStatus) -> str:
+    """Which nodes are cut off, and since when."""
+    names = [node.node_id for node in status.missing]
+    more = f" and {len(names) - SHOWN_MISSING} more" if len(names) > SHOWN_MISSING else ""
+    return f"cut off from {', '.join(names[:SHOWN_MISSING])}{more} since {clock_time(status.since_ms)}"
+
+
+def message_report(message: AgentMessage) -> Report:
+    """A message to the node's own agent."""
+    sender = f"agent {message.from_agent} on {message.sender_node or 'this node'}"
+    fields = {
+        "from_agent": message.from_agent,
+        "from_node": message.sender_node,
+        "to_agent": message.to_agent,
+        "group": message.group,
+        "key": message.key,
+        "retained": message.retained,
+        "message_type": message.message_type.name.lower(),
+        "message_id": message.message_id,
+        **payload_fields(message.payload),
+    }
+    return Report("message", [f"{_kind(message)} from {sender}: {payload_text(message.payload)}"], fields, timed=True)
+
+
+def missed_report(missed: MissedMessages) -> Report:
+    """Messages that this node will never get, and why."""
+    of = "broadcasts" if missed.group is None else f"messages of #{missed.group}"
+    why = "the policy forbade them" if missed.was_forbidden else "too slow, or cut off"
+    text = f"! missed {missed.count:,} {of} from {missed.node_id}: {why}"
+    return Report("missed", [text], msgspec.to_builtins(missed), timed=True)
+
+
+def incident_report(incident: Incident) -> Report:
+    """Something that was refused or failed. The node continues."""
+    times = f" ({incident.count} times)" if incident.count > 1 else ""
+    fields = {"kind": incident.kind, "reason": incident.reason, "source": incident.source, "count": incident.count}
+    text = f"! {incident.kind.replace('_', ' ')} from {incident.source or 'this node'}: {incident.reason}{times}"
+    return Report("incident", [text], fields, timed=True)
+
+
+def damage_reports(losses: Sequence[Any], path: Path) -> list[Report]:
+    """What was lost from a damaged file."""
+    return [
+        incident_report(zmesh.Incident(kind=loss.cause, reason=loss.detail, source=str(path), count=loss.count))
+        for loss in losses
+    ]
+
+
+def _changes(before: NodeInfo, now: NodeInfo) -> Iterator[tuple[str, str]]:
+    """Describe a node's changes for people. Changes of its agents are separate events."""
+    if now.status is not before.status and NodeStatus.MAINTENANCE in (now.status, before.status):
+        is_out = now.status is NodeStatus.MAINTENANCE
+        yield ("?", "is in maintenance") if is_out else ("+", "is out of maintenance")
+    if node_way(now) != node_way(before):
+        yield "+", f"is {'reached ' if now.relay else ''}{node_way(now)} now"
+
+
+def _agent_phrase(kind: RegistryEventKind, agent: AgentNode, before: AgentNode | None) -> tuple[str, str]:
+    if kind is zmesh.RegistryEventKind.AGENT_REMOVED:
+        return "-", "is gone"
+    if kind is zmesh.RegistryEventKind.AGENT_ADDED:
+        return ("+", "is there") if agent.healthy else ("?", "is there, and not well")
+    if before is not None and before.healthy is agent.healthy:
+        return "+", "has changed"
+    return ("+", "is well") if agent.healthy else ("?", "is not well")
+
+
+_NODE_PHRASES = {
+    "NODE_JOINED": ("+", "joined, {way}"),
+    "NODE_SUSPECTED": ("?", "is silent"),
+    "NODE_RECOVERED": ("+", "is back"),
+    "NODE_DIED": ("-", "is dead"),
+    "NODE_LEFT": ("-", "left"),
+    "NODE_RESTARTED": ("+", "restarted, {way}"),
+}
+
+
+def _kind(message: AgentMessage) -> str:
+    if message.group is not None:
+        key = f" {message.key}" if message.key else ""
+        return f"#{message.group}{key}{' (before)' if message.retained else ''}"
+    if message.to_agent is None:
+        return "broadcast"
+    return "request" if message.message_type is MessageType.QUERY else "message"
+
+
+# -- the banner of ``zmesh-node`` --------------------------------------------------------------------------------------
+
+INVITATION_S = 3600.0  # the lifetime of the banner's join string: time to walk to the next machine
+LABEL_WIDTH = 14
+
+
+def banner(info: NetworkInfo, agents: Sequence[Agent], join: str | None, *, takes_codes: bool = False) -> Report:
+    """Create the banner. ``join`` is a new join string, or None if this machine does not hold the authority.
+
+    ``takes_codes`` means that a user can type the code of another machine here, which is shorter.
+    """
+    origin = ", founded on this machine" if info.has_authority else ""
+    lines = [
+        *_item("node", [f"{info.node_id}  (key {info.fingerprint})"]),
+        *_item("mesh", [f"{info.mesh}  (id {info.mesh_id}{origin})"]),
+        *_item("addresses", info.addresses),
+        *_item("discovery", [f"{way}: {state}" for way, state in info.discovery.items()]),
+        *_item(
+            "policy",
+            [] if info.has_policy else ["none in force: every node may do everything ('zmesh policy' changes that)"],
+        ),
+        *_item("agents", [f"{agent.agent_id}  {', '.join(agent.capabilities)}" for agent in agents]),
+        *_item("next machine", CODE_ADVICE if takes_codes else next_machine(join)),
+    ]
+    fields = {
+        "node_id": info.node_id,
+        "mesh": info.mesh,
+        "mesh_id": info.mesh_id,
+        "fingerprint": info.fingerprint,
+        "addresses": list(info.addresses),
+        "discovery": dict(info.discovery),
+        "has_policy": info.has_policy,
+        "agents": [{"agent_id": agent.agent_id, "capabilities": list(agent.capabilities)} for agent in agents],
+        "join": join,
+    }
+    return Report("banner", lines, fields)
+
+
+CODE_ADVICE = (
+    "run 'zmesh-node' there, and type here the code that it shows",
+    "(if it shows none, or for a script: 'zmesh invite' prints a command for it)",
+)
+
+
+def hidden_authority(relays: Sequence[str]) -> list[str]:
+    """The warning for a machine that can invite and has these relays. A relay only serves members."""
+    if not relays:
+        return []
+    machine = relays[0].partition("/")[0]
+    warning = (
+        "a new machine must dial this one to join, which only works from this network. For others, type 'zmesh "
+        f"authority give {machine}' here, and then 'zmesh invite' on {machine}"
+    )
+    return [warning]
+
+
+def next_machine(join: str | None) -> list[str]:
+    """The command for the next machine."""
+    if join is None:
+        return [
+            "run 'zmesh invite' on the machine that founded this mesh, and 'zmesh-node --join STRING' on the new one"
+        ]
+    minutes = f"{INVITATION_S / 60:.0f} minutes"
+    return [f"zmesh-node --join {join}", f"(good once, within {minutes}; 'zmesh invite' prints another)"]
+
+
+def _item(label: str, values: Sequence[str]) -> list[str]:
+    labels = [label] + [""] * len(values)
+    return [f"  {name:<{LABEL_WIDTH}}{value}" for name, value in zip(labels, values, strict=False)]
+
+
+UNREACHED = "unreached"  # the event, and the field, in JSON
+
+
+def told(report: Report, reach: Reach, warnings: Sequence[str] = (), *, says_where: bool = False) -> Iterator[Report]:
+    """The report of a decision, with the nodes that have it. Raises ``Incomplete`` after that if others do not.
+
+    ``says_where`` means that its lines name those nodes already.
+    """
+    where = [f"confirmed by {zmesh.security.some_of(reach.reached)}"] if reach.reached and not says_where else []
+    fields = {**report.fields, **msgspec.to_builtins(reach), "warnings": list(warnings)}
+    yield replace(report, lines=[*report.lines[:1], *where, *report.lines[1:]], fields=fields)
+    yield from warned(warnings)
+    if not reach.is_complete:
+        raise Incomplete(f"done, but not everywhere. Not reached: {reach.shortfall()}")
+
+
+def gathered(reach: Reach) -> Iterator[Report]:
+    """End a list that other machines contribute to. Raises ``Incomplete`` if some have not."""
+    for each in reach.unreached:
+        yield Report(UNREACHED, [], msgspec.to_builtins(each))
+    if not reach.is_complete:
+        raise Incomplete(f"this may not be all. Not reached: {reach.shortfall()}")
+
+
+def warned(warnings: Sequence[str]) -> list[Report]:
+    """Warnings for standard error."""
+    return [Report("", list(warnings), beside_output=True, is_for_logs=True)] if warnings else []

@@ -1,0 +1,343 @@
+"""The terminal of ``zmesh-node``: line editing, reading standard input by lines, and a clean stop on signals."""
+
+from __future__ import annotations
+
+import asyncio
+import codecs
+import contextlib
+import os
+import re
+import signal
+import termios
+import threading
+import tty
+import unicodedata
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from types import FrameType
+from typing import Any, TextIO, TypeVar
+
+from zmesh.base.process.forks import handled_signals
+from zmesh.base.process.portability import wait_for_input
+from zmesh.base.process.startup_watchdog import lift_limit, limit_start
+from zmesh.tools.framework.console import Console, ExitCode
+
+# -- the typed line ----------------------------------------------------------------------------------------------------
+
+END_OF_INPUT = "\x04"  # returned by ``feed`` for Ctrl-D on an empty line
+HISTORY_LINES = 200
+
+_KEYS = re.compile(r"\x1b\[[0-9;]*[A-Za-z~]|\x1bO[A-Z]|\x1b[^\[O]|[^\x1b]", re.DOTALL)
+_UNFINISHED = re.compile(r"\x1b(\[[0-9;]*|O)?\Z")
+
+# How a key changes the text on the left and right of the cursor.
+_EDITS: dict[str, Callable[[str, str], tuple[str, str]]] = {
+    **dict.fromkeys(("\x7f", "\x08"), lambda left, right: (left[:-1], right)),  # backspace
+    **dict.fromkeys(("\x1b[3~", END_OF_INPUT), lambda left, right: (left, right[1:])),  # delete, Ctrl-D
+    **dict.fromkeys(("\x1b[D", "\x1bOD", "\x02"), lambda left, right: (left[:-1], left[-1:] + right)),  # left
+    **dict.fromkeys(("\x1b[C", "\x1bOC", "\x06"), lambda left, right: (left + right[:1], right[1:])),  # right
+    **dict.fromkeys(("\x1b[H", "\x1b[1~", "\x1bOH", "\x01"), lambda left, right: ("", left + right)),  # home, Ctrl-A
+    **dict.fromkeys(("\x1b[F", "\x1b[4~", "\x1bOF", "\x05"), lambda left, right: (left + right, "")),  # end, Ctrl-E
+    "\x15": lambda _, right: ("", right),  # Ctrl-U
+    "\x0b": lambda left, _: (left, ""),  # Ctrl-K
+    "\x17": lambda left, right: (re.sub(r"\S+\s*\Z", "", left), right),  # Ctrl-W
+}
+_THROUGH_HISTORY = {"\x1b[A": 1, "\x1bOA": 1, "\x10": 1, "\x1b[B": -1, "\x1bOB": -1, "\x0e": -1}  # up, down
+
+
+class LineEditor:
+    """Turns keys into lines, and renders the line being typed. It does not access a terminal.
+
+    docs/design/13-the-package.md has the reason for it: a terminal's own editing cannot redraw the typed line below new
+    output.
+    """
+
+    def __init__(self, prompt: str) -> None:
+        self._prompt = prompt
+        self._left, self._right = "", ""  # the line, on either side of the cursor
+        self._history: list[str] = []
+        self._back = 0  # how many lines back in the history; 0: the line being typed
+        self._unread = ""  # the start of an incomplete escape sequence
+
+    def feed(self, characters: str) -> list[str]:
+        """Process typed characters. Returns the finished lines, and ``END_OF_INPUT`` for Ctrl-D on an empty line."""
+        typed = self._unread + characters
+        unfinished = _UNFINISHED.search(typed)
+        self._unread = unfinished[0] if unfinished else ""
+        lines = [self._press(key) for key in _KEYS.findall(typed[: len(typed) - len(self._unread)])]
+        return [line for line in lines if line is not None]
+
+    def view(self, columns: int) -> str:
+        """The line for a terminal of this width, followed by the escape sequence that positions the cursor."""
+        room = max(1, columns - 1 - cells(self._prompt))  # the last column is for the cursor
+        left = fitting(self._left, room, keep_end=True)
+        right = fitting(self._right, room - cells(left), keep_end=False)
+        back = f"\x1b[{cells(right)}D" if right else ""
+        return f"\r\x1b[K{self._prompt}{left}{right}{back}"
+
+    def _press(self, key: str) -> str | None:
+        if key in "\r\n":
+            line = self._left + self._right
+            self._left, self._right, self._back = "", "", 0
+            if line.strip() and line not in self._history[-1:]:
+                self._history = [*self._history, line][-HISTORY_LINES:]
+            return line
+        if key == END_OF_INPUT and not self._left + self._right:
+            return END_OF_INPUT
+        if key in _EDITS:
+            self._left, self._right = _EDITS[key](self._left, self._right)
+        elif key in _THROUGH_HISTORY:
+            self._back = min(max(self._back + _THROUGH_HISTORY[key], 0), len(self._history))
+            self._left, self._right = self._history[-self._back] if self._back else "", ""
+        elif key.isprintable() or "\udc80" <= key <= "\udcff":
+            self._left += key
+        return None
+
+
+def cells(text: str) -> int:
+    """The number of terminal columns that the text takes."""
+    return sum(_width(character) for character in text)
+
+
+def fitting(text: str, room: int, *, keep_end: bool) -> str:
+    """The longest start, or end, of the text that fits into ``room`` columns."""
+    kept = 0
+    for character in reversed(text) if keep_end else text:
+        room -= _width(character)
+        if room < 0:
+            break
+        kept += 1
+    return text[len(text) - kept :] if keep_end else text[:kept]
+
+
+def _width(character: str) -> int:
+    if unicodedata.combining(character):
+        return 0
+    return 2 if unicodedata.east_asian_width(character) in "WF" else 1
+
+
+# -- standard input ----------------------------------------------------------------------------------------------------
+#
+# A thread reads it. ``loop.add_reader`` refuses regular files and /dev/null. uvloop's makes the descriptor
+# non-blocking, which would also affect the shell and standard output, because a terminal shares its mode.
+#
+# Bytes that are not UTF-8 are kept as lone surrogates, so that the commands can refuse the line.
+
+READ_BYTES = 65536
+Lines = asyncio.Queue[str]
+
+_changed: dict[int, list[Any]] = {}  # original modes of changed terminals, by descriptor: a process has one terminal
+
+
+def is_interactive(stdin: TextIO, stdout: TextIO) -> bool:
+    """Whether a user can type here and see the output: both are terminals, and this is the foreground job."""
+    if not (stdin.isatty() and stdout.isatty()) or os.environ.get("TERM", "dumb") == "dumb":
+        return False
+    return _in_foreground(stdin.fileno())
+
+
+@contextlib.contextmanager
+def piped_lines(descriptor: int) -> Iterator[Lines]:
+    """A queue of the lines of a pipe or file. The end of the input does not stop the program."""
+    lines: Lines = asyncio.Queue()
+    decoder = codecs.getincrementaldecoder("utf-8-sig")("surrogateescape")  # some editors begin a file with this mark
+    rest = ""
+
+    def receive(data: bytes) -> None:
+        nonlocal rest
+        *whole, rest = (rest + decoder.decode(data, final=not data)).split("\n")
+        for line in whole if data else [*whole, rest]:
+            lines.put_nowait(line)
+
+    with reading(descriptor, receive):
+        yield lines
+
+
+@contextlib.contextmanager
+def typed_lines(descriptor: int, console: Console, prompt: str) -> Iterator[Lines]:
+    """A queue of the lines typed at the prompt. Ctrl-D on an empty line becomes the line ``quit``."""
+    lines: Lines = asyncio.Queue()
+    editor = LineEditor(prompt)
+    decoder = codecs.getincrementaldecoder("utf-8")("surrogateescape")
+
+    def receive(data: bytes) -> None:
+        for line in editor.feed(decoder.decode(data)) if data else [END_OF_INPUT]:
+            if line == END_OF_INPUT:
+                lines.put_nowait("quit")
+            else:
+                console.lines([f"{prompt}{line}"])
+                lines.put_nowait(line)
+        console.redraw()
+
+    with _cbreak(descriptor, console.redraw):
+        console.keep_below(editor.view)
+        try:
+            with reading(descriptor, receive):
+                yield lines
+        finally:
+            console.keep_below(None)
+
+
+@contextlib.contextmanager
+def reading(descriptor: int, receive: Callable[[bytes], None]) -> Iterator[None]:
+    """Call ``receive`` on the loop with the data that arrives, and with ``b""`` at the end.
+
+    A thread must not use Python's own buffer of standard input: its lock would abort an interrupted program.
+    """
+    loop = asyncio.get_running_loop()
+    wake_reader, wake_writer = os.pipe()
+
+    def hand_over() -> None:
+        while data := _read(descriptor, wake_reader):
+            loop.call_soon_threadsafe(receive, data)
+        if data is not None:
+            loop.call_soon_threadsafe(receive, b"")
+
+    thread = threading.Thread(target=hand_over, name="zmesh-keyboard", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        os.close(wake_writer)
+        thread.join()
+        os.close(wake_reader)
+
+
+def _read(descriptor: int, wake: int) -> bytes | None:
+    """Read the next bytes. Returns ``b""`` at the end, and None when woken to stop."""
+    if wake in wait_for_input((descriptor, wake)):
+        return None
+    try:
+        return os.read(descriptor, READ_BYTES)
+    except OSError:  # EIO means that the terminal hung up, so there is no more input
+        return b""
+
+
+@contextlib.contextmanager
+def _cbreak(descriptor: int, redraw: Callable[[], None]) -> Iterator[None]:
+    """Read single characters without echo. Ctrl-C and Ctrl-Z still work, and ``fg`` shows the typed line again."""
+    _changed[descriptor] = termios.tcgetattr(descriptor)
+
+    def enter() -> None:
+        if _in_foreground(descriptor):
+            tty.setcbreak(descriptor, termios.TCSADRAIN)  # not TCSAFLUSH, which would discard characters typed earlier
+
+    def resumed(_signum: int, _frame: FrameType | None) -> None:
+        enter()
+        redraw()
+
+    previous = signal.signal(signal.SIGCONT, resumed)
+    enter()
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGCONT, previous)
+        restore_terminals()
+
+
+def restore_terminals() -> None:
+    """Restore the original modes of all terminals. Also called before an exit that runs no ``finally``."""
+    while _changed:
+        descriptor, attributes = _changed.popitem()
+        if _in_foreground(descriptor):
+            with contextlib.suppress(termios.error):  # it hung up, so there is nothing to restore
+                termios.tcsetattr(descriptor, termios.TCSADRAIN, attributes)
+
+
+def _in_foreground(descriptor: int) -> bool:
+    try:
+        return os.tcgetpgrp(descriptor) == os.getpgrp()
+    except OSError:  # not our controlling terminal, or gone: changing its mode could stop us with SIGTTOU
+        return False
+
+
+# -- signals: SIGINT, SIGTERM and SIGHUP leave the mesh first, a second SIGINT ends the program at once ----------------
+#
+# The handlers are installed before the loop runs, and stay until after it has ended. Closing a loop waits for its
+# threads, and one of them may be asking another machine for admission. They use ``signal.signal``, because callbacks of
+# ``loop.add_signal_handler`` wait for the loop, and the second SIGINT must work even if an agent's handler blocks that.
+
+ResultT = TypeVar("ResultT")
+
+
+class StopRequest:
+    """Set when the program should stop."""
+
+    def __init__(self, signums: Sequence[signal.Signals]) -> None:
+        self._signums = signums
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._event = asyncio.Event()
+        self._signum: int | None = None
+
+    def attach(self) -> None:
+        """Use the running loop from now on. An earlier signal still counts."""
+        self._loop = asyncio.get_running_loop()
+        for signum in self._signums:
+            # Keep our handler, but let the signal wake the loop. Otherwise a signal that arrives just before the loop
+            # sleeps would only be handled after the loop's next event.
+            self._loop.add_signal_handler(signum, _wake_up)
+            signal.signal(signum, self.receive)
+        handled_signals.update(self._signums)
+        if self._signum is not None:
+            self.set()
+
+    @property
+    def is_set(self) -> bool:
+        """Whether the program should stop."""
+        return self._event.is_set()
+
+    def set(self) -> None:
+        """Ask the program to stop."""
+        self._event.set()
+
+    async def wait(self) -> None:
+        """Wait until the program should stop."""
+        await self._event.wait()
+
+    async def unless_set(self, work: Coroutine[Any, Any, ResultT]) -> ResultT | None:
+        """Return the result of the work. If the program should stop first, cancel the work and return None."""
+        task = asyncio.ensure_future(work)
+        waiting = asyncio.ensure_future(self.wait())
+        try:
+            await asyncio.wait((task, waiting), return_when=asyncio.FIRST_COMPLETED)
+            return task.result() if task.done() else None
+        finally:
+            for pending in (task, waiting):
+                await cancelled(pending)
+
+    def receive(self, signum: int, _frame: FrameType | None) -> None:
+        """Handle a signal."""
+        if self._signum is not None and signum == signal.SIGINT:
+            restore_terminals()
+            os._exit(ExitCode.INTERRUPTED)
+        self._signum = signum
+        limit_start(signum)
+        # A signal handler runs between any two bytecodes, so it must not change the loop's objects directly.
+        if self._loop is not None and not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(self.set)
+
+
+def _wake_up() -> None:
+    """The loop's callback for a signal. It does nothing, because the signal has already called ``receive``."""
+
+
+async def cancelled(task: asyncio.Future[Any]) -> None:
+    """Cancel a task unless it is done, and wait for its end."""
+    if not task.done():
+        task.cancel()
+        await asyncio.wait((task,))
+
+
+@contextlib.contextmanager
+def stop_on_signals() -> Iterator[StopRequest]:
+    """Provide a ``StopRequest`` that signals set while the context is open. The loop must call its ``attach``."""
+    wanted = [signal.SIGINT, signal.SIGTERM]
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # nohup ignores it, and this must stay so
+        wanted.append(signal.SIGHUP)
+    request = StopRequest(wanted)
+    previous = {signum: signal.signal(signum, request.receive) for signum in wanted}
+    try:
+        yield request
+    finally:
+        lift_limit()
+        for signum, handler in previous.items():
+            signal.signal(signum, handler)

@@ -1,0 +1,292 @@
+"""The arguments of a function from words as people type them, such as ``text=@notes.txt max_words=10``.
+
+The function's schema decides what a word means, so ``007`` is a number for an ``int`` and stays text for a ``str``.
+A word that does not fit is passed on as text: the function's node refuses it, as it does for every other caller.
+"""
+
+from __future__ import annotations
+
+import ast
+import base64
+import codecs
+import math
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import date, datetime, time
+from typing import Any, Final
+
+import msgspec
+
+from zmesh.base.config import nearest
+from zmesh.errors import InvalidArguments
+from zmesh.tools.framework.options import check_utf_8, duration
+
+Schema = Mapping[str, Any]
+
+_NAMED: Final = re.compile(r"([^\W\d][\w.-]*)(:?)=(.*)", re.DOTALL)
+_TRUTH: Final = dict.fromkeys(("true", "yes", "y", "on", "1"), True) | dict.fromkeys(
+    ("false", "no", "n", "off", "0"), False
+)
+_NOTHING: Final = ("", "null", "none")
+_UNFIT: Final = object()
+
+
+class Assignment(msgspec.Struct, frozen=True):
+    """One word: ``NAME=VALUE``, ``NAME:=JSON`` or a value alone. ``@FILE`` stands for a file's contents."""
+
+    name: str  # "" for a value alone
+    text: str
+    is_json: bool = False
+    is_file: bool = False  # then ``text`` is its path, or - for standard input
+
+
+def parse_assignment(word: str) -> Assignment:
+    """Raises ``UsageError``."""
+    named = _NAMED.fullmatch(word)
+    name, colon, text = named.groups() if named else ("", "", word)
+    if text.startswith("@") and not text.startswith("@@") and text != "@":
+        return Assignment(name, text[1:], bool(colon), is_file=True)
+    return Assignment(name, check_utf_8(text[1:] if text.startswith("@@") else text), bool(colon))
+
+
+def arguments_of(
+    function: str, schema: Schema, assignments: Sequence[Assignment], files: Mapping[str, bytes]
+) -> dict[str, Any]:
+    """The arguments, ready for JSON. Values alone go to the parameters that no word names. Raises ``UsageError``."""
+    known = list(schema.get("properties", ()))
+    by_name: dict[str, list[Assignment]] = {}
+    for each in assignments:
+        if each.name:
+            first, dot, rest = each.name.partition(".")
+            if (first := first.replace("-", "_")) not in known:
+                advice = nearest(first, known) if known else "; it takes no arguments"
+                raise _refusal(function, first, f"unknown{advice} (a text with = in it is written NAME=TEXT)")
+            by_name.setdefault(first + dot + rest, []).append(each)
+    alone = [each for each in assignments if not each.name]
+    free = [name for name in known if name not in {path.partition(".")[0] for path in by_name}]
+    if len(alone) > len(free):
+        raise InvalidArguments(
+            f"{function}: no parameter is left for {alone[len(free)].text!r:.60}: it takes {', '.join(known) or 'none'}"
+            "; put a text with blanks in quotes"
+        )
+    by_name |= {name: [each] for name, each in zip(free, alone, strict=False)}
+
+    arguments: dict[str, Any] = {}
+    for path, given in by_name.items():
+        try:
+            _put(arguments, path.split("."), _combined(_schema_at(schema, path), given, files))
+        except ValueError as error:
+            raise _refusal(function, path, str(error)) from None
+    return arguments
+
+
+def _refusal(function: str, path: str, problem: str) -> InvalidArguments:
+    return InvalidArguments(f"{function}: argument `{path}`: {problem}")
+
+
+def _put(holder: Any, path: Sequence[str], value: Any) -> None:
+    for step in path[:-1]:
+        holder = holder.setdefault(step, {}) if isinstance(holder, dict) else None
+    if not isinstance(holder, dict) or path[-1] in holder:
+        raise ValueError("given twice")
+    holder[path[-1]] = value
+
+
+def _schema_at(schema: Schema, path: str) -> Schema:
+    for step in path.split("."):
+        objects = [each for each in alternatives(schema) if each.get("type") == "object"]
+        found = [each["properties"][step] for each in objects if step in each.get("properties", ())]
+        if not found and objects and all("properties" in each for each in objects):
+            # The function would ignore it, and the user would believe that it had an effect.
+            raise ValueError(f"unknown{nearest(step, [name for each in objects for name in each['properties']])}")
+        schema = {"anyOf": found} if found else _part(objects[0], "additionalProperties") if objects else {}
+    return schema
+
+
+def alternatives(schema: Schema) -> Iterator[Schema]:
+    """The members of a union, or the schema itself."""
+    if members := schema.get("anyOf") or schema.get("oneOf"):
+        for each in members:
+            yield from alternatives(each)
+    elif isinstance(schema.get("type"), list):
+        yield from ({**schema, "type": each} for each in schema["type"])
+    else:
+        yield schema
+
+
+def _part(schema: Schema, key: str) -> Schema:
+    return part if isinstance(part := schema.get(key), Mapping) else {}
+
+
+def _item(array: Schema, at: int) -> Schema:
+    fixed = array.get("prefixItems", ())
+    return fixed[at] if at < len(fixed) else _part(array, "items")
+
+
+def _combined(schema: Schema, given: Sequence[Assignment], files: Mapping[str, bytes]) -> Any:
+    """A name that is repeated makes a list."""
+    if len(given) == 1:
+        return _value(schema, given[0], files)
+    for array in alternatives(schema):
+        if array.get("type", "array") == "array" and "enum" not in array:
+            return [_value(_item(array, at), each, files) for at, each in enumerate(given)]
+    raise ValueError("given twice")
+
+
+def _value(schema: Schema, given: Assignment, files: Mapping[str, bytes]) -> Any:
+    data = files[given.text] if given.is_file else given.text.encode()
+    if not given.is_json and any(is_bytes(each) for each in alternatives(schema)):
+        return base64.b64encode(data).decode()
+    text = _text_of(data, given.text) if given.is_file else given.text
+    if not given.is_json:
+        return _from_text(schema, text)
+    try:
+        return msgspec.json.decode(text)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise ValueError(f"what follows := must be JSON: {error}") from None
+
+
+def is_bytes(schema: Schema) -> bool:
+    return schema.get("contentEncoding") == "base64"
+
+
+def _text_of(data: bytes, file: str) -> str:
+    is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    try:
+        return data.decode("utf-16" if is_wide else "utf-8-sig")
+    except UnicodeDecodeError as error:
+        raise ValueError(f"byte {error.start + 1} of {file!r} is not UTF-8: save the file as UTF-8") from None
+
+
+def _from_text(schema: Schema, text: str) -> Any:
+    members = list(alternatives(schema))
+    is_text = any(each.get("type", "string") == "string" and not _choices(each) for each in members)
+    for each in members:
+        if is_text and not _choices(each):
+            value = _unmistakable(each, text)
+        else:
+            value = _chosen(each, text) if _choices(each) else _converted(each, text)
+        if value is not _UNFIT:
+            return value
+    return _time(members, text)
+
+
+def _time(members: Sequence[Schema], text: str) -> str:
+    """A time in the one form that functions read, such as ``2030-12-31 9:30`` or ``1h30m``. Other text stays."""
+    texts = [each for each in members if each.get("type", "string") == "string"]
+    form, word = str(texts[0].get("format")).removeprefix("iso-") if len(texts) == 1 else "", text.strip()
+    with suppress(ValueError, OverflowError):
+        if form in _MOMENTS and not word.isdigit():  # digits alone may be seconds since 1970
+            return _MOMENTS[form].fromisoformat(_ONE_DIGIT_HOUR.sub(r"0\g<0>", word)).isoformat()
+        if form == "duration":
+            clock = _CLOCK.fullmatch(word)
+            return str(msgspec.to_builtins(duration(clock.expand(r"\1h\2m\3s") if clock else word)))
+    return text
+
+
+_MOMENTS: Final[Mapping[str, type[date | time]]] = {"date-time": datetime, "date": date, "time": time}
+_ONE_DIGIT_HOUR: Final = re.compile(r"(?<![^ T])\d:")
+_CLOCK: Final = re.compile(r"(\d+):(\d\d):(\d\d(?:\.\d+)?)")
+
+
+def _choices(schema: Schema) -> Sequence[Any]:
+    return [schema["const"]] if "const" in schema else schema.get("enum", ())
+
+
+def _chosen(schema: Schema, text: str) -> Any:
+    choices = _choices(schema)
+    if text in choices:
+        return text
+    word = text.strip().casefold()
+    alike = [each for each in choices if word == str(each).casefold() or (each is None and word in _NOTHING)]
+    return alike[0] if len(alike) == 1 else _UNFIT
+
+
+def _unmistakable(schema: Schema, text: str) -> Any:
+    """Where text is allowed too, only what JSON writes in exactly this way is something else: 7, but not 007."""
+    kind = schema.get("type")
+    if kind not in ("string", "null"):
+        with suppress(msgspec.DecodeError, RecursionError):
+            value = msgspec.json.decode(text, type=_TYPES.get(kind, Any))
+            is_exact = text.strip() in (msgspec.json.encode(value).decode(), f"{value}".removesuffix(".0"))
+            if isinstance(value, list | dict) or (is_exact and not isinstance(value, str)):
+                return value
+    return _UNFIT
+
+
+_TYPES: Final[Mapping[Any, Any]] = {"integer": int, "number": float, "boolean": bool, "array": list, "object": dict}
+
+
+def _converted(schema: Schema, text: str) -> Any:
+    kind, word = schema.get("type"), text.strip()
+    if kind == "null":
+        return None if word.lower() in _NOTHING else _UNFIT
+    if kind == "boolean":
+        return _TRUTH.get(word.lower(), _UNFIT)
+    if kind in ("integer", "number"):
+        return _number(word)
+    if kind == "array" and not word.startswith("[") and word.lower() not in ("null", "none"):
+        return _listed(schema, word)
+    return _structure(word) if word.startswith("[" if kind == "array" else "{") else _UNFIT
+
+
+def _number(word: str) -> Any:
+    word = word.replace("\N{MINUS SIGN}", "-")
+    with suppress(ValueError):
+        return int(word)
+    with suppress(ValueError):
+        if math.isfinite(number := float(word)):
+            return number
+    return _UNFIT
+
+
+def _structure(word: str) -> Any:
+    """JSON, or the same as Python prints it."""
+    try:
+        return msgspec.json.decode(word)
+    except RecursionError:
+        raise ValueError("nested too deeply") from None
+    except msgspec.DecodeError as error:
+        with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+            if len(word) <= LITERAL_CHARS:
+                return msgspec.json.decode(msgspec.json.encode(ast.literal_eval(word)))
+        raise ValueError(f"{error}; in a shell, put JSON between single quotes") from None
+
+
+LITERAL_CHARS: Final = 100_000  # Python's parser is slow, and this runs on a node's event loop
+
+
+def _listed(schema: Schema, word: str) -> list[Any]:
+    """An item on each line, or items between commas. A sentence with a comma is one item."""
+    lines = _LINE_END.split(word)
+    if schema.get("format") == "ndarray":
+        return _table(lines)
+    parts = [line for line in lines if line.strip()]
+    has_texts = any(each.get("type") == "string" and not _choices(each) for each in alternatives(_item(schema, 0)))
+    if len(parts) == 1 and not word.startswith("{") and not (has_texts and " " in word):
+        parts = word.split(",")
+    return [_from_text(_item(schema, at), part) for at, part in enumerate(parts)]
+
+
+def _table(lines: Sequence[str]) -> list[Any]:
+    """Numbers as spreadsheets and numpy save them. One row or one column gives one dimension."""
+    filled = {at: line for at, line in enumerate(lines, 1) if line.strip(" \t;,") and not line.startswith("# ")}
+    between = next((sign for sign in "\t;," if any(sign in line for line in filled.values())), None)
+    rows = [
+        [_cell(cell, at) for cell in line.rstrip(f"{between or ''} ").split(between)] for at, line in filled.items()
+    ]
+    if len(rows) == 1 or all(len(row) == 1 for row in rows):
+        return [cell for row in rows for cell in row]
+    return rows
+
+
+def _cell(text: str, line: int) -> Any:
+    word = text.strip().strip('"').lower()
+    if (value := _WORDS_IN_TABLES[word] if word in _WORDS_IN_TABLES else _number(word)) is _UNFIT:
+        raise ValueError(f"expected a number such as 1.5 in line {line}, got {text!r:.60}")
+    return value
+
+
+_LINE_END: Final = re.compile(r"\r\n?|\n")
+_WORDS_IN_TABLES: Final = {"nan": None, "true": True, "false": False}

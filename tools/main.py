@@ -1,0 +1,252 @@
+"""The local door: a running node executes the commands that ``zmesh`` gets on the same machine.
+
+A node listens on a Unix socket in its own directory, and only accepts its own user. ``zmesh`` first asks there, because
+joining the mesh takes a second. If no node of the mesh is running here, or the command needs none, ``zmesh.tools.cli``
+executes it. It also does if the nodes find its usage wrong: they may have run since before an upgrade.
+
+Both sides send a sequence of MessagePack objects. Each is an array with a word and its contents:
+
+| from the node | |
+|---|---|
+| ``["zmesh", 1]`` | once, at the beginning: the protocol version |
+| ``["report", REPORT]`` | a report to print |
+| ``["input"]`` | requests the contents of standard input |
+| ``["file", NAME]`` | requests the contents of a file, which the node may be unable to open; - is standard input |
+| ``["begin", AS_JSON, IS_ENDLESS]`` | how to print the reports, and whether the command runs until interrupted |
+| ``["elsewhere"]`` | a running node cannot execute this command, and nothing was done |
+| ``["end", CODE, ERROR]`` | the exit code, and the error; as the first answer, it means that nothing was done |
+
+``zmesh`` sends ``["run", WORDS, VARIABLES, DIRECTORY]``, and ``["input", BYTES]`` if requested.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import socket
+import sys
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import msgpack
+import msgspec
+
+from zmesh.base.config import COMMON_SETTINGS, PLAIN_SETTINGS, NetworkConfig, chosen_elsewhere
+from zmesh.base.process.portability import socket_path
+from zmesh.errors import ConfigurationError, NetworkError
+from zmesh.tools.framework.command_socket import DOOR, is_of_this_user, is_stopped
+from zmesh.tools.framework.console import Console, ExitCode, Report, complain, output_lost, read_input, run_program
+from zmesh.tools.framework.interrupts import loading
+
+VERSION: Final = 1
+TURN_S: Final = 1.0  # how long one node may keep the others from being asked
+GREETING_S: Final = 10.0  # a node that does not greet within this time is blocked by a handler
+READ_BYTES: Final = 64 * 1024
+MAX_MESSAGE_BYTES: Final = 128 * 1024 * 1024  # a payload has at most 64 MiB
+SETTINGS: Final = ("home", "mesh", "config")  # they identify the mesh and its nodes
+
+
+class NodeHasEnded(NetworkError):
+    """The node that was executing a command has ended."""
+
+
+class _NotUnderstood(Exception):
+    """A node does not know a word, a flag or a setting of the command, and has done nothing."""
+
+
+# -- the client --------------------------------------------------------------------------------------------------------
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run ``zmesh``. ``argv`` does not include the program's name. Returns the exit code."""
+    words = list(sys.argv[1:] if argv is None else argv)
+    objections: list[str] = []
+    code = run_program("zmesh", lambda: _asked(words, objections))
+    if code != ELSEWHERE:
+        return code
+    with loading():
+        from zmesh.tools import cli  # imports all commands
+
+    return cli.main(words, objection=objections[0] if objections else "")
+
+
+# A blocked or older node must not hinder these.
+NO_NODE_NEEDED: Final[tuple[list[str], ...]] = ([], ["completion"], ["backup"], ["restore"])
+ELSEWHERE: Final = -1  # instead of an exit code: no running node can execute this command
+
+
+def _asked(words: list[str], objections: list[str]) -> int:
+    """Adds the errors of the nodes that do not understand the command to ``objections``."""
+    if words[:1] == ["mcp"]:
+        from zmesh.tools.commands import mcp as assistant  # only imported for assistants
+
+        return assistant.main(words[1:])
+    if words == ["--version"]:
+        from zmesh.tools.framework.options import Parser
+
+        Parser(prog="zmesh").parse_args(words)
+    if not {"-h", "--help", "--version"}.isdisjoint(words) or words[:1] in NO_NODE_NEEDED:
+        return ELSEWHERE
+    with contextlib.ExitStack() as stack:
+        nodes = (_connect(path, stack) for path in _doors(words))
+        while answers := _first_to_greet(nodes, TURN_S if objections else _patience_s(words)):
+            try:
+                return _ask(answers, words)
+            except _NotUnderstood as error:
+                objections.append(str(error))
+    return ELSEWHERE
+
+
+def _connect(path: Path, stack: contextlib.ExitStack) -> _Answers | None:
+    """Connect to a node of this user, until the stack ends. Returns None if none listens there."""
+    connection = stack.enter_context(socket.socket(socket.AF_UNIX))
+    with contextlib.suppress(OSError), socket_path(path) as name:
+        connection.settimeout(TURN_S)
+        connection.connect(name)
+        if is_of_this_user(connection):
+            return _Answers(connection)
+    return None
+
+
+def _first_to_greet(nodes: Iterable[_Answers | None], patience_s: float) -> _Answers | None:
+    """Wait for each node in turn. Busy ones get further turns, since some commands need a node; stopped ones get none.
+
+    Errors are only ignored here. Once a node has received a command, the command must not be executed a second time.
+    """
+    deadline = time.monotonic() + patience_s
+    while True:
+        busy = []
+        for answers in filter(None, nodes):
+            try:
+                if next(answers, None) == ["zmesh", VERSION]:
+                    answers.connection.settimeout(None)
+                    return answers
+            except TimeoutError:
+                if not is_stopped(answers.connection):
+                    busy.append(answers)
+            except OSError:
+                continue
+        if not busy or time.monotonic() >= deadline:
+            return None
+        nodes = busy
+
+
+def _patience_s(words: Sequence[str]) -> float:
+    """How long to wait for a busy node: no longer than ``--timeout``."""
+    try:
+        return min(GREETING_S, float(_flags(words).get("timeout", GREETING_S)))
+    except ValueError:  # the command reports it
+        return GREETING_S
+
+
+def _doors(words: Sequence[str]) -> list[Path]:
+    """The sockets of the configured mesh's nodes, running or not. The node named by ``--node`` comes first."""
+    try:
+        flags = _flags(words)
+        named = flags.pop("node", "").replace("/", "+")
+        flags.pop("timeout", None)
+        chosen = chosen_elsewhere([each for each in COMMON_SETTINGS if each.key in SETTINGS], flags)
+        config = NetworkConfig(**PLAIN_SETTINGS | {key: chosen.get(key) for key in ("home", "mesh")})  # type: ignore[arg-type]  # checked when they were read
+        doors = (config.home / config.mesh_name / "nodes").glob(f"*/{DOOR}")
+        return sorted(doors, key=lambda door: (door.parent.name != named, door))
+    except ConfigurationError:
+        return []  # ``cli`` reports the error
+
+
+def _flags(words: Sequence[str]) -> dict[str, str]:
+    """Read the flags for home, mesh, configuration file, node and timeout."""
+    flags = {}
+    for at, word in enumerate(words):
+        if word == "--":
+            break
+        name, has_value, value = word.partition("=")
+        if name.removeprefix("--") in (*SETTINGS, "node", "timeout") and name.startswith("--"):
+            flags[name.removeprefix("--")] = value if has_value else "".join(words[at + 1 : at + 2])
+    return flags
+
+
+class _Answers(Iterator[list[Any]]):
+    """Iterates over the objects that a node sends."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self.connection = connection
+        self._unpacker = new_unpacker()
+
+    def __next__(self) -> list[Any]:
+        while True:
+            for answer in self._unpacker:
+                return list(answer)
+            data = b""
+            with contextlib.suppress(ConnectionError):  # a killed node ends the connection in either way
+                data = self.connection.recv(READ_BYTES)
+            if not data:
+                raise StopIteration
+            self._unpacker.feed(data)
+
+
+def new_unpacker() -> msgpack.Unpacker:
+    return msgpack.Unpacker(max_buffer_size=MAX_MESSAGE_BYTES)
+
+
+def _ask(answers: _Answers, words: Sequence[str]) -> int:
+    """Let the node execute the command. Returns the exit code, or ``ELSEWHERE``. Raises ``_NotUnderstood``."""
+    connection = answers.connection
+    for each in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(each) is signal.SIG_DFL:
+            signal.signal(each, signal.default_int_handler)
+    variables = {name: value for name, value in os.environ.items() if name.startswith("ZMESH_")}
+    line = ["run", [os.fsencode(word) for word in words], variables, str(Path.cwd())]
+    _say(connection, line)
+    for number, (kind, *contents) in enumerate(answers):
+        if kind == "end" and contents[0] == ExitCode.USAGE and not number:
+            raise _NotUnderstood(contents[1])
+        if kind == "input":
+            _say(connection, ["input", sys.stdin.buffer.read()])
+        elif kind == "file":
+            _say(connection, ["input", read_input(os.fsdecode(contents[0]))])
+        elif kind == "begin":
+            return _print_answers(answers, *contents)
+        elif kind == "end":
+            return _end(*contents)
+        else:
+            return ELSEWHERE
+    raise NodeHasEnded(ENDED)
+
+
+def _say(connection: socket.socket, message: list[Any]) -> None:
+    try:
+        connection.sendall(msgpack.packb(message, unicode_errors="surrogateescape"))
+    except ConnectionError as error:
+        raise NodeHasEnded(ENDED) from error
+
+
+ENDED: Final = (
+    "the node of this machine that ran this command has stopped: the command may or may not have taken effect"
+)
+
+
+def _print_answers(answers: _Answers, as_json: bool, is_endless: bool) -> int:
+    console = Console(sys.stdout, as_json=as_json, lost=output_lost)
+    try:
+        for kind, *contents in answers:
+            if kind == "end":
+                return _end(*contents)
+            console.report(msgspec.convert(contents[0], Report))
+    except KeyboardInterrupt:
+        if is_endless:
+            return ExitCode.OK  # an endless command is ended by an interruption
+        raise
+    raise NodeHasEnded(ENDED)
+
+
+def _end(code: int, error: str) -> int:
+    if error:
+        complain(*f"zmesh: {error}".split("\n"))
+    return code
+
+
+if __name__ == "__main__":
+    sys.exit(main())

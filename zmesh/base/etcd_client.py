@@ -1,0 +1,747 @@
+"""A client of etcd 3 over its JSON gateway, for strong keys (``zmesh/state/strong/etcd_store.py``) and for discovery.
+
+The file has the requests to the members of a cluster, the meaning of their errors, and etcd's messages.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from contextlib import aclosing, suppress
+from functools import partial
+from io import BytesIO
+from math import ceil
+from typing import Final, TypeVar
+
+import aiohttp
+import msgspec
+from aiohttp.abc import ResolveResult
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.config import EtcdAddress
+from zmesh.base.process.loop import LoopThread, outcome
+from zmesh.base.process.portability import keep_alive
+from zmesh.base.process.threads import look_up
+from zmesh.errors import (
+    ConfigurationError,
+    LeaseGone,
+    MessageTooLarge,
+    MinorityPartition,
+    NetworkError,
+    PeerError,
+    Refused,
+    UsageError,
+)
+
+# -- requests to the members of the cluster ----------------------------------------------------------------------------
+
+T = TypeVar("T")
+Reasons = dict[str, "MemberUnavailable"]  # by endpoint: why the member was unusable at the last attempt
+
+ATTEMPT_S: Final = 1.0  # for an answer, before the next member is asked; doubled when no member has answered
+LOGIN_S: Final = 30.0  # for a password check, which can take long on a busy machine
+RETRY: Final = Backoff(0.02, 0.5)  # before the next round, if no member has answered
+QUIET_S: Final = 3.0  # without data on a stream, before its member is checked
+MAX_REQUESTS: Final = 256  # at the same time, each on its own connection; further ones wait
+ELECTION_S: Final = 3.0  # without a leader, before requests fail: most elections are shorter
+FORGET_S: Final = 30.0  # without requests, after which the time without a leader is measured anew
+RENEWED_AT_ONCE: Final = 16  # leases in one request: they fit into the 512 bytes that etcd reads first
+# A watch sends nothing. Without these probes, a firewall may forget its connection, and it would wait for ever.
+PROBES: Final = {"idle_s": 10, "interval_s": 5, "probes": 3}
+NEVER: Final = float("-inf")
+OK: Final = 200
+CANCELLED: Final = 1  # in gRPC
+DELETED: Final = "DELETE"  # the type of an event
+FAILURE: Final = b'{"error":'
+HEADERS: Final = {"Grpc-Metadata-hasleader": "true"}
+
+
+def _probe(response: aiohttp.ClientResponse) -> None:
+    """Let the system find out when the connection of a silent stream is gone."""
+    transport = response.connection.transport if response.connection is not None else None
+    if transport is not None and (connection := transport.get_extra_info("socket")) is not None:
+        keep_alive(connection, **PROBES)
+
+
+def _said(reasons: Reasons) -> str:
+    return "; ".join(map(str, reasons.values())) or "its members do not answer"
+
+
+class Gateway:
+    """Sends requests to the members of a cluster in turn, until one answers or the time is over.
+
+    The header ``hasleader`` makes a member without a leader fail at once, because another member may have one.
+    """
+
+    def __init__(
+        self, address: EtcdAddress, clock: Callable[[], float], if_silent: str = "", least_wait_s: float = 0.0
+    ) -> None:
+        """``if_silent`` is appended to the errors of requests that may have taken effect."""
+        self._if_silent, self._least_wait_s = if_silent, least_wait_s
+        self._address, self._clock, self._thread = address, clock, LoopThread(asyncio.get_running_loop())
+        self._turn = 0
+        self.is_failing = False  # whether a request has failed at a member, and none was answered since
+        self.token: str | None = None  # "": the cluster has no users
+        self._logins: dict[str, asyncio.Task[None]] = {}  # running logins, by the member that checks the password
+        self._leaderless_since = self._leaderless_at = NEVER  # when a member first and last reported this
+        self.session: aiohttp.ClientSession | None = None
+        self._heard_at: dict[str, float] = {}
+        self._streams: dict[aiohttp.StreamReader, None] = {}
+        self._slots = asyncio.Semaphore(MAX_REQUESTS)
+        self._error: NetworkError | None = None
+
+    # -- the present member --------------------------------------------------------------------------------------------
+
+    @property
+    def endpoint(self) -> str:
+        """The member to ask now. Raises the error of ``close``."""
+        self._check_open()
+        return self._address.endpoints[self._turn % len(self._address.endpoints)]
+
+    @property
+    def _attempt_s(self) -> float:
+        return max(ATTEMPT_S, self._least_wait_s)
+
+    def give_up(self, endpoint: str) -> None:
+        """Switch to the next member, unless another request has already done so."""
+        self.is_failing = True
+        if endpoint == self._address.endpoints[self._turn % len(self._address.endpoints)]:
+            self._turn += 1
+
+    # -- requests ------------------------------------------------------------------------------------------------------
+
+    async def ask(self, path: str, question: msgspec.Struct, kind: type[T], timeout_s: float) -> T:
+        """Send a request, and return the answer of any member. Raises ``MinorityPartition`` if none answers in time.
+
+        Raises ``LeaseGone``, and other kinds of ``NetworkError`` for requests that every member refuses.
+        """
+        return decode(await self.ask_for_bytes(path, encode(question), timeout_s), kind)
+
+    async def ask_for_bytes(self, path: str, question: bytes, timeout_s: float) -> bytes:
+        """Like ``ask``, with JSON for the question and the answer."""
+        self._check_open()
+        reasons: Reasons = {}
+        try:
+            async with asyncio.timeout(timeout_s), self._slots:
+                return await self._ask_all(path, question, min(self._attempt_s, timeout_s / 2), reasons)
+        except TimeoutError:
+            self.is_failing = True
+            raise MinorityPartition(f"etcd did not answer in time: {_said(reasons)}{self._if_silent}") from None
+
+    async def _ask_all(self, path: str, question: bytes, attempt_s: float, reasons: Reasons) -> bytes:
+        attempts, rounds, patience = 0, 1, Backoff(attempt_s)
+        while True:
+            endpoint = self.endpoint
+            attempts += 1
+            try:
+                return await self._ask_one(endpoint, path, question, patience.pause_s(rounds))
+            except LeaseGone:
+                raise LeaseGone(is_repeated=attempts > 1) from None
+            except MemberUnavailable as error:
+                reasons[endpoint] = error
+            self.give_up(endpoint)
+            if attempts % len(self._address.endpoints) == 0:
+                self.check_usable(reasons)
+                self._check_leader(reasons)
+                await asyncio.sleep(RETRY.pause_s(rounds))
+                rounds += 1
+
+    def check_usable(self, reasons: Reasons) -> None:
+        """Raise the caller's error if no member can be used until somebody repairs something."""
+        unusable = [reason.error for reason in reasons.values() if isinstance(reason, MemberUnusable)]
+        if len(unusable) == len(self._address.endpoints):
+            raise unusable[0]
+
+    def _check_leader(self, reasons: Reasons) -> None:
+        """Raise ``MinorityPartition`` if the cluster has had no leader for longer than an election."""
+        if not any(isinstance(reason, Leaderless) for reason in reasons.values()):
+            return
+        now = self._clock()
+        if now - self._leaderless_at > FORGET_S:
+            self._leaderless_since = now
+        self._leaderless_at = now
+        if now - self._leaderless_since > max(ELECTION_S, self._least_wait_s):
+            raise MinorityPartition(
+                f"etcd has had no leader for a long time: start its missing members ({_said(reasons)}){self._if_silent}"
+            )
+
+    async def _ask_one(self, endpoint: str, path: str, question: bytes, timeout_s: float) -> bytes:
+        token = self.token
+        try:
+            async with asyncio.timeout(timeout_s):
+                token = await self._token_from(endpoint)
+                async with await self._post(endpoint, path, question, token) as response:
+                    data = await response.read()
+        except (TimeoutError, aiohttp.ClientError, OSError) as error:
+            raise _lost(endpoint, error) from None
+        self._heard_at[endpoint] = self._clock()
+        last = data.rstrip().rpartition(b"\n")[2]  # a stream of requests has several lines and status 200
+        if response.status != OK or last.startswith(FAILURE):
+            raise self._noted(failure_of(endpoint, last), token)
+        self._leaderless_at, self.is_failing = NEVER, False
+        return data
+
+    async def _post(self, endpoint: str, path: str, question: bytes, token: str) -> aiohttp.ClientResponse:
+        headers = HEADERS | {"Authorization": token} if token else HEADERS
+        return await self._open().post(endpoint + path, data=BytesIO(question), headers=headers)  # can be large
+
+    def _open(self) -> aiohttp.ClientSession:
+        self._check_open()
+        if self.session is None:
+            self.session = open_session(self._address.endpoints[0])
+        return self.session
+
+    # -- users ---------------------------------------------------------------------------------------------------------
+
+    async def _token_from(self, endpoint: str) -> str:
+        """Return the token for a request, and log in first if there is none.
+
+        etcd takes long to check a password. Therefore each member gets one login at a time, and a login continues when
+        the request that started it has timed out.
+        """
+        if not self._address.user:
+            return ""
+        while self.token is None:
+            login = self._logins.get(endpoint)
+            if login is None:
+                login = self._logins[endpoint] = asyncio.create_task(self._log_in(endpoint), name="zmesh etcd login")
+                login.add_done_callback(partial(self._login_ended, endpoint))
+            await outcome(login)
+        return self.token
+
+    async def _log_in(self, endpoint: str) -> None:
+        try:
+            async with asyncio.timeout(LOGIN_S):
+                self.token = await self.authenticate(endpoint)
+        except asyncio.CancelledError:  # by ``close``; the tasks that wait for the login are not cancelled
+            raise aiohttp.ClientConnectionError("closed") from None
+
+    def _login_ended(self, endpoint: str, login: asyncio.Task[None]) -> None:
+        del self._logins[endpoint]
+        if not login.cancelled():
+            login.exception()  # marks the error as seen, since no task may be waiting for it
+
+    async def authenticate(self, endpoint: str) -> str:
+        question = encode(AuthenticateRequest(self._address.user, self._address.password))
+        async with self._open().post(f"{endpoint}/v3/auth/authenticate", data=question, headers=HEADERS) as response:
+            data = await response.read()
+        if response.status == OK:
+            return decode(data, AuthenticateResponse).token
+        failure = failure_of(endpoint, data)
+        if isinstance(failure, NoUsers):
+            return ""
+        raise failure
+
+    def forget_token(self) -> None:
+        """Make the next request log in again."""
+        self.token = None
+
+    def _noted(self, failure: Exception, token: str) -> Exception:
+        """If the token has expired, let the next attempt log in again."""
+        if isinstance(failure, TokenRefused) and self._address.user:
+            if token == self.token:  # else there is another one already
+                self.forget_token()
+            return MemberUnavailable(str(failure))
+        return failure
+
+    # -- leases --------------------------------------------------------------------------------------------------------
+
+    async def grant_lease(self, ttl_s: float, timeout_s: float) -> LeaseGrantResponse:
+        """Create a lease. etcd counts in whole seconds, and may grant more than requested.
+
+        If the request takes effect twice, the second lease expires by itself.
+        """
+        return await self.ask("/v3/lease/grant", LeaseGrantRequest(ceil(ttl_s)), LeaseGrantResponse, timeout_s)
+
+    async def renew_leases(self, leases: Sequence[int], timeout_s: float) -> list[int]:
+        """Renew leases. Returns those that still exist: etcd has said of each of the others that it has ended.
+
+        Go's HTTP server drops the unread rest of a request once it begins to answer. So the requests are short, and
+        those leases are asked for again that an answer leaves out.
+        """
+        deadline, ttls_s = self._clock() + timeout_s, dict[int, int]()
+        for at_once in (RENEWED_AT_ONCE, 1):
+            unknown = [lease for lease in leases if lease not in ttls_s]
+            parts = [unknown[at : at + at_once] for at in range(0, len(unknown), at_once)]
+            asked = (self._renew(part, deadline - self._clock()) for part in parts)
+            for answer in await asyncio.gather(*asked, return_exceptions=True):
+                if isinstance(answer, BaseException):
+                    raise answer
+                ttls_s |= answer
+        if any(lease not in ttls_s for lease in leases):
+            raise MinorityPartition("etcd has left a lease out of its answer to a renewal: check proxies before it")
+        return [lease for lease in leases if ttls_s[lease] > 0]
+
+    async def _renew(self, leases: Sequence[int], timeout_s: float) -> dict[int, int]:
+        question = b"\n".join(encode(LeaseRequest(lease)) for lease in leases)
+        said = await self.ask_for_bytes("/v3/lease/keepalive", question, timeout_s)
+        answers = [decode(line, LeaseKeepAliveLine).result for line in said.splitlines() if line.strip()]
+        return {answer.ID: answer.TTL for answer in answers}
+
+    async def revoke_lease(self, lease: int, timeout_s: float) -> None:
+        """End a lease, which may have expired already. etcd deletes its keys."""
+        with suppress(LeaseGone):
+            await self.ask("/v3/lease/revoke", LeaseRequest(lease), ResponseHeader, timeout_s)
+
+    # -- streams -------------------------------------------------------------------------------------------------------
+
+    async def stream(self, endpoint: str, path: str, question: msgspec.Struct) -> AsyncGenerator[bytes, None]:
+        """Yield the lines of a member's stream. Raises ``MemberUnavailable`` when the stream breaks or ends."""
+        rest, response = b"", None
+        try:
+            async with asyncio.timeout(self._attempt_s):
+                token = await self._token_from(endpoint)
+                response = await self._post(endpoint, path, encode(question), token)
+            async with response:
+                if response.status != OK:
+                    raise self._noted(failure_of(endpoint, await response.read()), token)
+                self._streams[response.content] = None
+                _probe(response)
+                while data := await self._more(endpoint, response.content):
+                    *lines, rest = (rest + data).split(b"\n")
+                    for line in lines:
+                        yield line
+        except (TimeoutError, aiohttp.ClientError, OSError) as error:
+            raise _lost(endpoint, error) from None
+        finally:
+            if response is not None:
+                self._streams.pop(response.content, None)
+        raise MemberUnavailable(f"{endpoint} has ended a stream")
+
+    async def changes(self, endpoint: str, create: WatchCreateRequest) -> AsyncGenerator[WatchResponse, None]:
+        """Watch a range of keys. Raises ``RevisionGone`` if the first wanted revision is no longer stored.
+
+        Also raises ``Refused`` if the token has expired: try once more after ``forget_token``.
+        """
+        async with aclosing(self.stream(endpoint, "/v3/watch", WatchRequest(create))) as lines:
+            async for line in lines:
+                news = decode(line, WatchLine)
+                if news.result is None:
+                    raise refusal_of(endpoint, news.error or EtcdFailure(message="nothing"))
+                if news.result.compact_revision:
+                    raise RevisionGone("etcd does not keep those changes any more")
+                if news.result.canceled:
+                    raise refusal_of(endpoint, EtcdFailure(code=CANCELLED, message=news.result.cancel_reason))
+                yield news.result
+
+    async def _more(self, endpoint: str, content: aiohttp.StreamReader) -> bytes:
+        while True:
+            try:
+                async with asyncio.timeout(QUIET_S):
+                    return await content.readany()
+            except TimeoutError:
+                await self._check(endpoint)
+
+    async def _check(self, endpoint: str) -> None:
+        """Raise ``MemberUnavailable`` unless the member answered recently, or answers now."""
+        if self._clock() - self._heard_at.get(endpoint, 0.0) <= QUIET_S:
+            return
+        try:
+            await self._ask_one(endpoint, "/v3/kv/range", encode(RangeRequest(b"\0", keys_only=True)), self._attempt_s)
+        except NetworkError:
+            return  # a refusal shows that the member is alive
+
+    # -- closing -------------------------------------------------------------------------------------------------------
+
+    def _check_open(self) -> None:
+        self._thread.check()
+        if self._error is not None:
+            raise type(self._error)(*self._error.args)
+
+    async def close(self, error: NetworkError) -> None:
+        """Raise this error in all waiting and all future calls."""
+        self._error = error
+        for content in self._streams:  # aiohttp closes their connections, but would leave the readers waiting
+            content.set_exception(aiohttp.ClientConnectionError("closed"))
+        logins = list(self._logins.values())
+        for login in logins:
+            login.cancel()
+        await asyncio.gather(*logins, return_exceptions=True)
+        if self.session is not None:
+            await self.session.close()
+
+
+# -- errors ------------------------------------------------------------------------------------------------------------
+
+# gRPC codes of failures that are temporary, or may not happen on another member: cancelled, unknown, deadline exceeded,
+# resource exhausted, internal, unavailable.
+PASSING: Final = frozenset((1, 2, 4, 8, 13, 14))
+
+ASK_LESS: Final = "write less at once, or raise etcd's --max-request-bytes"
+RIGHT_USER: Final = "give all nodes etcd's present user and password, as in etcd://USER:PASSWORD@HOST"
+
+# Requests that every member refuses. The key is the beginning of etcd's message; the value has the caller's error and
+# advice.
+REFUSALS: Final[Mapping[str, tuple[type[NetworkError], str]]] = {
+    "request is too large": (MessageTooLarge, ASK_LESS),
+    "grpc: received message larger than max": (MessageTooLarge, ASK_LESS),
+    "too many operations in txn request": (UsageError, "make several transactions, or raise etcd's --max-txn-ops"),
+    "duplicate key given in txn request": (UsageError, "write each key once in a transaction"),
+    "permission denied": (
+        Refused,
+        "give its user's role access with 'etcdctl role grant-permission ROLE readwrite --prefix zmesh/'",
+    ),
+    "authentication failed, invalid user ID or password": (Refused, RIGHT_USER),
+    "user name not found": (Refused, RIGHT_USER),
+    "mvcc: database space exceeded": (
+        PeerError,
+        'etcd is full: run etcdctl compact, defrag and alarm disarm (docs/operate.md, "Strong keys in an etcd")',
+    ),
+    "corrupt cluster": (PeerError, "etcd's members hold different data: restore those that 'etcdctl alarm list' names"),
+}
+TOKEN: Final = ("invalid auth token", "revision of auth store is old", "user name is empty")
+
+
+class MemberUnavailable(Exception):
+    """A member did not answer. It may have carried out the request. Ask another member."""
+
+
+class Leaderless(MemberUnavailable):
+    """A member knows no leader: there is an election, or most members are down."""
+
+
+class MemberUnusable(MemberUnavailable):
+    """A member is unusable until somebody repairs it. If this is true of all members, the caller gets ``error``."""
+
+    def __init__(self, error: NetworkError) -> None:
+        super().__init__(str(error))
+        self.error = error
+
+
+class TokenRefused(Refused):
+    """etcd rejected the token."""
+
+
+class RevisionGone(PeerError):
+    """etcd no longer stores that revision."""
+
+
+class NoUsers(PeerError):
+    """The cluster has no users, and issues no tokens."""
+
+
+KINDS: Final[Mapping[str, Callable[[str], Exception]]] = {
+    "requested lease not found": lambda _: LeaseGone(),
+    "mvcc: required revision has been compacted": RevisionGone,
+    "authentication is not enabled": NoUsers,
+    "no leader": Leaderless,
+}
+
+
+def failure_of(endpoint: str, data: bytes) -> Exception:
+    """The error for an answer with a status other than 200."""
+    try:
+        return refusal_of(endpoint, failure_in(data))
+    except PeerError:  # the answer came from a proxy or another server
+        text = data[:MAX_SHOWN].decode(errors="replace").strip()
+    if "HTTP request to an HTTPS server" in text:
+        return MemberUnusable(ConfigurationError(f"{endpoint} speaks TLS: write etcds:// in place of etcd://"))
+    if text == "404 page not found":  # the text of Go's HTTP servers
+        advice = "zmesh needs etcd 3.4 or newer, with --enable-grpc-gateway"
+        return MemberUnusable(ConfigurationError(f"{endpoint} has no JSON gateway: {advice}"))
+    return MemberUnavailable(f"{endpoint} says: {text}")
+
+
+def failure_in(data: bytes) -> EtcdFailure:
+    """Read the failure from an answer. In answers to a stream of requests it is one level deeper.
+
+    Raises ``PeerError``.
+    """
+    said = decode(data, Failed)
+    return said.error if isinstance(said.error, EtcdFailure) else decode(data, EtcdFailure)
+
+
+def refusal_of(endpoint: str, failure: EtcdFailure) -> Exception:
+    """The error for the caller, or ``MemberUnavailable`` if another member may answer."""
+    text = failure.message.rpartition("etcdserver: ")[2]
+    said = f"{endpoint} says: {text}"
+    for beginning, (kind, advice) in REFUSALS.items():
+        if text.startswith(beginning):
+            return kind(f"{said}: {advice}")
+    if text in TOKEN:
+        return TokenRefused(f"{said}: {RIGHT_USER}")
+    if text in KINDS:
+        return KINDS[text](said)
+    return MemberUnavailable(said) if (failure.grpc_code or failure.code) in PASSING else PeerError(said)
+
+
+class _NameResolver(aiohttp.ThreadedResolver):
+    """Also works when Python has closed the thread pools: a node that leaves at exit still removes its entries."""
+
+    async def resolve(self, host: str, port: int = 0, family: int = socket.AF_INET) -> list[ResolveResult]:
+        try:
+            return await super().resolve(host, port, socket.AddressFamily(family))
+        except RuntimeError:
+            found = await look_up(host, port, family=family, type=socket.SOCK_STREAM)
+        return [
+            ResolveResult(hostname=host, host=place[0], port=port, family=kind, proto=proto, flags=0)
+            for kind, _, proto, _, place in found
+        ]
+
+
+def open_session(url: str) -> aiohttp.ClientSession:
+    """Create an HTTP session for this server. Its only limits are those of the caller."""
+    tls = tls_context() if url.startswith("https:") else True
+    connector = aiohttp.TCPConnector(limit=0, ssl=tls, resolver=_NameResolver())
+    return aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=None))
+
+
+def tls_context() -> ssl.SSLContext:
+    """A new context, since aiohttp's own has the certificate authorities from the time of its import.
+
+    From Python 3.13 on, the default also demands extensions that a plain ``openssl req -x509`` leaves out. The servers'
+    own clients do not, and neither does this one. Signatures, periods and names are checked all the same.
+    """
+    context = ssl.create_default_context()
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
+
+
+def distrust(url: str, error: aiohttp.ClientConnectorCertificateError) -> Refused:
+    """The error for an untrusted server certificate, with advice."""
+    reason = getattr(error.certificate_error, "verify_message", error.certificate_error)
+    advice = "name the authority that signed it in SSL_CERT_FILE, and the server as the certificate does"
+    return Refused(f"{url} has a certificate that this machine does not trust ({reason}): {advice}")
+
+
+def _lost(endpoint: str, error: Exception) -> MemberUnavailable:
+    if isinstance(error, aiohttp.ClientConnectorCertificateError):
+        return MemberUnusable(distrust(endpoint, error))
+    if isinstance(error, ssl.SSLError) or isinstance(error.__cause__, ssl.SSLError):
+        advice = "does it run without TLS (etcd://), or does it require client certificates (zmesh has none)?"
+        return MemberUnusable(Refused(f"the TLS handshake with {endpoint} failed ({error}): {advice}"))
+    if isinstance(error, aiohttp.ServerDisconnectedError) or isinstance(error.__cause__, ConnectionResetError):
+        return MemberUnavailable(
+            f"{endpoint} closed the connection: write etcds:// if it speaks TLS, and etcd:// if not"
+        )
+    return MemberUnavailable(
+        f"{endpoint} does not answer" if isinstance(error, TimeoutError) else f"{endpoint}: {error}"
+    )
+
+
+# -- etcd's messages ---------------------------------------------------------------------------------------------------
+#
+# Names and fields are those of etcd (api/etcdserverpb/rpc.proto), as far as they are used here. Bytes are sent as
+# base64 and numbers as text; msgspec converts both. etcd reads a missing number as 0, but a comparison with a missing
+# operand compares with nothing. Therefore operands are None or sent, even if they are 0.
+
+MAX_SHOWN: Final = 200
+
+
+def encode(question: msgspec.Struct) -> bytes:
+    return msgspec.json.encode(question)
+
+
+def end_of(prefix: bytes) -> bytes:
+    """The first key after all keys that begin with ``prefix``. In UTF-8 the last byte is never 0xFF."""
+    return prefix[:-1] + bytes((prefix[-1] + 1,))
+
+
+def decode(data: bytes, kind: type[T]) -> T:
+    """Decode an answer. Raises ``PeerError`` if it is not from etcd."""
+    try:
+        return msgspec.json.decode(data, type=kind, strict=False)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise PeerError(f"this is not an answer from etcd: {data[:MAX_SHOWN]!r} ({error})") from None
+
+
+class _Request(msgspec.Struct, omit_defaults=True):
+    """Omits fields that are 0, false or empty."""
+
+
+class _Response(msgspec.Struct):
+    """Has a default for each field, because etcd omits fields that are 0, false or empty."""
+
+
+class EtcdCompare(_Request):
+    """A condition on a key, with one of the operands."""
+
+    key: bytes
+    target: str
+    result: str
+    value: bytes | None = None
+    version: int | None = None
+    create_revision: int | None = None
+    mod_revision: int | None = None
+    lease: int | None = None
+
+
+class RangeRequest(_Request):
+    """One key, or the keys from ``key`` up to, but not including, ``range_end``."""
+
+    key: bytes
+    range_end: bytes = b""
+    limit: int = 0
+    revision: int = 0  # 0: the latest
+    keys_only: bool = False
+
+
+class PutRequest(_Request):
+    key: bytes
+    value: bytes
+    lease: int = 0
+    prev_kv: bool = False
+
+
+class DeleteRangeRequest(_Request):
+    key: bytes
+    prev_kv: bool = False
+
+
+class RequestOp(_Request):
+    """One operation of a transaction."""
+
+    request_range: RangeRequest | None = None
+    request_put: PutRequest | None = None
+    request_delete_range: DeleteRangeRequest | None = None
+    request_txn: TxnRequest | None = None
+
+
+class TxnRequest(_Request):
+    """Execute ``success`` if all conditions in ``compare`` hold, otherwise ``failure``."""
+
+    compare: list[EtcdCompare] = []  # msgspec copies the default for each object
+    success: list[RequestOp] = []  # the same
+    failure: list[RequestOp] = []  # the same
+
+
+class ResponseHeader(_Response):
+    revision: int = 0
+
+
+class EtcdKeyValue(_Response):
+    key: bytes = b""
+    value: bytes = b""
+    create_revision: int = 0
+    mod_revision: int = 0
+    version: int = 0
+    lease: int = 0
+
+
+class RangeResponse(_Response):
+    header: ResponseHeader = msgspec.field(default_factory=ResponseHeader)
+    kvs: list[EtcdKeyValue] = []  # msgspec copies it for each object
+    more: bool = False
+
+
+class PutResponse(_Response):
+    prev_kv: EtcdKeyValue | None = None
+
+
+class DeleteRangeResponse(_Response):
+    prev_kvs: list[EtcdKeyValue] = []  # msgspec copies it for each object
+
+
+class ResponseOp(_Response):
+    """The answer to a ``RequestOp`` of the same kind."""
+
+    response_range: RangeResponse | None = None
+    response_put: PutResponse | None = None
+    response_delete_range: DeleteRangeResponse | None = None
+    response_txn: TxnResponse | None = None
+
+
+class TxnResponse(_Response):
+    """The answers to the operations of the executed branch."""
+
+    header: ResponseHeader = msgspec.field(default_factory=ResponseHeader)
+    succeeded: bool = False
+    responses: list[ResponseOp] = []  # msgspec copies it for each object
+
+
+class LeaseGrantRequest(_Request):
+    """Request a lease of at least ``TTL`` seconds."""
+
+    TTL: int
+
+
+class LeaseGrantResponse(_Response):
+    ID: int
+    TTL: int
+
+
+class LeaseRequest(_Request):
+    """Revoke, renew or query a lease: the three requests have the same fields."""
+
+    ID: int
+
+
+class LeaseKeepAliveLine(_Response):
+    """One line of the answer to renewals. If there is no ``TTL``, the lease has expired."""
+
+    result: LeaseTimeToLive
+
+
+class LeaseTimeToLive(_Response):
+    """The remaining seconds of a lease: 0 or less if it has expired."""
+
+    ID: int = 0
+    TTL: int = 0
+
+
+class WatchCreateRequest(_Request):
+    """Send every change since a revision, and the present revision from time to time if there are no changes."""
+
+    key: bytes
+    range_end: bytes = b""
+    start_revision: int = 0
+    progress_notify: bool = True
+
+
+class WatchRequest(_Request):
+    create_request: WatchCreateRequest
+
+
+class EtcdEvent(_Response):
+    """A key was written, or deleted if ``type`` is "DELETE"."""
+
+    kv: EtcdKeyValue
+    type: str = "PUT"
+
+
+class WatchResponse(_Response):
+    """The changes of whole revisions.
+
+    A ``compact_revision`` means that older changes are gone, and the watch has ended.
+    """
+
+    header: ResponseHeader = msgspec.field(default_factory=ResponseHeader)
+    created: bool = False
+    canceled: bool = False
+    compact_revision: int = 0
+    cancel_reason: str = ""
+    events: list[EtcdEvent] = []  # msgspec copies it for each object
+
+
+class EtcdFailure(_Response):
+    """An error. ``code`` is that of gRPC: 2 (unknown) if the answer did not come from etcd."""
+
+    code: int = 2
+    message: str = ""
+    grpc_code: int = 0  # replaces ``code`` in a stream
+
+
+class Failed(_Response):
+    """An error answer. ``error`` is a text, or the whole failure in the answer to a stream of requests."""
+
+    error: EtcdFailure | str = ""
+
+
+class WatchLine(_Response):
+    result: WatchResponse | None = None
+    error: EtcdFailure | None = None
+
+
+class AuthenticateRequest(_Request):
+    """Log in with a user's name and password."""
+
+    name: str
+    password: str
+
+
+class AuthenticateResponse(_Response):
+    """The token to send along with each request."""
+
+    token: str

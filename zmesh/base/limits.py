@@ -1,0 +1,77 @@
+"""Limits of the data plane, each with its reason. Both ends enforce them; a change needs a new wire version."""
+
+from __future__ import annotations
+
+from typing import Final
+
+__all__ = [
+    "ANSWERS_IN_FRAME",
+    "ATTACHMENT_BYTES",
+    "FRAME_BYTES",
+    "GROUP_NAME_BYTES",
+    "INITIAL_CREDIT_BYTES",
+    "INLINE_BYTES",
+    "LAST_CHUNK_BYTES",
+    "MAX_NUMBER",
+    "MAX_PART_BYTES",
+    "MAX_PROGRESS_CHARS",
+    "MAX_TOPIC_BYTES",
+    "MAX_TRACE_CHARS",
+    "MAX_TRACE_HEADERS",
+    "MAX_TTL_MS",
+    "MESSAGE_ID_BYTES",
+    "RECORD_OVERHEAD_BYTES",
+    "RESERVE_BYTES",
+    "WIRE_VERSION",
+]
+
+KIB: Final = 1024
+MIB: Final = 1024 * KIB
+
+WIRE_VERSION: Final = 1
+
+# A frame is sent when it reaches this size: 800 small messages, under 1 ms of the receiver's loop. A link lets its
+# frames grow in a burst of larger messages.
+FRAME_BYTES: Final = 64 * KIB
+
+# Answers are sent after this many, so that requester and responder work in parallel instead of taking turns. With 1,000
+# requests in flight, 128 answers a frame gave 85 % of the requests a second, 64 gave 60 %, full frames of 64 KiB 85 %.
+ANSWERS_IN_FRAME: Final = 256
+
+# A payload up to this size is copied into its frame. A larger one is sent as its own part, which saves two copies.
+INLINE_BYTES: Final = 16 * KIB
+
+# A longer payload is split into chunks of this size, so that other messages get a turn.
+ATTACHMENT_BYTES: Final = MIB
+
+# The last or only chunk takes a small rest with it. Arrays and blocks often have whole MiB, and then get a header.
+LAST_CHUNK_BYTES: Final = ATTACHMENT_BYTES + INLINE_BYTES
+
+# ZMQ_MAXMSGSIZE: a chunk, or a frame that its last payload overfilled, and some slack.
+MAX_PART_BYTES: Final = MIB + 256 * KIB
+
+# How much a sender may send before it receives its first credit.
+INITIAL_CREDIT_BYTES: Final = MIB
+
+# How far messages of HIGH and CRITICAL priority may exceed a credit that other messages have used up.
+RESERVE_BYTES: Final = 256 * KIB
+
+# A payload's header and a correlation. This limits a frame of ``FRAME_BYTES`` to 4,096 records.
+RECORD_OVERHEAD_BYTES: Final = 16
+
+MAX_PROGRESS_CHARS: Final = 1024  # a line for the waiting requester, not an answer
+
+MAX_TRACE_HEADERS: Final = 4  # of a message: traceparent, tracestate, baggage, and one of another propagator
+MAX_TRACE_CHARS: Final = 8192  # of a header with its name: as much as W3C's baggage may need
+
+GROUP_NAME_BYTES: Final = 200
+MESSAGE_ID_BYTES: Final = 200  # of an id that a user chose
+MAX_TOPIC_BYTES: Final = GROUP_NAME_BYTES + 2  # "g", the name, NUL
+
+# Record numbers, byte offsets, incarnations: signed 64-bit, so that the sum of two always fits into MessagePack.
+MAX_NUMBER: Final = (1 << 63) - 1
+MAX_TTL_MS: Final = (1 << 32) - 1  # 49 days
+
+
+MAX_MEMBERSHIP_BYTES: Final = 32 * 1024 * 1024  # a view of 16,384 members with certificates of 1 KiB each; members only
+MAX_INTRODUCTION_BYTES: Final = 16 * 1024  # from strangers: a certificate chain of 4 KiB, 16 hosts, and room to grow

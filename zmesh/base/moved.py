@@ -1,0 +1,60 @@
+"""Where earlier releases defined public names. A pickle names that module, so it must still be found.
+
+A former module is an empty one that looks names up where they are today. It is put into ``sys.modules``, because
+Python asks no finder for ``a.b`` once ``a`` has turned from a package into a file.
+"""
+
+import sys
+from collections.abc import Callable
+from importlib import import_module
+from types import ModuleType
+
+# By the module that has their names today: the former modules. Those below it are given by the rest of their name.
+FORMER_MODULES = {
+    "zmesh": "agent blocking blocking.client blocking.remotes config coordinator.coordinator "
+    "coordinator.dial_check coordinator.keyed_runner coordinator.pairing core core.life core.life.ledger "
+    "core.strong core.strong.results durable durable.once durable.stored functions.calls "
+    "functions.marking health incidents info listing loop maintenance messaging.delivery_status "
+    "messaging.durable.messages messaging.groups.retentions messaging.handlers messaging.requester "
+    "messaging.requests messaging.routing messaging.streams messaging.why model network options ports "
+    "process process.loop receipt retention routing runtime runtime.agents runtime.agents.deadlines "
+    "runtime.agents.handlers runtime.counters state.kinds state.stored state.strong.status "
+    "state.versioned statistics storage storage.files stream why wire wire.data wire.exchange",
+    "zmesh.messaging.durable.tables": "zmesh.storage.inbox zmesh.storage.messages",
+    "zmesh.patterns": "binary_star.sockets black_box.sockets clone.sockets clone.wire espresso.sockets "
+    "freelance.sockets gap_detection.sockets gap_detection.wire ironhouse.certificate ironhouse.door "
+    "last_value.sockets lazy_pirate.sockets majordomo.sockets paranoid_pirate.sockets "
+    "suicidal_snail.machine suicidal_snail.sockets titanic.sockets transfer.client transfer.sockets "
+    "workers workers.dispatcher workers.worker",
+    "zmesh.security": "access administration audit audit_check authority certificates encrypt identity "
+    "inventory invitation keys naming nodes notary pairing policy.changes policy.file policy.order "
+    "policy_file policy_order policy_sentences reach rulings sealing seals tls_certificates verifier "
+    "zmesh.core.membership zmesh.core.membership.messages zmesh.core.rulings zmesh.core.trust "
+    "zmesh.core.trust.certificate",
+    "zmesh.testing": "checkers clocks coroutines delays disk faults holding host process randomness shrink "
+    "streams trial",
+    "zmesh.testing.histories": "calls causality isolation linearizability models operation recording verdict",
+}
+
+
+def former_names(module: str, home: str, only: str = "") -> Callable[[str], object]:
+    """The ``__getattr__`` by which a module finds its former names in their new home.
+
+    A package that has taken the name of a former module lists them in ``only``: it is asked for its submodules too,
+    while their home is still being imported.
+    """
+
+    def find(name: str) -> object:
+        if name.startswith("__") or (only and name not in only.split()) or not hasattr(import_module(home), name):
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        return getattr(import_module(home), name)
+
+    return find
+
+
+def add_former_modules() -> None:
+    for home, names in FORMER_MODULES.items():
+        for name in names.split():
+            module = ModuleType(name if name.startswith("zmesh.") else f"{home}.{name}")
+            vars(module)["__getattr__"] = former_names(module.__name__, home)
+            sys.modules[module.__name__] = module

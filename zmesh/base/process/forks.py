@@ -1,0 +1,111 @@
+"""Cleans up after a fork: a child process must not keep its parent's node.
+
+``multiprocessing`` forks by default on Linux up to Python 3.13, and the child gets a copy of every file descriptor.
+While the child lived, the node's name and ports would stay taken, and other nodes would not notice that the node has
+died. The child would also handle its parent's signals. Therefore a child replaces the descriptors listed here by
+``/dev/null``, and restores its signal handlers. It does not close the descriptors, because copied objects still use
+their numbers.
+
+Messages sent by copied agents would be lost. Therefore these agents forget their routes, and the next call detects that
+their event loop belongs to the parent (``LoopThread``).
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import stat
+import sys
+import threading
+from typing import Protocol
+from weakref import WeakSet
+
+from zmesh.base.process.portability import is_forked, open_descriptors
+
+MDNS_PORT = 5353
+
+locked_descriptors: set[int] = set()  # of lock files
+direct_descriptors: set[int] = set()  # of Unix sockets and TLS connections to other nodes
+listening_ports: set[int] = set()
+peer_endpoints: set[str] = set()  # "tcp://HOST:PORT" that the node has connected to, without an IPv6 zone
+handled_signals: set[signal.Signals] = set()  # by the event loop
+_held = threading.local()
+
+
+class Sender(Protocol):
+    def forget_routes(self) -> None:
+        """Treat the next message to each destination like the first one."""
+
+
+senders: WeakSet[Sender] = WeakSet()
+
+
+def is_worker() -> bool:
+    """Whether this process was forked, or started by ``multiprocessing``, as the workers of web servers are."""
+    started = sys.modules.get("multiprocessing.process")
+    return (started is not None and started.parent_process() is not None) or is_forked()
+
+
+def _hold_signals() -> None:
+    """Block signals until the child can handle them: a signal that came earlier would be lost."""
+    _held.mask = signal.pthread_sigmask(signal.SIG_BLOCK, handled_signals)
+
+
+def _release_signals() -> None:
+    signal.pthread_sigmask(signal.SIG_SETMASK, _held.mask)
+
+
+def _become_child() -> None:
+    _reset_node_state()
+    _release_signals()
+
+
+def _reset_node_state() -> None:
+    for sender in senders:
+        sender.forget_routes()
+    senders.clear()
+    if handled_signals:
+        signal.set_wakeup_fd(-1)
+        for number in handled_signals:
+            signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
+        handled_signals.clear()
+    if not (locked_descriptors or direct_descriptors or listening_ports or peer_endpoints):
+        return
+    nothing = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
+    for descriptor in locked_descriptors | direct_descriptors | _connections():
+        os.dup2(nothing, descriptor, inheritable=False)
+    os.close(nothing)
+    for kept in (locked_descriptors, direct_descriptors, listening_ports, peer_endpoints):
+        kept.clear()
+
+
+def _connections() -> set[int]:
+    """The descriptors of the node's sockets, found by their addresses, because ZeroMQ does not reveal them."""
+    return set(filter(_is_of_node, open_descriptors()))
+
+
+def _is_of_node(descriptor: int) -> bool:
+    try:
+        if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
+            return False
+        found = socket.socket(fileno=descriptor)
+    except OSError:  # the descriptor that listed the directory is closed by now
+        return False
+    try:
+        if found.family not in (socket.AF_INET, socket.AF_INET6):
+            return False
+        if found.getsockname()[1] in (MDNS_PORT, *listening_ports):  # accepted connections have the listening port too
+            return True
+        return _endpoint(*found.getpeername()) in peer_endpoints
+    except OSError:  # it is not connected
+        return False
+    finally:
+        found.detach()
+
+
+def _endpoint(host: str, port: int, *_: int) -> str:
+    return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
+
+
+os.register_at_fork(before=_hold_signals, after_in_parent=_release_signals, after_in_child=_become_child)

@@ -1,0 +1,237 @@
+"""Runs a program on the fastest installed event loop, and protects work that must be completed."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import os
+import signal
+import sys
+import threading
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from contextlib import ExitStack
+from types import TracebackType
+from typing import Any, ClassVar, Final, TypeVar
+
+from zmesh.base.process.forks import handled_signals
+from zmesh.base.process.startup_watchdog import is_limited, lift_limit, limit_start, starting
+from zmesh.base.process.threads import new_runner
+from zmesh.errors import InternalError, NetworkError, UsageError
+
+__all__ = ["LoopThread", "called_back", "event_loop_name", "finished", "run"]
+
+T = TypeVar("T")
+# modules that do not belong to the user's program
+LIBRARIES: Final = ("zmesh.", "asyncio.", "uvloop.", "concurrent.futures.", "contextlib")
+
+
+def loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
+    try:
+        import uvloop
+    except (ImportError, RuntimeError):  # it is an extra, and cannot be imported after the main thread has ended
+        return None
+    return uvloop.new_event_loop
+
+
+def run(main: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine like ``asyncio.run``, on uvloop if it is installed.
+
+    SIGTERM, with which systemd and containers stop a program, cancels ``main`` as Ctrl-C does, so that nodes can say
+    goodbye. The program then exits with code 143. If the program handles SIGTERM itself, this is left alone.
+    If a network is joining, and is still blocked 5 s after the signal, the process ends at once.
+
+    If an error of zmesh ends ``main``, its traceback shows only the program's own lines.
+
+    Raises ``UsageError`` if an event loop is already running, as in a notebook: write ``await main()`` there.
+    """
+    _check_can_run(main)
+    termination = _Termination()
+    if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+        handled_signals.add(signal.SIGINT)  # asyncio will handle it
+    with ExitStack() as after_threads, new_runner(loop_factory()) as runner:
+        try:
+            return runner.run(termination.watch(main))
+        except asyncio.CancelledError:
+            if termination.has_come:
+                raise SystemExit(128 + signal.SIGTERM) from None
+            raise
+        except InternalError:
+            raise
+        except NetworkError as error:
+            error.__traceback__ = own_lines(error.__traceback__)
+            raise
+        finally:
+            handled_signals.clear()
+            if is_limited():  # the loop now waits for its threads, in which the start may have left a look-up
+                after_threads.callback(lift_limit)
+                after_threads.enter_context(starting())
+
+
+def own_lines(trace: TracebackType | None) -> TracebackType | None:
+    """Remove the frames of libraries: the line that called zmesh says more than the lines inside zmesh."""
+    own = []
+    while trace is not None:
+        if not trace.tb_frame.f_globals.get("__name__", "").startswith(LIBRARIES):
+            own.append(trace)
+        trace = trace.tb_next
+    for frame, following in zip(own, [*own[1:], None], strict=False):  # the list is empty for zmesh's own programs
+        frame.tb_next = following
+    return own[0] if own else None
+
+
+class LoopRuns(UsageError, RuntimeError):
+    """An event loop is already running.
+
+    Also a ``RuntimeError``, which ``asyncio.run`` raises and programs may catch.
+    """
+
+
+def _check_can_run(main: object) -> None:
+    call = f"{getattr(main, '__name__', 'main')}()"
+    if not asyncio.iscoroutine(main):
+        raise UsageError(f"zmesh.run takes a coroutine, not {main!r:.100}: write zmesh.run({call}) for an 'async def'")
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return
+    main.close()  # otherwise Python warns that it was never awaited
+    raise LoopRuns(f"an event loop runs here already, as in a notebook: write 'await {call}', not 'zmesh.run({call})'")
+
+
+class LoopThread:
+    """An event loop and its thread. Objects without locks use it to check that they are called there.
+
+    Create it in that thread. ``ident`` is the thread's ``threading.get_ident()``.
+    """
+
+    __slots__ = ("_loop", "_process", "ident")
+    current_process: ClassVar[object] = object()  # replaced in each forked child
+
+    def __init__(self, loop: asyncio.AbstractEventLoop | None) -> None:
+        """``loop`` is None for an object that was created before the event loop. Then ``check`` does nothing."""
+        self._loop = loop
+        self._process = LoopThread.current_process
+        self.ident = threading.get_ident()
+
+    def check(self) -> None:
+        """Raise ``UsageError`` in another thread, in another event loop of the same thread, and in a forked process."""
+        loop = self._loop
+        if loop is None:
+            return
+        if self._process is not LoopThread.current_process:
+            raise UsageError(
+                "this network belongs to the parent process, and cannot be used after a fork: join a network in this "
+                "process, or make the call in the parent"
+            )
+        if loop.is_running() and threading.get_ident() == self.ident:
+            return
+        if loop.is_running() or asyncio._get_running_loop() is not None:
+            raise UsageError(_elsewhere(loop))
+
+
+def _begin_child() -> None:
+    LoopThread.current_process = object()
+
+
+os.register_at_fork(after_in_child=_begin_child)
+
+
+def _elsewhere(loop: asyncio.AbstractEventLoop) -> str:
+    """Say what to write instead of the present call to zmesh, which is the outermost zmesh frame on the stack."""
+    frame = sys._getframe(2)
+    while frame.f_back is not None and frame.f_back.f_globals.get("__name__", "").startswith("zmesh."):
+        frame = frame.f_back
+    owner = type(frame.f_locals.get("self")).__name__
+    call = f"{(owner.removeprefix('Agent') or owner).lower()}.{frame.f_code.co_name}"  # agent.send, network.retain
+    if not loop.is_running():
+        return f"{call} belongs to an event loop that has ended: join and use a network within one zmesh.run(main())"
+    is_coroutine = frame.f_code.co_flags & inspect.CO_COROUTINE
+    line = f"asyncio.run_coroutine_threadsafe({call}(...), loop).result()"
+    return (
+        f"{call} was called in thread {threading.current_thread().name!r}, and its network runs in the event loop of "
+        f"another. Write {line if is_coroutine else f'loop.call_soon_threadsafe({call}, ...)'}; the loop is what "
+        "asyncio.get_running_loop() returns where the network has joined"
+    )
+
+
+class _Termination:
+    """Cancels the program on SIGTERM, and remembers it."""
+
+    def __init__(self) -> None:
+        self.has_come = False
+
+    async def watch(self, main: Coroutine[Any, Any, T]) -> T:
+        """Run ``main``, and cancel it on SIGTERM."""
+        is_ours = (
+            threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+        )
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        if is_ours and task is not None:
+            handled_signals.add(signal.SIGTERM)
+            loop.add_signal_handler(signal.SIGTERM, self._come, task)
+            signal.signal(signal.SIGTERM, limit_start)  # it runs even if the loop is blocked, which still hears of it
+        return await main
+
+    def _come(self, task: asyncio.Task[Any]) -> None:
+        self.has_come = True
+        task.cancel()
+
+
+def event_loop_name() -> str:
+    """The event loop that ``run`` uses: ``"uvloop"`` or ``"asyncio"``."""
+    return "asyncio" if loop_factory() is None else "uvloop"
+
+
+async def outcome(work: asyncio.Future[T]) -> T:
+    """Wait for work that continues even if the waiting task is cancelled. Returns its result.
+
+    ``asyncio.shield`` is not used: since Python 3.14 it logs errors that occur after the cancellation, although other
+    tasks handle them.
+    """
+    await asyncio.wait((work,))
+    return work.result()
+
+
+async def finished(work: Awaitable[T]) -> T:
+    """Wait for work that must be completed, and return its result.
+
+    If the task is cancelled, it still waits for the end.
+    """
+    task = asyncio.ensure_future(work)
+    try:
+        return await outcome(task)
+    except asyncio.CancelledError:
+        await asyncio.wait((task,))
+        raise
+
+
+async def do_all(steps: Iterable[Callable[[], object] | None], limit_s: float | None = None) -> list[Exception]:
+    """Call each step in turn, and wait for it for ``limit_s`` at most. Returns the errors, of which none stops it."""
+    failures: list[Exception] = []
+    for step in filter(None, steps):
+        try:
+            if inspect.isawaitable(result := step()):
+                async with asyncio.timeout(limit_s):
+                    await result
+        except Exception as error:  # noqa: BLE001 - for the caller
+            failures.append(error)
+    return failures
+
+
+async def called_back(ask: Callable[[Callable[[T | None, Exception | None], None]], object]) -> T:
+    """Wait until ``ask`` calls the callback that it is given, such as a journal's ``done``.
+
+    Raises the callback's error.
+    """
+    future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+
+    def done(value: T | None, error: Exception | None) -> None:
+        if future.done():
+            return
+        if error is not None:
+            future.set_exception(error)
+        else:
+            future.set_result(value)  # type: ignore[arg-type] # without an error there is a value
+
+    ask(done)
+    return await future

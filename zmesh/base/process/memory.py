@@ -1,0 +1,45 @@
+"""When garbage is collected, and when glibc keeps freed memory or returns it to the system."""
+
+from __future__ import annotations
+
+import gc
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from zmesh.base.process.portability import trim_heap
+
+KEPT_BYTES: Final = 8 * 1024 * 1024  # glibc's threshold becomes twice this
+RETURN_S: Final = 60.0
+MOST_SHARE: Final = 0.001  # of the time: in a program with a huge heap, returning takes longer, and is done less often
+
+
+@contextmanager
+def rare_collections(new_objects: int) -> Iterator[None]:
+    """Meanwhile, collect garbage only after at least so many objects were made and not freed."""
+    before = gc.get_threshold()
+    gc.set_threshold(max(before[0], new_objects), *before[1:])
+    try:
+        yield
+    finally:
+        gc.set_threshold(*before)
+
+
+def keep_freed_memory() -> None:
+    """Make glibc keep the memory of large payloads, instead of returning it to the system each time.
+
+    Freeing one large block raises glibc's thresholds (mallopt(3), "dynamic mmap threshold"). Receiving a message of 64
+    KiB then takes 112 us of CPU time instead of 128.
+    """
+    bytes(KEPT_BYTES)  # by calloc, which touches no page
+
+
+def return_freed_memory() -> float:
+    """Return free pages to the system. Returns the seconds after which to call this again.
+
+    By itself glibc returns only the end of a heap. So each thread would keep what its largest burst has needed.
+    """
+    began = time.monotonic()
+    trim_heap()
+    return max(RETURN_S, (time.monotonic() - began) / MOST_SHARE)

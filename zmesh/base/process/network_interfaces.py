@@ -1,0 +1,119 @@
+"""The addresses of this machine's network interfaces, by getifaddrs(3), and news of their changes.
+
+The package ``ifaddr`` does the same, but importing it runs ``ldconfig``, which delays the start of every program.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import errno
+import os
+import socket
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+from zmesh.base.process.portability import interface_news
+
+# By family: the offset and the length of the address within its ``struct sockaddr``.
+PLACES: Final[dict[int, tuple[int, int]]] = {socket.AF_INET: (4, 4), socket.AF_INET6: (8, 16)}
+BROADCAST, LOOPBACK, POINT_TO_POINT, RUNNING = 0x2, 0x8, 0x10, 0x40  # flags of an interface, equal on Linux and macOS
+LINK_ADDRESS_BYTES: Final = 18  # of a ``struct sockaddr`` of the link layer: its index, and the card's address
+OF_APPLE_DEVICES: Final = ("awdl", "llw", "anpi")  # interfaces of a Mac for AirDrop and for its own chips
+
+
+class _InterfaceEntry(ctypes.Structure):
+    """The beginning of ``struct ifaddrs``."""
+
+    _fields_ = (
+        ("next", ctypes.c_void_p),
+        ("name", ctypes.c_char_p),
+        ("flags", ctypes.c_uint),
+        ("address", ctypes.c_void_p),
+    )
+
+
+def _entries() -> Iterator[tuple[int, _InterfaceEntry]]:
+    """Each entry that has an address, after its family. It is valid until the next one. Raises ``OSError``."""
+    library, first = ctypes.CDLL(None, use_errno=True), ctypes.c_void_p()
+    if library.getifaddrs(ctypes.byref(first)):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    try:
+        at = first.value
+        while at:
+            entry = _InterfaceEntry.from_address(at)
+            if entry.address:
+                yield family_of(ctypes.string_at(entry.address, 2)), entry
+            at = entry.next
+    finally:
+        library.freeifaddrs(first)
+
+
+def family_of(beginning: bytes) -> int:
+    """From the first two bytes of a ``struct sockaddr``. On Linux both are the family; macOS has a length before it."""
+    return beginning[1] or beginning[0]
+
+
+def is_useful(host: str, interface: str, flags: int) -> bool:
+    """A Mac has a dozen link-local addresses at which no machine can reach it. They would crowd out the others."""
+    leads_nowhere = flags & (LOOPBACK | POINT_TO_POINT) or interface.startswith(OF_APPLE_DEVICES)
+    return not (leads_nowhere and host.startswith("fe80:"))
+
+
+def list_addresses(*, are_connected: bool = False) -> list[tuple[str, str]]:
+    """Each IP address with the name of its interface. Those of one interface stand together. Raises ``OSError``."""
+    found: dict[str, list[str]] = {}
+    for family, entry in _entries():
+        if family in PLACES and (entry.flags & RUNNING or not are_connected):
+            offset, length = PLACES[family]
+            host = socket.inet_ntop(family, ctypes.string_at(entry.address + offset, length))
+            if is_useful(host, name := os.fsdecode(entry.name), entry.flags):
+                found.setdefault(name, []).append(host)
+    return [(host, name) for name, hosts in found.items() for host in hosts]
+
+
+def first_card() -> bytes:
+    """Bytes that contain the address of the first network card; empty without a card. Raises ``OSError``."""
+    cards = [
+        ctypes.string_at(entry.address, LINK_ADDRESS_BYTES)
+        for family, entry in _entries()
+        if family not in PLACES and entry.flags & BROADCAST
+    ]
+    return cards[0] if cards else b""
+
+
+class InterfaceNews:
+    """The kernel's notices that a link or an address has changed. Not all systems and sandboxes give them."""
+
+    def __init__(self) -> None:
+        self._socket = interface_news()
+
+    async def wait(self, timeout_s: float) -> None:
+        """Wait for a change since the last call, or for the timeout. Returns at once if there are no notices."""
+        if self._socket is None:
+            return
+        loop, has_come = asyncio.get_running_loop(), asyncio.Event()
+        loop.add_reader(self._socket.fileno(), has_come.set)
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await has_come.wait()
+        finally:
+            loop.remove_reader(self._socket.fileno())
+        self.take()
+
+    def take(self) -> bool:
+        """Whether there was a notice since the last call."""
+        has_come = False
+        try:
+            while self._socket is not None and self._socket.recv(1):  # the rest of each notice is dropped
+                has_come = True
+        except OSError as error:  # all are read, or too many have come
+            return has_come or error.errno == errno.ENOBUFS
+        return has_come
+
+    def close(self) -> None:
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None

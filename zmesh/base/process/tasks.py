@@ -1,0 +1,99 @@
+"""``Tasks``: the one way to run something in the background, so that nothing ends in silence."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Final
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.incidents import IncidentKind, IncidentLog
+
+RESTARTS: Final = Backoff(0.1, 10.0)
+WELL_S: Final = 60.0  # work that has run for so long begins with the shortest pause again
+
+
+def is_cancelled() -> bool:
+    """Whether somebody has cancelled the running task.
+
+    ``CancelledError`` alone does not tell: code that awaits another task, which was cancelled, raises it too.
+    """
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0
+
+
+class Tasks:
+    """The background tasks of one part of a node. Each failure is an incident. Used on the loop's thread."""
+
+    def __init__(self, incidents: IncidentLog) -> None:
+        self._incidents = incidents
+        self._running: dict[asyncio.Task[None], None] = {}  # in order, so that a simulation is repeatable
+
+    def keep(self, name: str, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
+        """Run ``work()`` until it returns or is cancelled. After a failure it starts again, following a pause."""
+        return self.spawn(self._keep(name, work), name)
+
+    def spawn(self, work: Coroutine[Any, Any, None], name: str = "") -> asyncio.Task[None]:
+        """Run a coroutine once. This is for one answer or one step; what must go on belongs to ``keep``."""
+        name = name or getattr(work, "__qualname__", "task")
+        task = asyncio.get_running_loop().create_task(work, name=f"zmesh {name}")
+        self._running[task] = None
+        task.add_done_callback(self._ended)
+        return task
+
+    def caller(self, loop: asyncio.AbstractEventLoop, name: str) -> Callable[..., object]:
+        """``loop.call_soon_threadsafe`` for a thread that works for this part. What its calls raise is reported."""
+
+        def call(function: Callable[..., object], arguments: tuple[object, ...]) -> None:
+            try:
+                function(*arguments)
+            except Exception as error:  # noqa: BLE001 - whatever it is, it is reported
+                self.failed(name, error)
+
+        return lambda function, *arguments: loop.call_soon_threadsafe(call, function, arguments)
+
+    def report_callbacks(self, loop: asyncio.AbstractEventLoop, name: str) -> None:
+        """Report what any callback of ``loop`` raises. Only for a loop that runs no code of the program."""
+
+        def handle(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+            if "handle" in context and "exception" in context:
+                self.failed(name, context["exception"])
+            else:
+                loop.default_exception_handler(context)
+
+        loop.set_exception_handler(handle)
+
+    async def close(self) -> None:
+        """Cancel all tasks but the running one, and wait for them. New ones can be started afterwards."""
+        others = [task for task in self._running if task is not asyncio.current_task()]
+        for task in others:
+            task.cancel()
+        await asyncio.gather(*others, return_exceptions=True)
+
+    def failed(self, name: str, error: BaseException, outcome: str = "") -> None:
+        """Report a failure of background work. The first one of each name gets its traceback into the log."""
+        reason = f"the background task '{name}' has failed with {error!r}{outcome}; please report this, with the log"
+        if self._incidents.report(IncidentKind.INTERNAL_ERROR, source=name, reason=reason):
+            asyncio.get_running_loop().call_exception_handler({"message": f"zmesh: {reason}", "exception": error})
+
+    async def _keep(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
+        clock, pause_s = asyncio.get_running_loop().time, 0.0
+        while True:
+            began = clock()
+            try:
+                return await work()
+            except (Exception, asyncio.CancelledError) as error:
+                if is_cancelled():
+                    raise
+                self.failed(name, error, ", and starts again")
+            pause_s = RESTARTS.longer(0.0 if clock() - began > WELL_S else pause_s)
+            await asyncio.sleep(pause_s)
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        del self._running[task]
+        if task.cancelled() and task.cancelling():
+            return
+        try:
+            task.result()
+        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - whatever it is, it is reported
+            self.failed(task.get_name().removeprefix("zmesh "), error)

@@ -1,0 +1,242 @@
+"""The key of a mesh's encrypted files on this machine, and connections to encrypted SQLite files.
+
+    HOME/MESH/encryption.json    marks the files as encrypted, and names their key: { "version", "key_id" }
+    HOME/MESH/storage.key        the key, 64 hexadecimal digits; absent if ZMESH_STORAGE_KEY_FILE names another file
+
+SQLCipher encrypts whole pages, including the names of tables, and detects changed ones. ``EncryptedConnection`` can be
+used like any ``sqlite3.Connection``, and raises the errors of ``sqlite3``.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+import sqlite3
+import zlib
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast
+
+from msgspec import Struct
+
+from zmesh.base.config import user_path
+from zmesh.errors import JournalError
+
+if TYPE_CHECKING:
+    from types import ModuleType
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+MARK: Final = "encryption.json"  # in the directory of the mesh
+KEY: Final = "storage.key"
+KEY_VARIABLE: Final = "ZMESH_STORAGE_KEY_FILE"
+VERSION: Final = 1
+KEY_BYTES: Final = 32
+LEVELS: Final = 4  # directories above a file: HOME/MESH/nodes/NAME/state.sqlite
+PLAIN_HEADER: Final = b"SQLite format 3\0"
+MAX_HEADER_BYTES: Final = 1024  # of an audit log
+BYTE_VALUES: Final = 256
+INSTALL: Final = 'pip install "zmesh-agents[encryption]"'
+
+
+class StorageKey(Struct, frozen=True):
+    """The key of a mesh's files on this machine. ``repr`` does not show it."""
+
+    secret: bytes
+
+    def __repr__(self) -> str:
+        return f"StorageKey({self.key_id})"
+
+    def __reduce__(self) -> str:
+        raise TypeError("StorageKey is a secret and cannot be pickled")
+
+    @property
+    def key_id(self) -> str:
+        """Identifies the key without revealing anything about it."""
+        return self.derive("id").hex()[:16]
+
+    def derive(self, purpose: str) -> bytes:
+        """Derive a 32-byte key for one purpose."""
+        return hashlib.blake2b(purpose.encode(), key=self.secret, digest_size=KEY_BYTES).digest()
+
+
+def find_key(path: Path) -> StorageKey | None:
+    """The key of a file below a mesh's directory; None if it must not be encrypted. Raises ``JournalError``."""
+    for directory in (path.parent, *path.absolute().parents[:LEVELS]):
+        try:
+            marked = (directory / MARK).read_bytes()
+        except (FileNotFoundError, NotADirectoryError):
+            continue
+        except OSError as error:
+            raise JournalError(f"cannot read {directory / MARK}: {error.strerror}") from None
+        return _checked_key(directory, marked)
+    return None
+
+
+def _checked_key(directory: Path, marked: bytes) -> StorageKey:
+    try:
+        mark = json.loads(marked)
+        version, key_id = int(mark["version"]), str(mark["key_id"])
+    except (ValueError, KeyError, TypeError):
+        raise JournalError(f"{directory / MARK} is damaged: restore it from a backup") from None
+    if version > VERSION:
+        raise JournalError(f"the files in {directory} are encrypted by a newer version of zmesh: upgrade this one")
+    key = read_key(directory)
+    if key is None:
+        raise JournalError(
+            f"the files in {directory} are encrypted, and their key is not there: restore {key_file(directory)}, or "
+            f"name the file that has it with {KEY_VARIABLE}"
+        )
+    if key.key_id != key_id:
+        raise JournalError(
+            f"the files in {directory} are encrypted with another key than that of {key_file(directory)} (it is "
+            f"{key.key_id}, and they need {key_id}): put the right one there"
+        )
+    return key
+
+
+def check_mark(directory: Path) -> None:
+    """Raise ``JournalError`` if a mesh's files are encrypted and their mark is lost: they would seem damaged."""
+    if not (directory / MARK).exists() and encrypted_line(directory):
+        raise JournalError(
+            f"the files in {directory} are encrypted, and {MARK} is gone there: 'zmesh encrypt' writes it again"
+        )
+
+
+def encrypted_line(directory: Path) -> bytes:
+    """The first line of a mesh's audit log, if it is encrypted. To open a journal instead would end its lock."""
+    for path in sorted(directory.glob("audit/*.jsonl"))[-1:]:
+        with suppress(OSError), path.open("rb") as file:
+            line = file.readline(MAX_HEADER_BYTES)
+            return line.strip() if re.fullmatch(rb"[A-Za-z0-9+/]{100,}=*\n", line) else b""
+    return b""
+
+
+def key_file(directory: Path) -> Path:
+    """The path of the key for a mesh's directory."""
+    given = os.environ.get(KEY_VARIABLE, "").strip()
+    return user_path(given) if given else directory / KEY
+
+
+def read_key(directory: Path) -> StorageKey | None:
+    """Read the key of a mesh's directory; None if there is no file. Raises ``JournalError``."""
+    return read_key_file(key_file(directory))
+
+
+def read_key_file(path: Path) -> StorageKey | None:
+    try:
+        text = path.read_text(encoding="utf-8-sig").strip()  # some editors begin a file with a byte-order mark
+        if len(text) == 2 * KEY_BYTES:
+            return StorageKey(bytes.fromhex(text))
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise JournalError(f"the key {path} cannot be read ({error.strerror}): correct that") from None
+    except ValueError:
+        pass  # reported below, without quoting a secret
+    raise JournalError(f"{path} holds no key: it must have {2 * KEY_BYTES} hexadecimal digits (`openssl rand -hex 32`)")
+
+
+# -- connections -------------------------------------------------------------------------------------------------------
+
+
+def is_plain(path: Path) -> bool:
+    """Whether there is an SQLite file that is not encrypted."""
+    try:
+        with path.open("rb") as file:
+            return file.read(len(PLAIN_HEADER)) == PLAIN_HEADER
+    except FileNotFoundError:
+        return False
+
+
+def looks_encrypted(page: bytes) -> bool:
+    """Whether the first page of a file is as random as an encrypted one, which has no header."""
+    return not page.startswith(PLAIN_HEADER) and len(set(page)) == BYTE_VALUES and len(zlib.compress(page)) > len(page)
+
+
+def connect_encrypted(path: str, key: StorageKey, page_bytes: int, **options: Any) -> sqlite3.Connection:
+    """Like ``sqlite3.connect``, for a file that is encrypted or new. Raises ``JournalError``."""
+    connection = _driver().connect(path, factory=_classes()[0], **options)
+    connection.execute("PRAGMA cipher_log_level = NONE")  # it would also write raised errors to standard error
+    connection.execute(f"PRAGMA key = \"x'{key.derive('sqlite').hex()}'\"")
+    connection.execute(f"PRAGMA cipher_page_size = {page_bytes}")
+    return cast("sqlite3.Connection", connection)
+
+
+def encrypt_file(path: Path, new: Path, key: StorageKey, page_bytes: int) -> None:
+    """Copy a plain file into the empty file ``new``, encrypted. Raises ``sqlite3.Error``."""
+    source = _driver().connect(str(path), factory=_classes()[0], isolation_level=None)
+    try:
+        source.execute("PRAGMA locking_mode = EXCLUSIVE")
+        source.execute("BEGIN IMMEDIATE")  # fails if another process has the file open
+        source.execute("COMMIT")
+        source.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+        source.execute(f"ATTACH DATABASE ? AS encrypted KEY \"x'{key.derive('sqlite').hex()}'\"", (str(new),))
+        source.execute(f"PRAGMA encrypted.cipher_page_size = {page_bytes}")
+        source.execute("PRAGMA encrypted.auto_vacuum = INCREMENTAL")
+        source.execute("SELECT sqlcipher_export('encrypted')").fetchone()
+        (version,) = source.execute("PRAGMA main.user_version").fetchone()
+        source.execute(f"PRAGMA encrypted.user_version = {int(version)}")
+        source.execute("DETACH DATABASE encrypted")
+    finally:
+        source.close()
+
+
+def check_driver() -> None:
+    """Raises ``JournalError`` if SQLCipher is not installed."""
+    _driver()
+
+
+def _driver() -> ModuleType:
+    try:
+        from sqlcipher3 import dbapi2
+    except ImportError:
+        raise JournalError(f"encrypted files need the package sqlcipher3: {INSTALL}") from None
+    return cast("ModuleType", dbapi2)
+
+
+_made: list[tuple[type, type]] = []
+
+
+def _classes() -> tuple[type, type]:
+    """The connection and cursor classes that raise the errors of ``sqlite3``. Created on first use."""
+    if _made:
+        return _made[0]
+    driver = _driver()
+
+    def translated(method: Callable[P, T]) -> Callable[P, T]:
+        def call(*arguments: P.args, **named: P.kwargs) -> T:
+            try:
+                return method(*arguments, **named)
+            except driver.Error as error:
+                raise _translate(error) from error
+
+        return call
+
+    def derive(name: str, base: type, methods: Iterable[str], more: dict[str, object]) -> type:
+        return type(name, (base,), {each: translated(getattr(base, each)) for each in methods} | more)
+
+    fetching = ("execute", "executemany", "executescript", "fetchone", "fetchmany", "fetchall", "__next__")
+    cursor = derive("EncryptedCursor", driver.Cursor, fetching, {})
+    open_cursor = driver.Connection.cursor
+    acting = ("execute", "executemany", "executescript", "commit", "rollback", "backup", "close")
+    connection = derive(
+        "EncryptedConnection",
+        driver.Connection,
+        acting,
+        {"cursor": lambda self, factory=cursor: open_cursor(self, factory)},
+    )
+    _made.append((connection, cursor))
+    return _made[0]
+
+
+def _translate(error: Exception) -> sqlite3.Error:
+    kind = getattr(sqlite3, type(error).__name__, sqlite3.OperationalError)
+    translated: sqlite3.Error = kind(*error.args)
+    translated.sqlite_errorcode = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
+    translated.sqlite_errorname = getattr(error, "sqlite_errorname", "SQLITE_ERROR")
+    return translated

@@ -1,0 +1,471 @@
+"""Opening, checking and replacing the SQLite files of journals. Only one process can have such a file open.
+
+A new file gets its name only when it is complete. An unreadable file is renamed and replaced.
+
+``open_file`` handles files of any ``Schema``. ``Journal`` (journal.py) writes to them.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import Final, Literal
+from urllib.parse import quote
+from zlib import crc32
+
+from msgspec import Struct
+
+from zmesh.base.process.portability import SQLITE_FULL_SYNC, full_sync
+from zmesh.base.sqlite.encryption import check_mark, connect_encrypted, encrypt_file, find_key, is_plain
+from zmesh.base.sqlite.reserve import LEAST_BYTES, reserve_of
+from zmesh.errors import JournalError
+
+# -- kinds of files ----------------------------------------------------------------------------------------------------
+
+JOURNAL_ID_BYTES: Final = 16
+META_TABLE: Final = (
+    "CREATE TABLE meta (name TEXT PRIMARY KEY, value BLOB NOT NULL, checksum INTEGER NOT NULL) WITHOUT ROWID"
+)
+
+
+class Unreadable(Exception):
+    """The file cannot be used in its present state; the text tells why."""
+
+
+class Schema(Struct, frozen=True):
+    """A kind of file: durable messages, the weak store, or the strong one. Its first table is ``META_TABLE``.
+
+    ``check`` checks the rows in the transaction that opens the file. It repairs damage if possible, returns the losses,
+    and raises ``Unreadable`` if the file must be set aside. If a file replaces another one, its ``parts`` are marked as
+    damaged. Files from the version ``oldest`` on have the same tables: opening one changes its version to this one.
+    """
+
+    name: str
+    tables: tuple[str, ...]
+    check: Callable[[sqlite3.Connection], list[JournalLoss]]
+    parts: int = 0
+    version: int = 1
+    oldest: int = 1
+
+
+def create(connection: sqlite3.Connection, schema: Schema, *, is_successor: bool) -> None:
+    """Create the tables in an empty database, and a new id."""
+    connection.execute("BEGIN IMMEDIATE")
+    for statement in schema.tables:
+        connection.execute(statement)
+    renew_id(connection)
+    if is_successor:
+        mark_damaged(connection, range(schema.parts), "the file before this one was set aside")
+    connection.execute(f"PRAGMA user_version = {schema.version}")
+    connection.execute("COMMIT")
+
+
+def has_tables_of(connection: sqlite3.Connection, schema: Schema) -> bool:
+    """Whether the file has exactly the tables of this schema."""
+    found = [row[0] for row in connection.execute("SELECT sql FROM sqlite_master WHERE sql IS NOT NULL ORDER BY rowid")]
+    return found == [statement.encode() for statement in schema.tables]
+
+
+def verify(connection: sqlite3.Connection, schema: Schema) -> None:
+    """Read the whole file. Raises ``Unreadable`` or ``sqlite3.Error``."""
+    if not has_tables_of(connection, schema):
+        raise Unreadable(f"its tables are not those of {schema.name}")
+    faults = [row[0] for row in connection.execute("PRAGMA quick_check(1)")]
+    if faults != [b"ok"]:
+        raise Unreadable(f"SQLite finds it malformed: {faults[0].decode(errors='replace')}")
+
+
+def read_id(connection: sqlite3.Connection) -> bytes:
+    """The file's id, 16 random bytes. Raises ``Unreadable``."""
+    for value, checksum in connection.execute("SELECT value, checksum FROM meta WHERE name = 'journal_id'"):
+        if isinstance(value, bytes) and crc32(value) == checksum:
+            return value
+    raise Unreadable("its journal id is damaged")
+
+
+def renew_id(connection: sqlite3.Connection) -> None:
+    """Give the file a new id. Message numbers belong to an id, so no number is used twice."""
+    value = os.urandom(JOURNAL_ID_BYTES)
+    connection.execute("INSERT OR REPLACE INTO meta VALUES ('journal_id', ?, ?)", (value, crc32(value)))
+
+
+LOCK_WAIT_S: Final = 1.0  # for the previous process, which may still be ending
+PAGE_BYTES: Final = 8192  # a commit takes a fifth less work than with 4096; 16384 saves nothing more
+# A write-ahead log, and one connection that keeps the file locked: then SQLite needs no shared-memory file.
+SETTINGS: Final = (
+    "PRAGMA locking_mode = EXCLUSIVE",
+    "PRAGMA journal_mode = WAL",
+    "PRAGMA synchronous = FULL",
+    SQLITE_FULL_SYNC,
+    "PRAGMA secure_delete = OFF",
+    "PRAGMA temp_store = MEMORY",
+    f"PRAGMA journal_size_limit = {16 * 1024 * 1024}",  # the log is truncated to this size after a large transaction
+)
+KEPT_PAGES: Final = 512  # 4 MiB of free pages stay in a file for the next writes
+# Errors that mean damaged contents, not a problem with the disk, the machine or another process.
+_OF_CONTENTS: Final = {
+    sqlite3.SQLITE_ERROR,
+    sqlite3.SQLITE_CORRUPT,
+    sqlite3.SQLITE_NOTADB,
+    sqlite3.SQLITE_FORMAT,
+    sqlite3.SQLITE_READONLY,  # permissions are checked before, so the header asks for a newer SQLite
+    sqlite3.SQLITE_MISMATCH,
+}
+_IN_USE: Final = {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_PROTOCOL}
+
+
+class OpenedFile(Struct):
+    """An open file and its losses. ``set_aside`` is the new name of a file that was replaced."""
+
+    connection: sqlite3.Connection
+    journal_id: bytes
+    losses: list[JournalLoss]
+    set_aside: Path | None = None
+    reason: str = ""  # why that file was replaced
+
+
+def open_file(path: Path, schema: Schema) -> OpenedFile:
+    """Open a file of this kind, or create it.
+
+    A file that cannot be read is renamed, and replaced with a new one. Raises ``JournalError``.
+    """
+    try:
+        return _open_with_reserve(path, schema)
+    except sqlite3.Error as error:
+        raise explain(error, path) from error
+    except OSError as error:
+        raise JournalError(f"the journal {path} cannot be opened ({error.strerror}): check {error.filename}") from error
+    except Unreadable as error:
+        raise JournalError(f"the journal {path}, just made, cannot be read ({error}): check the disk") from error
+
+
+def _open_with_reserve(path: Path, schema: Schema) -> OpenedFile:
+    try:
+        return _open_or_replace(path, schema)
+    except sqlite3.Error as error:
+        if not is_of_full_disk(error) or not path.exists():
+            raise
+    reserve = reserve_of(path)
+    with reserve.lent(max(reserve.held, LEAST_BYTES)):
+        return _open_or_replace(path, schema)
+
+
+def is_of_full_disk(error: Exception) -> bool:
+    """SQLite reports a full quota, and a file that may not grow, as a failed write."""
+    return getattr(error, "sqlite_errorcode", None) in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE)
+
+
+def explain(error: sqlite3.Error, path: Path) -> JournalError:
+    """Translate an error of SQLite for the user."""
+    code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF
+    if code == sqlite3.SQLITE_FULL:
+        return JournalError(f"the journal {path} cannot grow, the disk is full: free space there, then try again")
+    if is_of_another_process(error):
+        return JournalError(f"the journal {path} is in use by another process: stop that one, or use another directory")
+    if code in {sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN}:
+        name = getattr(error, "sqlite_errorname", "an I/O error")
+        return JournalError(f"the journal {path} cannot be read or written ({name}): free space there, check the disk")
+    return JournalError(f"the journal {path} failed ({error}): if this continues, restart, so that it is checked")
+
+
+def is_of_another_process(error: sqlite3.Error) -> bool:
+    """Whether another process has the file open, or this process has it open twice."""
+    return getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF in _IN_USE
+
+
+def connect(path: Path, *, like: Path | None = None) -> sqlite3.Connection:
+    """Connect with a journal's options. If the file should be encrypted and is not, it is encrypted now.
+
+    ``like`` is a file whose key to use, for a copy in another place. Raises ``JournalError``.
+    """
+    key = find_key(like or path)
+    if key is None:
+        connection = sqlite3.connect(path, timeout=LOCK_WAIT_S, isolation_level=None, check_same_thread=False)
+    else:
+        if is_plain(path):
+            with written_atomically(path) as new:
+                encrypt_file(path, new, key, PAGE_BYTES)
+        connection = connect_encrypted(
+            str(path), key, PAGE_BYTES, timeout=LOCK_WAIT_S, isolation_level=None, check_same_thread=False
+        )
+    connection.text_factory = bytes  # damaged text must not raise an error before its checksum is checked
+    return connection
+
+
+def connect_to_read(path: Path, *, like: Path | None = None) -> sqlite3.Connection:
+    """Connect without writing or locking. Data that is only in the write-ahead log is not visible."""
+    uri = f"file:{quote(str(path))}?mode=ro&immutable=1"
+    key = None if is_plain(path) else find_key(like or path)
+    return sqlite3.connect(uri, uri=True) if key is None else connect_encrypted(uri, key, PAGE_BYTES, uri=True)
+
+
+def _open_or_replace(path: Path, schema: Schema) -> OpenedFile:
+    moved, reason = None, ""
+    if not path.exists():
+        moved, reason = set_aside(path), "only its write-ahead log was there"
+        _make(path, schema)
+    try:
+        opened = _try_open(path, schema)
+    except Unreadable as error:
+        check_mark(path.absolute().parent.parent.parent)
+        moved, reason = set_aside(path), str(error)
+        _make(path, schema)
+        opened = _try_open(path, schema)
+    if moved is not None:
+        opened.set_aside, opened.reason = moved, reason
+    return opened
+
+
+def _try_open(path: Path, schema: Schema) -> OpenedFile:
+    if not path.is_file():
+        raise JournalError(f"the journal {path} is not a file: move away what is there")
+    if not os.access(path, os.R_OK | os.W_OK):
+        raise JournalError(f"the journal {path} is not yours to write: correct its owner or its permissions")
+    if path.stat().st_size < PAGE_BYTES:  # SQLite would treat an empty file as new, and all numbers would be lost
+        raise Unreadable("it is cut off before the end of its first page")
+    try:
+        connection = connect(path)
+    except sqlite3.Error as error:  # while encrypting the file
+        if is_of_contents(error):
+            raise Unreadable(str(error)) from error
+        raise
+    try:
+        return _prepare(connection, path, schema)
+    except BaseException as error:
+        with suppress(sqlite3.Error):
+            connection.close()  # this undoes the transaction
+        if is_of_contents(error):
+            raise Unreadable(str(error)) from error
+        raise
+
+
+def is_of_contents(error: BaseException) -> bool:
+    """Whether an error means that the file is damaged, not a problem with the disk or another process."""
+    if isinstance(error, UnicodeDecodeError):  # damaged text, quoted in an error of SQLite's
+        return True
+    if not isinstance(error, sqlite3.Error):
+        return False
+    code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
+    return code & 0xFF in _OF_CONTENTS or code == sqlite3.SQLITE_IOERR_SHORT_READ
+
+
+def _prepare(connection: sqlite3.Connection, path: Path, schema: Schema) -> OpenedFile:
+    modes = [connection.execute(statement).fetchone() for statement in SETTINGS]
+    if modes[1] != (b"wal",):
+        raise Unreadable("it cannot be put into WAL mode")
+    (version,) = connection.execute("PRAGMA user_version").fetchone()
+    if version > schema.version:
+        raise JournalError(
+            f"the journal {path} is of a newer version of zmesh (schema {version}, this one's is {schema.version}): "
+            "upgrade zmesh; or, if no newer one ever ran here, the file is damaged: move it away to start afresh"
+        )
+    if version < schema.oldest:
+        raise Unreadable(f"its schema is {version}, which no version of zmesh has written")
+    connection.execute("BEGIN IMMEDIATE")
+    verify(connection, schema)
+    read_id(connection)  # before the check, which may replace it
+    losses = schema.check(connection)
+    journal_id = read_id(connection)
+    _try_to_write(connection)
+    if version != schema.version:
+        connection.execute(f"PRAGMA user_version = {schema.version}")
+    connection.execute("COMMIT")
+    # A killed process may have written rows that are not on the disk yet. Sync them before this process relies on them.
+    connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+    with suppress(sqlite3.Error):  # a full disk, for example: the file keeps its size
+        _shrink(connection)
+    return OpenedFile(connection, journal_id, losses)
+
+
+def spare_pages(connection: sqlite3.Connection) -> int:
+    """The number of free pages beyond ``KEPT_PAGES``."""
+    return int(connection.execute("PRAGMA freelist_count").fetchone()[0]) - KEPT_PAGES
+
+
+def _shrink(connection: sqlite3.Connection) -> None:
+    """Rewrite a file that consists mostly of free pages, if it is from a version that cannot return single pages."""
+    (gives_back,) = connection.execute("PRAGMA auto_vacuum").fetchone()
+    (pages,) = connection.execute("PRAGMA page_count").fetchone()
+    if not gives_back and 2 * spare_pages(connection) > pages:
+        for statement in ("temp_store = FILE", "auto_vacuum = INCREMENTAL"):
+            connection.execute(f"PRAGMA {statement}")
+        connection.execute("VACUUM")
+        connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+
+
+def _try_to_write(connection: sqlite3.Connection) -> None:
+    """Raise the error now that a damaged header would cause at the first write. Nothing is written."""
+    for statement in ("SAVEPOINT trial", "UPDATE meta SET checksum = 0", "ROLLBACK TO trial", "RELEASE trial"):
+        connection.execute(statement)
+
+
+def _make(path: Path, schema: Schema) -> None:
+    is_successor = has_predecessor(path)
+    with written_atomically(path) as new, closing(connect(new)) as connection:
+        connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
+        connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
+        connection.execute("PRAGMA synchronous = FULL")
+        create(connection, schema, is_successor=is_successor)
+
+
+def holds_messages(path: Path) -> bool:
+    """Whether a journal contains messages to be sent. This takes no lock, so its own process may open it at any time.
+
+    The answer is exact if the last process closed the file. A killed process leaves a write-ahead log, which is not
+    read: then True means that there may be some.
+    """
+    try:
+        log = path.with_name(f"{path.name}-wal")
+        if log.exists() and log.stat().st_size > 0:
+            return True
+        with closing(connect_to_read(path)) as connection:
+            return connection.execute("SELECT 1 FROM outbox LIMIT 1").fetchone() is not None
+    except (OSError, sqlite3.Error, UnicodeDecodeError, JournalError):
+        return False  # the process that opens the file reports the error
+
+
+# -- damage ------------------------------------------------------------------------------------------------------------
+
+MAX_DAMAGED: Final = 1000  # rows kept for inspection; the oldest are deleted
+
+# Each is also an ``IncidentKind``, which says what it means.
+Cause = Literal[
+    "corrupt_message",
+    "corrupt_attempts",
+    "corrupt_members",
+    "corrupt_journal",
+    "repaired_stream",
+    "dead_letter_dropped",
+    "corrupt_shard",
+    "corrupt_log",
+    "repaired_hard_state",
+]
+
+
+class JournalLoss(Struct, frozen=True):
+    """Data that was damaged or had to be deleted. Losses are counted by cause. ``detail`` is for the user."""
+
+    cause: Cause  # the kind of loss, such as "corrupt_message"
+    detail: str  # what was lost, as a sentence
+    count: int = 1  # how many were lost
+
+
+def keep_damaged(connection: sqlite3.Connection, origin: str, row: int, head: object, payload: object) -> JournalLoss:
+    """Copy a row that fails its checksum to the table `damaged`. The caller deletes the original."""
+    values = (origin, row, head, payload)
+    connection.execute("INSERT INTO damaged (origin, row, head, payload) VALUES (?, ?, ?, ?)", values)
+    connection.execute("DELETE FROM damaged WHERE id <= (SELECT max(id) FROM damaged) - ?", (MAX_DAMAGED,))
+    return JournalLoss(
+        "corrupt_message", f"row {row} of {origin} fails its checksum, and is kept in the table `damaged`"
+    )
+
+
+# -- marks of damage ---------------------------------------------------------------------------------------------------
+#
+# A mark means that a part of a state file may lack votes or writes that this node has acknowledged. A node that forgets
+# a vote can vote twice, and one that forgets an acknowledged write can give a quorum an old value. So damaged parts,
+# and all parts of a file that replaces another one, are marked in the same transaction that drops or creates them. The
+# marks are removed when other nodes have sent the missing data.
+
+MARKS_TABLE: Final = "CREATE TABLE marks (part INTEGER PRIMARY KEY, reason BLOB NOT NULL, checksum INTEGER NOT NULL)"
+
+
+def mark_damaged(connection: sqlite3.Connection, parts: Iterable[int], reason: str) -> None:
+    """Mark parts as damaged, with the reason for the user."""
+    text = reason.encode()
+    for part in parts:
+        connection.execute("INSERT OR REPLACE INTO marks VALUES (?, ?, ?)", (part, text, _checksum(part, text)))
+
+
+def read_marks(connection: sqlite3.Connection, parts: int) -> dict[int, str]:
+    """The reasons of all marks, by part. If a mark is damaged, its part is unknown, so all ``parts`` are marked."""
+    found: dict[int, str] = {}
+    for part, reason, checksum in connection.execute("SELECT part, reason, checksum FROM marks").fetchall():
+        if not isinstance(reason, bytes) or _checksum(part, reason) != checksum:
+            connection.execute("DELETE FROM marks")
+            mark_damaged(connection, range(parts), "a mark of damage is damaged itself")
+            return read_marks(connection, parts)
+        found[part] = reason.decode()
+    return found
+
+
+def unmark(connection: sqlite3.Connection, parts: Iterable[int]) -> None:
+    """Remove the marks of parts that are complete again."""
+    for part in parts:
+        connection.execute("DELETE FROM marks WHERE part = ?", (part,))
+
+
+def _checksum(part: int, reason: bytes) -> int:
+    return crc32(b"%d " % part + reason)
+
+
+# -- files beside the journal ------------------------------------------------------------------------------------------
+
+_SUFFIXES: Final = ("", "-wal", "-shm")  # the file first: if only its log is left, the next start sets that aside too
+
+
+def delete_file(path: Path) -> None:
+    """Delete a closed file with its log, its reserve, and the copies that were set aside. Raises ``OSError``."""
+    for found in (*path.parent.glob(f"{path.name}[-.]*"), path):
+        found.unlink(missing_ok=True)
+
+
+def with_suffix_added(path: Path, suffix: str) -> Path:
+    return path.with_name(path.name + suffix)
+
+
+@contextmanager
+def written_atomically(path: Path) -> Iterator[Path]:
+    """Yield a new, empty file for the caller to fill. When the block ends, sync the file and rename it to ``path``.
+
+    So there is never an incomplete file at ``path``. If the block raises an error, the new file is deleted. Only its
+    owner can read it.
+    """
+    new = with_suffix_added(path, ".new")
+    _delete(new)
+    os.close(os.open(new, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
+    try:
+        yield new
+        _sync(new)
+        new.rename(path)
+    except BaseException:
+        _delete(new)
+        raise
+    _sync(path.parent)
+
+
+def set_aside(path: Path, word: Literal["corrupt", "replaced"] = "corrupt") -> Path | None:
+    """Rename the file and its companions to the first free PATH.WORD-N. Returns None if there was none."""
+    number = 1
+    while any(with_suffix_added(path, f".{word}-{number}{suffix}").exists() for suffix in _SUFFIXES):
+        number += 1
+    moved = None
+    for suffix in _SUFFIXES:
+        with suppress(FileNotFoundError):
+            with_suffix_added(path, suffix).rename(with_suffix_added(path, f".{word}-{number}{suffix}"))
+            moved = with_suffix_added(path, f".{word}-{number}")
+    _sync(path.parent)
+    return moved
+
+
+def has_predecessor(path: Path) -> bool:
+    """Whether a file of this name was ever set aside, by this start or by one that was killed before it finished."""
+    names = (f"{path.name}.corrupt-", f"{path.name}.replaced-")
+    return any(each.name.startswith(names) for each in path.parent.iterdir())
+
+
+def _delete(new: Path) -> None:
+    for suffix in ("", "-journal", "-wal", "-shm"):
+        with_suffix_added(new, suffix).unlink(missing_ok=True)
+
+
+def _sync(path: Path) -> None:
+    """Make the disk store a file's contents, or a directory's renames."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        full_sync(descriptor)
+    finally:
+        os.close(descriptor)

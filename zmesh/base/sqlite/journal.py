@@ -1,0 +1,734 @@
+"""``Journal``: an SQLite file with one writing thread, which commits many tasks at once.
+
+An fsync costs as much as thousands of rows. So all tasks that are submitted during an fsync share the next transaction
+(group commit), while a single task is committed at once. Each statement costs the thread the interpreter's lock, so
+there are as few as possible: consecutive tasks that store rows in the same table are executed as one, and a single task
+that writes with one statement needs no BEGIN and COMMIT. If a task fails, the group begins again with a savepoint for
+each task, so that a failure undoes only that task's own writes. Tasks whose result is not urgent, such as deleting
+handled messages, are delayed briefly to share the fsync of the next task.
+
+After a time without writes, the thread returns the file's free pages to the disk.
+
+A task that adds data claims room for it first (reserve.py). When the disk is full, a group is tried again in ever
+smaller parts, so that only such tasks fail. So a task may be executed again after its effect was undone.
+
+Tasks are reported as done after the COMMIT, and so after the fsync, in the order of submission. There is one call for
+the whole group: if ``call`` is an event loop's ``call_soon_threadsafe``, the loop wakes up once.
+"""
+
+from __future__ import annotations
+
+import logging
+import sqlite3
+import threading
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from itertools import chain
+from math import inf
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from typing import Any, Final, Generic, TypeVar
+from weakref import WeakValueDictionary
+
+from zmesh.base.sqlite.files import JournalLoss, Schema, explain, is_of_full_disk, open_file, spare_pages
+from zmesh.base.sqlite.reserve import JournalReserve
+from zmesh.errors import JournalError
+
+logger = logging.getLogger("zmesh.storage.journal")
+
+T = TypeVar("T")
+Item = TypeVar("Item")
+Row = tuple[int, bytes, bytes]  # number, head, payload
+# gets the task's result, or the reason why nothing of it was stored
+Done = Callable[[T | None, Exception | None], None]
+Settled = Callable[[Exception | None], None]
+Sink = Callable[[sqlite3.Connection, Sequence[Row]], None]
+
+MAX_GROUP_TASKS: Final = 4096  # so that the first of many tasks need not wait for all of them
+COPIED_PAGES: Final = 64  # between two commits, while a copy is made: half a millisecond
+HOLD_S: Final = 1.0  # the longest that commits wait for the copies of other journals; usually it is milliseconds
+IDLE_S: Final = 0.03  # the longest delay of a task that may wait for others
+REST_S: Final = 1.0  # time without tasks before free pages are returned to the disk
+RETURNED_PAGES: Final = 256  # of 8 KiB, at once: a task that arrives meanwhile waits for some milliseconds
+FEW_PAGES: Final = 8  # the same on a full disk: the pages that move pass through the log
+# Then the log begins again, however short it is: to sync a file that grows takes twice as long as to overwrite it.
+LOGGED_COMMITS: Final = 128
+SMALL_BYTES: Final = 4096  # a command of this size may be one that deletes, so it may use the disk's headroom
+# These errors fail the whole transaction, whichever statement caused them.
+_OF_THE_DISK: Final = {sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_NOMEM, sqlite3.SQLITE_READONLY}
+_opened: WeakValueDictionary[Path, Journal] = WeakValueDictionary()
+
+
+class Journal:
+    """An SQLite file with one writing thread, which commits many tasks at once.
+
+    Opening reads the whole file, which blocks. It raises ``JournalError``, whose text tells what to do.
+
+    ``call(function, *arguments)`` runs the callbacks; by default they run on the journal's thread. An unexpected error
+    of that thread or of a callback is raised in such a call, and the journal goes on. ``on_loss`` is called with each
+    ``JournalLoss``, and ``losses`` counts them by cause. If the file was unreadable, it was replaced: ``set_aside`` is
+    the old file's new name, and ``reason`` tells why.
+    """
+
+    def __init__(
+        self,
+        path: Path,
+        schema: Schema,
+        *,
+        call: Callable[..., object] | None = None,
+        on_loss: Callable[[JournalLoss], None] | None = None,
+    ) -> None:
+        self.path = path
+        self.losses: Counter[str] = Counter()
+        self.commits = 0
+        self.commits_failed = 0
+        opened = open_file(path, schema)
+        self.journal_id, self.set_aside, self.reason = opened.journal_id, opened.set_aside, opened.reason
+        self.connection = opened.connection
+        self._reserve = JournalReserve(path, opened.connection)
+        self._refusal: Exception | None = None  # of a claim in the present group, and so of later ordinary ones
+        self._has_claimed = False  # in the present transaction
+        self._call = call or _at_once
+        self._on_loss = on_loss
+        self.queue: SimpleQueue[JournalTask[Any] | None] = SimpleQueue()
+        self._lock = threading.Lock()  # so that no task is queued after the None of ``close``
+        self.is_closed = False
+        self._is_ending = False  # used by the journal's thread only
+        # how long to wait for a task before ``_give_back``; None: there is nothing to return
+        self._rest_s: float | None = REST_S
+        self._checkpoint_at = LOGGED_COMMITS
+        self._copies: deque[JournalCopy] = deque()
+        self._scrubs: deque[tuple[bool, Done[None]]] = deque()
+        self._new_losses: list[JournalLoss] = []  # of the tasks in the present transaction
+        self._report_opening(opened.losses)
+        self._thread = threading.Thread(target=self._run, name="zmesh-journal", daemon=True)
+        self._thread.start()
+        _opened[path] = self
+
+    @staticmethod
+    def open_at(path: Path) -> Journal | None:
+        """The journal that this process has open there, if any."""
+        journal = _opened.get(path)
+        return None if journal is None or journal.is_closed else journal
+
+    def submit(
+        self,
+        work: Callable[[sqlite3.Connection], T],
+        done: Done[T] | None = None,
+        *,
+        settled: Settled | None = None,
+        may_wait: bool = False,
+        is_atomic: bool = False,
+    ) -> None:
+        """Execute ``work`` in the next transaction. Raises ``JournalError`` once the journal is closed.
+
+        With ``may_wait`` the task waits up to ``IDLE_S`` for another one, to share its transaction. ``settled`` is
+        called on the journal's own thread, before any later task begins. ``is_atomic`` promises that at most one
+        statement of ``work`` changes anything, and that nothing fails after it.
+        """
+        self._put(JournalTask(work, done, settled=settled, may_wait=may_wait, is_atomic=is_atomic))
+
+    def store(self, sink: Sink, rows: Sequence[Row], done: Done[None] | None = None) -> None:
+        """Call ``sink`` with ``rows`` in the next transaction, together with the rows of other calls for the same sink.
+
+        The sink may be called twice for a row, after the effect of the first call was undone.
+        """
+        self._put(JournalTask(_nothing, done, sink=sink, rows=rows))
+
+    def remove(
+        self,
+        work: Callable[[sqlite3.Connection, Sequence[Item]], int],
+        items: Sequence[Item],
+        done: Done[int] | None = None,
+        *,
+        may_wait: bool = False,
+    ) -> None:
+        """Like ``submit``, for ``work`` that deletes items and returns their number.
+
+        On a full disk it gets a few at a time, each in a transaction, since the log needs room for all changed pages.
+        """
+        self._put(Removal(work, items, done, may_wait=may_wait))
+
+    def claim(self, size: int, *, may_use_headroom: bool = False) -> None:
+        """Call this in a task before it adds so many bytes. It ends the task if no reserve would be left."""
+        self._claim(size, may_use_headroom=may_use_headroom or size <= SMALL_BYTES)
+
+    def _claim(self, size: int, *, may_use_headroom: bool) -> None:
+        if self._refusal is not None and not may_use_headroom:
+            raise self._refusal.with_traceback(None)
+        self._has_claimed = True
+        if not self._reserve.covers(size, may_use_headroom=may_use_headroom):
+            error = sqlite3.OperationalError("no reserve would be left")
+            error.sqlite_errorcode = sqlite3.SQLITE_FULL
+            raise error
+
+    def run(self, work: Callable[[sqlite3.Connection], T]) -> T:
+        """Execute ``work``, and block until its commit. Raises the error of ``work``, or ``JournalError``."""
+        finished = threading.Event()
+        own: JournalTask[T] = JournalTask(work, None, settled=lambda error: finished.set())
+        self._put(own)
+        finished.wait()
+        if own.error is not None:
+            raise own.error
+        return own.value  # type: ignore[return-value]  # without an error this is the result of the work
+
+    def copy_into(self, target: sqlite3.Connection) -> None:
+        """Copy everything into an empty database. Blocks until that is done; commits continue meanwhile."""
+        copy = self.begin_copy(target)
+        try:
+            copy.wait_until_ready()
+            copy.finish(holds=False)
+            copy.wait_until_whole()
+        finally:
+            copy.release()
+
+    def begin_copy(self, target: sqlite3.Connection) -> JournalCopy:
+        """Begin to copy everything into an empty database, which the journal's thread uses until the copy has ended."""
+        copy = JournalCopy(target, self)
+        try:
+            self.submit(_nothing, settled=lambda error: self._copies.append(copy) if error is None else copy.end(error))
+        except JournalError as error:
+            copy.end(error)
+        return copy
+
+    def scrub(self, done: Done[None], *, rewrites: bool) -> None:
+        """Remove the remains of deleted rows from the file and its log, after all earlier tasks.
+
+        From the first call on, deleting overwrites. What was deleted before only goes if this ``rewrites`` the file.
+        """
+        self.submit(_nothing, settled=lambda _error: self._scrubs.append((rewrites, done)))
+
+    def _scrub(self, *, rewrites: bool) -> Exception | None:
+        try:
+            self.connection.execute("PRAGMA secure_delete = ON")
+            if rewrites:
+                with self._reserve.lent():
+                    self.connection.execute("VACUUM")
+            self.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+        except Exception as error:  # noqa: BLE001  # handed to the caller; the thread continues
+            return explain(error, self.path) if isinstance(error, sqlite3.Error) else error
+        return None
+
+    def report_loss(self, loss: JournalLoss) -> None:
+        """Report damage found by a task. Call it in the task; the loss is reported and counted after the commit."""
+        self._new_losses.append(loss)
+
+    def close(self) -> None:
+        """Commit all submitted tasks, and close the file. A second call does nothing."""
+        with self._lock:
+            if not self.is_closed:
+                self.is_closed = True
+                self.queue.put(None)
+        self._thread.join()
+
+    def _put(self, task: JournalTask[Any]) -> None:
+        with self._lock:
+            if self.is_closed:
+                raise JournalError(f"the journal {self.path} is closed: nothing more can be stored until it is opened")
+            self.queue.put(task)
+
+    def _run(self) -> None:
+        while not self._is_ending:
+            try:
+                self._turn()
+            except Exception as error:  # noqa: BLE001  # without this thread, all later tasks would wait for ever
+                self._rest_s = None  # it may have been ``_give_back``
+                self._failed(error)
+            while self._copies:
+                copy = self._copies.popleft()
+                copy.end(self.copy(copy))
+                copy.hold()
+            while self._scrubs:
+                rewrites, done = self._scrubs.popleft()
+                scrub = JournalTask(_nothing, done)
+                scrub.error = self._scrub(rewrites=rewrites)
+                self._hand_over([scrub], [])
+        try:
+            self.connection.close()
+        except sqlite3.Error:
+            self.commits_failed += 1  # its checkpoint failed; the log has everything, and the next start reads it
+
+    def _failed(self, error: Exception) -> None:
+        try:
+            self._call(_raise, error)
+        except Exception:  # there is no event loop, or it is closed
+            logger.error("the journal %s goes on after an unexpected error", self.path, exc_info=error)
+
+    def _turn(self) -> None:
+        group, self._is_ending = self._collect()
+        if group:
+            self.commit(group)
+            self._rest_s = REST_S
+            if self.commits >= self._checkpoint_at:
+                self._checkpoint_at = self.commits + LOGGED_COMMITS
+                with suppress(sqlite3.Error):  # a full disk, for example: the log keeps its pages
+                    self.connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+        elif not self._is_ending:
+            self._rest_s = 0 if self._give_back() else None
+
+    def _give_back(self) -> bool:
+        """Return some free pages to the disk. Returns whether there are more."""
+        try:
+            before = spare_pages(self.connection)
+            if before <= 0:
+                return False
+            self._return_pages(min(before, RETURNED_PAGES))
+            left = spare_pages(self.connection)
+            if 0 < left < before:
+                return True
+        except sqlite3.Error as error:
+            logger.warning("the journal %s keeps its size: %s", self.path, explain(error, self.path))
+        self._reserve.empty_log()  # only now the file is shorter
+        return False
+
+    def _return_pages(self, count: int) -> None:
+        # Run as a script, because ``execute`` ends this statement after its first page.
+        try:
+            self.connection.executescript(f"PRAGMA incremental_vacuum({count})")
+        except sqlite3.Error as error:
+            if not is_of_full_disk(error):
+                raise
+            self._reserve.empty_log()
+            with self._reserve.lent():
+                self.connection.executescript(f"PRAGMA incremental_vacuum({min(count, FEW_PAGES)})")
+
+    def copy(self, copy: JournalCopy) -> Exception | None:
+        """Copy the file step by step, and commit tasks between the steps. The last step waits until it is due.
+
+        The same connection does both, so SQLite puts those commits into the copy too.
+        """
+        least_left = float("inf")
+
+        def may_commit() -> bool:
+            if self._is_ending or copy.is_released:
+                raise JournalError(f"the journal {self.path} was closed before its copy was whole: copy it again")
+            return not copy.is_due
+
+        def go_on(status: int, left: int, total: int) -> None:
+            nonlocal least_left
+            if status == sqlite3.SQLITE_DONE:
+                return
+            if left < least_left and may_commit() and not self.queue.empty():  # so the copy outruns any growth
+                least_left = left
+                self._turn()
+            while may_commit() and self._pages() - (total - left) <= COPIED_PAGES:
+                copy.ready.set()
+                self._turn()
+
+        try:
+            go_on(sqlite3.SQLITE_OK, self._pages(), self._pages())
+            self.connection.backup(copy.target, pages=COPIED_PAGES, progress=go_on)
+        except Exception as error:  # noqa: BLE001  # handed to the caller; the thread continues
+            if is_of_full_disk(error):
+                return JournalError(f"there is no room for a copy of {self.path}, the disk is full: free space there")
+            return explain(error, self.path) if isinstance(error, sqlite3.Error) else error
+        return None
+
+    def _pages(self) -> int:
+        return int(self.connection.execute("PRAGMA page_count").fetchone()[0])
+
+    def _collect(self) -> tuple[list[JournalTask[Any]], bool]:
+        """The next group of tasks, and whether it is the last one."""
+        group: list[JournalTask[Any]] = []
+        queue, until = self.queue, 0.0
+        while not group or group[-1].may_wait:
+            try:
+                task = queue.get(timeout=max(0.0, until - time.monotonic()) if group else self._rest_s)
+            except Empty:
+                return group, False
+            if task is None:
+                return group, True
+            until = until or time.monotonic() + IDLE_S
+            group.append(task)
+        for _ in range(min(queue.qsize(), MAX_GROUP_TASKS)):
+            task = queue.get()
+            if task is None:
+                return group, True
+            group.append(task)
+        return group, False
+
+    def commit(self, group: list[JournalTask[Any]]) -> None:
+        if self._transact(group):
+            self.tell(group)
+            return
+        told: list[JournalTask[Any]] = []
+        try:
+            self._reserve.empty_log()
+            self._commit_in_parts(group, told)
+        finally:
+            self._refusal = None
+            self.tell(group[len(told) :])  # none, except after an error; each has the outcome of its last attempt
+
+    def _commit_in_parts(self, group: list[JournalTask[Any]], told: list[JournalTask[Any]]) -> None:
+        """Commit what a full disk allows, in order, and add the finished tasks to ``told``."""
+        first = group[0]
+        if self._transact_with_reserve(group):
+            pass
+        elif len(group) > 1:
+            self._commit_in_parts(group[: len(group) // 2], told)
+            self._commit_in_parts(group[len(group) // 2 :], told)
+            return
+        elif isinstance(first, Removal):
+            self._remove_in_parts(first)
+        elif self._has_claimed:
+            self._refusal = first.error
+        told += group
+        self.tell(group)
+
+    def _remove_in_parts(self, removal: Removal[Any]) -> None:
+        """Halve the parts until they fit. What was deleted stays so, even if the rest fails."""
+        removed, start, count = 0, 0, len(removal.items) // 2
+        losses: list[JournalLoss] = []
+        while count and start < len(removal.items):
+            part = Removal(removal.work, removal.items[start : start + count], None)
+            if not self._transact_with_reserve([part]):
+                count //= 2
+            elif part.error is None:
+                removed, start = removed + (part.value or 0), start + count
+                losses += self._new_losses
+            else:
+                removal.error, count = part.error, 0
+        if count:
+            removal.value, removal.error = removed, None
+        self._new_losses = losses
+
+    def _transact_with_reserve(self, group: list[JournalTask[Any]]) -> bool:
+        with self._reserve.lent():
+            return self._transact(group)
+
+    def _transact(self, group: list[JournalTask[Any]]) -> bool:
+        """Give each task its value or its error. Returns False if all have failed because the disk is full."""
+        self._new_losses, self._has_claimed = [], False
+        try:
+            if len(group) == 1 and group[0].is_atomic:
+                group[0].value, group[0].error = self._execute(group[0]), None
+            else:
+                self.connection.execute("BEGIN IMMEDIATE")
+                self._execute_all(group)
+                self.connection.execute("COMMIT")
+            self.commits += 1
+        except Exception as error:  # noqa: BLE001  # handed to all submitters; the thread continues
+            self.commits_failed += 1
+            self._give_up(group, error)
+            return not is_of_full_disk(error)
+        return True
+
+    def _give_up(self, group: list[JournalTask[Any]], error: Exception) -> None:
+        """Fail all tasks of a group, of which nothing was stored. The next group is tried normally."""
+        failed = explain(error, self.path) if isinstance(error, sqlite3.Error) else error
+        for task in group:
+            task.value, task.error = None, failed
+        self._new_losses = []
+        try:
+            if self.connection.in_transaction:
+                self.connection.execute("ROLLBACK")
+        except sqlite3.Error:
+            self.commits_failed += 1  # the next BEGIN fails too, and leads here again
+
+    def _execute_all(self, group: list[JournalTask[Any]]) -> None:
+        """Execute tasks without savepoints, and those of one sink together. If one fails, begin again with care."""
+        tasks: list[JournalTask[Any]] = []
+        try:
+            for tasks in _by_sink(group):
+                value = self._execute(*tasks)
+                for task in tasks:
+                    task.value, task.error = value, None
+        except Exception as error:  # noqa: BLE001  # handed to the submitter
+            failure = self._of_task(error)
+        else:
+            return
+        self.connection.execute("ROLLBACK")
+        self.connection.execute("BEGIN IMMEDIATE")
+        self._new_losses = []
+        for task in group:
+            task.value, task.error = (None, failure) if tasks == [task] else self._attempt(task)
+
+    def _execute(self, task: JournalTask[T], *of_same_sink: JournalTask[Any]) -> T | None:
+        if task.sink is None:
+            return task.function(self.connection)
+        rows = [row for each in (task, *of_same_sink) for row in each.rows]
+        self._claim(sum([len(head) + len(payload) for _, head, payload in rows]), may_use_headroom=False)
+        task.sink(self.connection, rows)
+        return None
+
+    def _attempt(self, task: JournalTask[T]) -> tuple[T | None, Exception | None]:
+        """Return the result, or the error after undoing the work."""
+        known = len(self._new_losses)
+        self.connection.execute("SAVEPOINT work")
+        try:
+            value = self._execute(task)
+        except Exception as error:  # noqa: BLE001  # handed to the submitter
+            failure = self._of_task(error)
+            self.connection.execute("ROLLBACK TO work")
+            self.connection.execute("RELEASE work")
+            del self._new_losses[known:]
+            return None, failure
+        self.connection.execute("RELEASE work")
+        return value, None
+
+    def _of_task(self, error: Exception) -> Exception:
+        """The error for the submitter of a task that has failed. Raises errors that end the whole transaction."""
+        if not self.connection.in_transaction or _code(error) in _OF_THE_DISK:
+            raise error
+        return explain(error, self.path) if isinstance(error, sqlite3.Error) else error
+
+    def tell(self, group: list[JournalTask[Any]]) -> None:
+        losses, self._new_losses = self._new_losses, []
+        for loss in losses:
+            self.losses[loss.cause] += loss.count
+        for task in group:
+            if task.settled is not None:
+                try:
+                    task.settled(task.error)
+                except Exception as error:  # noqa: BLE001  # the other tasks of the group must get their results
+                    self._failed(error)
+        told = [task for task in group if task.done is not None]
+        reports = losses if self._on_loss is not None else []
+        if told or reports:
+            self._hand_over(told, reports)
+
+    def _hand_over(self, told: list[JournalTask[Any]], reports: list[JournalLoss]) -> None:
+        try:
+            self._call(self._tell_all, told, reports)
+        except RuntimeError as error:  # the event loop is closed, and with it all waiting callers
+            logger.warning("%d results of the journal %s could not be delivered: %s", len(told), self.path, error)
+
+    def _tell_all(self, told: list[JournalTask[Any]], reports: list[JournalLoss]) -> None:
+        for task in told:
+            try:
+                task.done(task.value, task.error)  # type: ignore[misc]  # tasks without ``done`` were left out
+            except Exception as error:  # noqa: BLE001  # the other tasks of the group must get their results
+                self._failed(error)
+        for loss in reports:
+            try:
+                self._on_loss(loss)  # type: ignore[misc]  # there are reports only if it is set
+            except Exception as error:  # noqa: BLE001  # as above
+                self._failed(error)
+
+    def _report_opening(self, losses: list[JournalLoss]) -> None:
+        if self.set_aside is not None:
+            losses = [JournalLoss("corrupt_journal", f"{self.reason}; the file is now {self.set_aside}"), *losses]
+        self._new_losses = losses
+        self.tell([])
+
+
+class JournalCopy:
+    """A copy that follows its journal's commits until ``finish``. From then until ``release`` nothing is committed.
+
+    So copies of several journals show one moment if all are whole before the first is released. Any thread may use it.
+    """
+
+    def __init__(self, target: sqlite3.Connection, journal: Journal) -> None:
+        self.target = target
+        self.is_due = False
+        self.ready = threading.Event()  # one short step is left, or the copy has failed
+        self._journal = journal
+        self._ended, self._released = threading.Event(), threading.Event()
+        self._error: Exception | None = None
+        self._holds = False
+
+    @property
+    def is_released(self) -> bool:
+        return self._released.is_set()
+
+    def wait_until_ready(self) -> None:
+        """Raises ``JournalError``."""
+        self.ready.wait()
+        if self._error is not None:
+            raise self._error
+
+    def finish(self, *, holds: bool = True) -> None:
+        self._holds, self.is_due = holds, True
+        self._wake()
+
+    def wait_until_whole(self) -> None:
+        """Raises ``JournalError``."""
+        self._ended.wait()
+        if self._error is not None:
+            raise self._error
+
+    def release(self) -> bool:
+        """Give an unfinished copy up. Returns whether commits have waited until now."""
+        self._released.set()
+        self._wake()
+        return self._holds
+
+    def end(self, error: Exception | None) -> None:
+        self._error = error
+        self.ready.set()
+        self._ended.set()
+
+    def hold(self) -> None:
+        """Called on the journal's thread."""
+        if self._holds and self._error is None and not self._released.wait(HOLD_S):
+            self._holds = False
+
+    def _wake(self) -> None:
+        if not self._ended.is_set():
+            with suppress(JournalError):  # it is closed, which wakes it too
+                self._journal.submit(_nothing)
+
+
+def wait_for(ask: Callable[[Done[T]], object]) -> T:
+    """Call ``ask(done)``, and block until ``done`` is called. Returns its value, or raises its error."""
+    future: Future[T] = Future()
+
+    def done(value: T | None, error: Exception | None) -> None:
+        if error is not None:
+            future.set_exception(error)
+        else:
+            future.set_result(value)  # type: ignore[arg-type]  # without an error this is the requested value
+
+    ask(done)
+    return future.result()
+
+
+def _at_once(function: Callable[..., object], *arguments: object) -> None:
+    function(*arguments)
+
+
+def _raise(error: Exception) -> None:
+    raise error
+
+
+def _nothing(connection: sqlite3.Connection) -> None:
+    """The function of a task that has rows instead."""
+
+
+def _by_sink(group: list[JournalTask[Any]]) -> list[list[JournalTask[Any]]]:
+    """The tasks one by one, except that consecutive ones of the same sink are together."""
+    parts: list[list[JournalTask[Any]]] = []
+    for task in group:
+        if parts and task.sink is not None and task.sink == parts[-1][0].sink:
+            parts[-1].append(task)
+        else:
+            parts.append([task])
+    return parts
+
+
+def _code(error: Exception) -> int:
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF
+
+
+class JournalTask(Generic[T]):
+    """Work for a transaction: a function of the connection, or rows for a sink.
+
+    ``settled`` is called on the journal's own thread, before any later task begins; ``done`` is called where the
+    journal runs callbacks.
+    """
+
+    __slots__ = ("done", "error", "function", "is_atomic", "may_wait", "rows", "settled", "sink", "value")
+
+    def __init__(
+        self,
+        function: Callable[[sqlite3.Connection], T],
+        done: Done[T] | None,
+        *,
+        sink: Sink | None = None,
+        rows: Sequence[Row] = (),
+        settled: Settled | None = None,
+        may_wait: bool = False,
+        is_atomic: bool = False,
+    ) -> None:
+        self.function = function
+        self.is_atomic = is_atomic
+        self.may_wait = may_wait
+        self.sink = sink
+        self.rows = rows
+        self.done = done
+        self.settled = settled
+        self.value: T | None = None
+        self.error: Exception | None = None
+
+
+class Removal(JournalTask[int], Generic[Item]):
+    """A task that deletes items, and can be done in parts."""
+
+    __slots__ = ("items", "work")
+
+    def __init__(
+        self,
+        work: Callable[[sqlite3.Connection, Sequence[Item]], int],
+        items: Sequence[Item],
+        done: Done[int] | None,
+        *,
+        may_wait: bool = False,
+    ) -> None:
+        super().__init__(lambda connection: work(connection, items), done, may_wait=may_wait)
+        self.work, self.items = work, items
+
+
+class DependentWrites:
+    """Submits tasks that depend on earlier ones: after a failure, all later tasks fail too.
+
+    If a transaction fails, on a full disk for example, only its own tasks are undone. Later tasks in the queue would be
+    stored although they depend on the missing ones: a log would have a gap, or items would seem to be removed. So all
+    tasks fail until the submitter knows of every failure. After that it can continue.
+    """
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+        self._lock = threading.Lock()  # for ``_waiting``: tasks may be submitted on one thread and reported on another
+        self._waiting = 0
+        self._number = 0  # of the last task
+        self._failed: float = inf  # the number of the first task that has failed; those before it may be executed again
+
+    def submit(
+        self, work: Callable[[sqlite3.Connection], T], done: Done[T] | None = None, *, is_atomic: bool = False
+    ) -> None:
+        """Like ``Journal.submit``."""
+        with self._lock:
+            if self._waiting == 0:  # none is queued, so the journal's thread does not read this
+                self._failed = inf
+            self._waiting += 1
+            number = self._number = self._number + 1
+
+        def told(value: T | None, error: Exception | None) -> None:
+            with self._lock:
+                self._waiting -= 1
+            if done is not None:
+                done(value, error)
+
+        self._journal.submit(partial(self._do, number, work), told, settled=self._settle, is_atomic=is_atomic)
+
+    def _do(self, number: int, work: Callable[[sqlite3.Connection], T], connection: sqlite3.Connection) -> T:
+        if number > self._failed:
+            raise JournalError("an earlier write has failed, and this one depends on it: store both again")
+        try:
+            return work(connection)
+        except Exception as error:
+            # For later tasks in the same transaction. An error of the disk ends that, and it may be tried again.
+            if _code(error) not in _OF_THE_DISK:
+                self._failed = number
+            raise
+
+    def _settle(self, error: Exception | None) -> None:
+        if error is not None:
+            self._failed = 0
+
+
+ROWS_A_STATEMENT: Final = (256, 64, 16, 4, 1)  # few enough for SQLite to keep them all prepared
+
+
+class BulkStatement:
+    """One statement for many rows. ``row`` is the part that is repeated for each row, with a ? for each value.
+
+    ``executemany`` releases the interpreter's lock for each row, and must wait for the event loop to get it back.
+    """
+
+    def __init__(self, begin: str, row: str, end: str = "") -> None:
+        self._statements = [(count, begin + ", ".join([row] * count) + end) for count in ROWS_A_STATEMENT]
+
+    def run(self, connection: sqlite3.Connection, rows: Sequence[tuple[Any, ...]]) -> int:
+        """Execute it for all rows, in as few statements as possible. Returns the number of changed rows."""
+        first = changed = 0
+        for count, statement in self._statements:
+            while len(rows) - first >= count:
+                values = tuple(chain.from_iterable(rows[first : first + count]))
+                changed += connection.execute(statement, values).rowcount
+                first += count
+        return changed

@@ -1,0 +1,201 @@
+"""Reserves of disk space, so that starting, handling and deleting work on a full disk.
+
+Even deleting needs room: SQLite first appends the changed pages to its log. So each journal has an empty file beside
+it, and stores new data only while that file is whole. When the disk is full, the journal gives the file up, and uses
+its space. The small files of a mesh's directory share one reserve (docs/design/11-state-files.md).
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import sqlite3
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final, TypeVar
+
+from zmesh.base.process.portability import allocate
+
+T = TypeVar("T")
+
+KIB: Final = 1024
+MIB: Final = 1024 * KIB
+FULL: Final = (errno.ENOSPC, errno.EDQUOT)
+BLOCK_BYTES: Final = 4 * KIB
+STEP_BYTES: Final = 64 * KIB  # a reserve grows by whole steps, and so not with each commit
+HEADROOM_BYTES: Final = 2 * MIB  # stays free for the other files of the node; a sixteenth of a smaller disk
+LEAST_BYTES: Final = 256 * KIB  # of a journal's reserve: deleting one row changes about ten pages
+MOST_DELETING_BYTES: Final = 4 * MIB
+MOST_AHEAD_BYTES: Final = 2 * MIB  # allowed at once, so that few commits have to look at the disk
+MOST_WASTE_BYTES: Final = 256 * KIB  # of one write: its pages may stay half empty
+SHARED_NAME: Final = "reserve"  # in the directory of a mesh
+SHARED_BYTES: Final = 256 * KIB  # a start writes about ten blocks
+LEVELS: Final = 3  # directories above a file: HOME/MESH/nodes/NAME/incarnation
+
+
+class Reserve:
+    """A file that only holds space."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    @property
+    def held(self) -> int:
+        try:
+            return self._path.stat().st_size
+        except OSError:
+            return 0
+
+    def hold(self, size: int) -> bool:
+        """Hold at least so many bytes. Returns False if the disk does not have them.
+
+        Other failures, such as a lack of file descriptors, must not keep a journal from storing.
+        """
+        return self._hold(size + -size % STEP_BYTES)
+
+    def _hold(self, size: int) -> bool:
+        if (held := self.held) >= size:
+            return True
+        try:
+            descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            try:
+                _allocate(descriptor, held, size)
+            except OSError:
+                os.ftruncate(descriptor, held)  # a part is of no use, and would take the last block from others
+                raise
+            finally:
+                os.close(descriptor)
+        except OSError as error:
+            return error.errno not in FULL
+        return True
+
+    def hold_up_to(self, size: int) -> None:
+        """Hold as many of these bytes as the disk has, before another program takes them."""
+        step, held = size, 0
+        while step >= BLOCK_BYTES and held < size:
+            held += step if self._hold(held + step) else 0
+            step //= 2
+
+    def release(self) -> None:
+        with suppress(OSError):  # there is none
+            os.truncate(self._path, 0)
+
+    @contextmanager
+    def lent(self, size: int) -> Iterator[None]:
+        """Free the space for the block, and take back what is left of ``size``."""
+        self.release()
+        try:
+            yield
+        finally:
+            self.hold_up_to(size)
+
+
+def _allocate(descriptor: int, start: int, end: int) -> None:
+    if allocate(descriptor, start, end - start):
+        return
+    while start < end:
+        start += os.pwrite(descriptor, os.urandom(min(STEP_BYTES, end - start)), start)  # zeros could be compressed
+
+
+def spare_bytes(directory: Path) -> int:
+    """The free bytes of a directory's disk beyond the headroom. They are negative if the disk counts as full."""
+    disk = os.statvfs(directory)
+    if not disk.f_blocks:
+        return 1 << 62  # some file systems of networks tell no size
+    free = disk.f_bavail if os.geteuid() else disk.f_bfree
+    return free * disk.f_frsize - min(HEADROOM_BYTES, disk.f_blocks * disk.f_frsize // 16)
+
+
+class JournalReserve:
+    """The reserve of one SQLite file. Used on the thread that has its connection.
+
+    It holds room for the log of a deletion, and for the pages that are in the log and not yet in the file: without
+    that, SQLite could never empty its log.
+    """
+
+    def __init__(self, path: Path, connection: sqlite3.Connection) -> None:
+        self._path, self._connection = path, connection
+        self._page_bytes = int(connection.execute("PRAGMA page_size").fetchone()[0])
+        self._reserve = reserve_of(path)
+        self._allowance = 0  # bytes that may be stored before the next look at the disk
+
+    def covers(self, size: int, *, may_use_headroom: bool) -> bool:
+        """Whether so many bytes may be stored. If so, the reserve has grown by what they need."""
+        size += min(size, MOST_WASTE_BYTES)
+        if size <= self._allowance:
+            self._allowance -= size
+            return True
+        self._allowance = 0
+        try:
+            return self._extend(size, may_use_headroom)
+        except OSError:  # the directory was moved: the open file can still be written
+            return True
+
+    def _extend(self, size: int, may_use_headroom: bool) -> bool:
+        pages, free, length = self._sizes()
+        ahead = min(max(pages // 4, STEP_BYTES), MOST_AHEAD_BYTES)
+        for allowance in (ahead, 0):
+            logged = size + allowance
+            wanted = _for_deleting(pages) + max(0, pages - length + max(0, logged - free))
+            taken = logged + max(0, wanted - self._reserve.held)
+            needs_spare = allowance or not may_use_headroom  # any later write may use the allowance
+            if logged > free and needs_spare and spare_bytes(self._path.parent) < taken:
+                continue
+            if self._reserve.hold(wanted):
+                self._allowance = allowance
+                return True
+        return False
+
+    @contextmanager
+    def lent(self) -> Iterator[None]:
+        """Give the reserve to the transaction in the block."""
+        self._reserve.release()
+        try:
+            yield
+        finally:
+            self.empty_log()
+
+    def empty_log(self) -> None:
+        """Move the log's pages into the file, and keep only the reserve that is needed then."""
+        self._reserve.release()
+        self._allowance, size = 0, LEAST_BYTES
+        with suppress(sqlite3.Error, OSError):  # another program was quicker to take the space
+            self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+            size = _for_deleting(self._sizes()[0])
+        self._reserve.hold_up_to(size)
+
+    def _sizes(self) -> tuple[int, int, int]:
+        """The bytes of all pages, of the free ones, and of the file, which lacks those that are only in the log."""
+        query = "SELECT page_count, freelist_count FROM pragma_page_count, pragma_freelist_count"
+        ((pages, free),) = self._connection.execute(query).fetchall()
+        return pages * self._page_bytes, free * self._page_bytes, self._path.stat().st_size
+
+
+def reserve_of(journal: Path) -> Reserve:
+    return Reserve(journal.with_name(f"{journal.name}-reserve"))
+
+
+def _for_deleting(file_bytes: int) -> int:
+    """A deletion in a larger file may have more to rewrite, such as a message that becomes a dead letter."""
+    return LEAST_BYTES + min(file_bytes // 4, MOST_DELETING_BYTES)
+
+
+def keep_shared_reserve(mesh_directory: Path) -> None:
+    """Create or refill the reserve of a mesh's directory, as far as its disk allows."""
+    Reserve(mesh_directory / SHARED_NAME).hold_up_to(SHARED_BYTES)
+
+
+def with_shared_reserve(path: Path, write: Callable[[], T]) -> T:
+    """Call ``write``, which creates a small file. If the disk is full, call it again with the reserve above it."""
+    try:
+        return write()
+    except OSError as error:
+        if error.errno not in FULL:
+            raise
+        found = [each / SHARED_NAME for each in path.parents[:LEVELS] if (each / SHARED_NAME).is_file()]
+        found = [each for each in found if each.with_name("mesh.msgpack").exists()]
+        if not found:
+            raise
+    with Reserve(found[0]).lent(SHARED_BYTES):
+        return write()

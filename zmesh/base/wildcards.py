@@ -1,0 +1,124 @@
+"""Was in broadcast."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import Final, Generic, TypeVar
+
+from msgspec import Struct, field
+
+# -- names and patterns of groups --------------------------------------------------------------------------------------
+#
+# A name consists of tokens separated by dots. Patterns work as in NATS subjects: ``*`` matches exactly one token, ``>``
+# is the last token of its pattern and matches one or more. A token that merely contains one of these characters is an
+# ordinary token here. Users cannot create one (``zmesh.messaging.validation``), as they would mean it as a pattern.
+
+ONE: Final = "*"
+REST: Final = ">"
+
+Named = TypeVar("Named", bound=Hashable)
+
+
+def is_pattern(name: str) -> bool:
+    """Whether one of the tokens of ``name`` is a wildcard."""
+    return (ONE in name or REST in name) and any(token in (ONE, REST) for token in name.split("."))
+
+
+def name_error(name: str) -> str | None:
+    """Describe the error in a name or pattern; None if it is valid."""
+    tokens = name.split(".")
+    if not all(tokens):
+        return "no token between dots may be empty"
+    if REST in tokens[:-1]:
+        return f"the wildcard {REST!r} can only be the last token: it stands for all the rest"
+    return None
+
+
+def matches(pattern: str, name: str) -> bool:
+    """Whether ``pattern`` matches ``name``. A pattern without wildcards matches only itself."""
+    wanted, tokens = pattern.split("."), name.split(".")
+    if wanted[-1] == REST:
+        wanted.pop()
+        if len(tokens) <= len(wanted):
+            return False
+        tokens = tokens[: len(wanted)]
+    return len(wanted) == len(tokens) and all(w in (ONE, t) for w, t in zip(wanted, tokens, strict=True))
+
+
+class _TrieNode(Struct, Generic[Named]):
+    """The state after one token: values of patterns that end here or with ``>``, and the possible next tokens."""
+
+    ends: dict[Named, None] = field(default_factory=dict)
+    rests: dict[Named, None] = field(default_factory=dict)
+    branches: dict[str, _TrieNode[Named]] = field(default_factory=dict)
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self.ends or self.rests or self.branches)
+
+
+class PatternIndex(Generic[Named]):
+    """Finds the values whose patterns match a name, in time that depends only on the tokens of the name.
+
+    It is a trie of tokens. A name of n tokens visits at most 2^n nodes (each token and ``*``), and never more than
+    there are patterns.
+    """
+
+    __slots__ = ("_root", "patterns")
+
+    def __init__(self) -> None:
+        self._root: _TrieNode[Named] = _TrieNode()
+        self.patterns: dict[str, dict[Named, None]] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self.patterns)
+
+    def add(self, pattern: str, value: Named) -> None:
+        """Register ``value`` for every name that ``pattern`` matches."""
+        self.patterns.setdefault(pattern, {})[value] = None
+        branch, tokens = self._root, pattern.split(".")
+        rest = tokens.pop() if tokens[-1] == REST else None
+        for token in tokens:
+            branch = branch.branches.setdefault(token, _TrieNode())
+        (branch.ends if rest is None else branch.rests)[value] = None
+
+    def discard(self, pattern: str, value: Named) -> bool:
+        """Remove a value of a pattern, if it is there. Returns whether the pattern has no values left."""
+        values = self.patterns.get(pattern)
+        if values is None or value not in values:
+            return values is None
+        del values[value]
+        if not values:
+            del self.patterns[pattern]
+        self._remove(self._root, pattern.split("."), value)
+        return not values
+
+    def match(self, name: str) -> list[Named]:
+        """All values whose patterns match ``name``, without duplicates."""
+        found: dict[Named, None] = {}
+        branches = [self._root]
+        for token in name.split("."):
+            following = []
+            for branch in branches:
+                found |= branch.rests
+                following += [branch.branches[key] for key in _keys(token) if key in branch.branches]
+            branches = following
+        for branch in branches:
+            found |= branch.ends
+        return list(found)
+
+    def _remove(self, branch: _TrieNode[Named], tokens: list[str], value: Named) -> None:
+        if not tokens:
+            branch.ends.pop(value, None)
+        elif tokens == [REST]:
+            branch.rests.pop(value, None)
+        else:
+            following = branch.branches[tokens[0]]
+            self._remove(following, tokens[1:], value)
+            if following.is_empty:
+                del branch.branches[tokens[0]]
+
+
+def _keys(token: str) -> tuple[str, ...]:
+    """The keys of the next trie nodes. The token ``*`` in a name, which nobody can publish to, is one key only."""
+    return (token,) if token == ONE else (token, ONE)

@@ -1,0 +1,227 @@
+"""Attempts at a singleton or a periodic run, counted in the strong store, so that bad work cannot end node after node.
+
+A node stores an attempt before it calls the user's function, and deletes it when the function has ended or was
+cancelled: also after a cut, without a lease. So an attempt stays only if its process has ended, or if the function
+has blocked the event loop beyond the lease. The more of them there are, the later the next one begins. Work that ends
+well, or runs for long, has them all deleted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import types
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.process.tasks import is_cancelled
+from zmesh.errors import MinorityPartition
+from zmesh.state.protocol.kv_store import Delete, Operation, Put, Txn
+from zmesh.state.strong.access_check import WORK
+from zmesh.state.strong.store import ANSWER_S, Lock, StrongStore, lease_of
+
+# From the beginning of the last attempt to that of the next, by the number that have stayed. One or two may be the
+# machines' fault. Work whose nodes are killed now and then has run for longer than this, and so does not wait.
+SPACINGS_S: Final = (0.0, 0.0, 4.0, 30.0, 90.0, 300.0, 900.0, 3600.0)
+KEPT: Final = len(SPACINGS_S)  # attempts in the store
+MOST_HANGING: Final = 2  # nodes that the work blocks at once, before it gets the longest spacing
+REVIEW_S: Final = 0.5  # while work waits for other attempts, or for the store
+HANGS_AFTER_S: Final = 2.0  # a node that was only cut off deletes its attempt sooner
+
+T = TypeVar("T")
+Work = Callable[..., object]
+
+
+class Attempt(msgspec.Struct, array_like=True, frozen=True):
+    """An entry in the strong store."""
+
+    process: str  # the node's name and incarnation
+    began_ms: int  # by the wall clock
+    due_ms: int = 0  # which run of periodic work it is
+    is_over: bool = False  # its process has outlived it, and holds it against the work
+
+    @property
+    def node_id(self) -> str:
+        return self.process.partition(" ")[0]
+
+
+class Attempts:
+    """The attempts at the work of one name, as one node sees and makes them."""
+
+    def __init__(
+        self,
+        name: str,
+        store: StrongStore,
+        process: Callable[[], str],
+        is_up: Callable[[str], bool],
+        wall_ms: Callable[[], int],
+        incidents: IncidentLog,
+    ) -> None:
+        """``is_up`` says whether a process, given by its node's name and incarnation, is known to be alive."""
+        self._name, self._store, self._process, self._is_up = name, store, process, is_up
+        self._wall_ms, self._incidents = wall_ms, incidents
+        self._prefix = f"{WORK}{name}/attempt/"
+        self.earlier: dict[str, Attempt] = {}  # by key, the oldest first, as of the last ``review``
+        self._own: tuple[str, Attempt] | None = None  # may be in the store
+        self._is_at_fault = False
+
+    # -- earlier attempts ----------------------------------------------------------------------------------------------
+
+    async def review(self) -> None:
+        """Read the earlier attempts."""
+        items, _ = await patiently(lambda: self._store.items(self._prefix, ANSWER_S))
+        found = ((item.key, msgspec.msgpack.decode(item.value, type=Attempt)) for item in items)
+        self.earlier = {key: each for key, each in found if each.is_over or each.process != self._process()}
+
+    @property
+    def last(self) -> Attempt | None:
+        return next(reversed(self.earlier.values()), None)
+
+    def hangs(self, attempt: Attempt) -> bool:
+        """Whether an attempt goes on without its lease: its process is alive, and has not said that it is over."""
+        return not attempt.is_over and self._is_up(attempt.process)
+
+    def _hanging(self) -> list[str]:
+        return [each.node_id for each in self.earlier.values() if self.hangs(each)]
+
+    async def report_hanging(self) -> None:
+        """Keep an incident for as long as earlier attempts hang."""
+        source = f"{self._name} elsewhere"
+        try:
+            while self._hanging():
+                await asyncio.sleep(HANGS_AFTER_S)
+                await self.review()
+                if nodes := self._hanging():
+                    reason = (
+                        f"{self._name} has outlasted its lease on {', '.join(nodes)}, and has not ended: it probably "
+                        "blocks the event loop there. Put slow calls into 'await asyncio.to_thread(...)'"
+                    )
+                    self._incidents.begin(IncidentKind.WORK_GOES_ON, source=source, reason=reason)
+        finally:
+            self._incidents.end(IncidentKind.WORK_GOES_ON, source=source)
+
+    async def wait_for_turn(self, least_s: Callable[[int], float] = lambda _count: 0.0) -> None:
+        """Put the work off, if earlier attempts demand it. ``least_s(count)`` may lengthen the spacing."""
+        clock = self._store.clock
+        began_at: dict[Attempt, float] = {}  # by the steady clock, since the wall clock may be set back
+        try:
+            while (last := self.last) is not None:
+                count = len(self.earlier)
+                step = KEPT if len(self._hanging()) >= MOST_HANGING else count
+                spacing_s = max(SPACINGS_S[min(step, KEPT - 1)], least_s(count))
+                began_at.setdefault(last, clock() - max(0, self._wall_ms() - last.began_ms) / 1000)
+                if (left_s := began_at[last] + spacing_s - clock()) <= 0:
+                    return
+                nodes = ", ".join(each.node_id for each in self.earlier.values())
+                reason = (
+                    f"{self._name} is put off for {left_s:.0f} s, because {count} attempts in a row have ended their "
+                    f"process or blocked it (on {nodes}): look in the logs there, and for a lack of memory"
+                )
+                self._incidents.begin(IncidentKind.WORK_PUT_OFF, source=self._name, reason=reason)
+                await asyncio.sleep(min(left_s, max(REVIEW_S, spacing_s / 100)))
+                await self.review()  # a node that was cut off withdraws its attempt
+        finally:
+            self._incidents.end(IncidentKind.WORK_PUT_OFF, source=self._name)
+
+    # -- this node's attempt -------------------------------------------------------------------------------------------
+
+    def beginning(self, term: Lock, due_ms: int = 0) -> tuple[Operation, ...]:
+        """The writes that must have been made before ``call``."""
+        key, attempt = f"{self._prefix}{term.fencing_token:016x}", Attempt(self._process(), self._wall_ms(), due_ms)
+        self._own, self._is_at_fault = (key, attempt), False
+        return (*map(Delete, list(self.earlier)[:-KEPT]), Put(key, msgspec.msgpack.encode(attempt)))
+
+    async def call(self, work: Work, term: Lock, ending: asyncio.Event) -> None:
+        """Call the user's function, and note if it ends the process or blocks it beyond the lease."""
+        lease = lease_of(term)
+
+        def after_step(took_s: float) -> None:
+            if took_s > lease.ttl_s / 2 and not self._store.is_held(lease):
+                self._is_at_fault = True
+
+        try:
+            await _timed(_called(work, term), self._store.clock, after_step)
+        except SystemExit:  # the node may leave in order, but the next one would exit too
+            self._is_at_fault = True
+            raise
+        except (Exception, asyncio.CancelledError):
+            await _uncancel(ending)
+            raise
+        await _uncancel(ending)
+
+    @property
+    def is_at_fault(self) -> bool:
+        """Whether the last ``call`` has blocked beyond the lease, or ended the process."""
+        return self._is_at_fault
+
+    def forgiving(self, *, has_ended: bool) -> tuple[Operation, ...]:
+        """The writes for work that has turned out well. Call ``forgiven`` when they are made."""
+        keys = [key for key, each in self.earlier.items() if not self.hangs(each)]
+        return tuple(map(Delete, [*keys, self._own[0]] if has_ended and self._own else keys))
+
+    def forgiven(self, *, has_ended: bool) -> None:
+        self.earlier = {key: each for key, each in self.earlier.items() if self.hangs(each)}
+        if has_ended:
+            self._own = None
+
+    async def settle(self, timeout_s: float) -> None:
+        """Tell the store that this process has outlived its attempt. Raises ``NetworkError``."""
+        if self._own is not None:
+            key, attempt = self._own
+            over = msgspec.msgpack.encode(msgspec.structs.replace(attempt, is_over=True))
+            await self._store.transact(Txn((), (Put(key, over) if self._is_at_fault else Delete(key),)), timeout_s)
+            self._own = None
+
+
+async def patiently(ask: Callable[[], Awaitable[T]]) -> T:
+    """Ask the store until it answers. For work under a lease, which is cancelled if that takes too long."""
+    while True:
+        try:
+            return await ask()
+        except MinorityPartition:
+            await asyncio.sleep(REVIEW_S)
+
+
+async def _uncancel(ending: asyncio.Event) -> None:
+    """Withdraw cancellations that the work has left on its task, or it would count as interrupted.
+
+    Before Python 3.13, a ``TaskGroup`` leaves one when a task in it fails.
+    """
+    if is_cancelled() and not ending.is_set():
+        # One that is still to be raised is raised here. And if all tasks were cancelled, ``ending`` is set meanwhile.
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(0)
+    task = asyncio.current_task()
+    while task is not None and task.cancelling() and not ending.is_set():
+        task.uncancel()
+
+
+async def _called(work: Work, term: Lock) -> None:
+    result = work(term)
+    if inspect.isawaitable(result):
+        await result
+
+
+@types.coroutine
+def _timed(
+    work: Awaitable[None], clock: Callable[[], float], after_step: Callable[[float], None]
+) -> Generator[Any, None, None]:
+    """Await something, and tell how long each of its steps has kept the event loop."""
+    steps, error = work.__await__(), None
+    while True:
+        began = clock()
+        try:
+            waits_for = steps.send(None) if error is None else steps.throw(error)
+        except StopIteration:
+            return
+        finally:
+            error = None
+            after_step(clock() - began)
+        try:
+            yield waits_for
+        except BaseException as raised:  # noqa: BLE001  # all exceptions are passed on to the work
+            error = raised

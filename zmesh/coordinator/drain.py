@@ -1,0 +1,221 @@
+"""Was in coordinator."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from math import inf
+from typing import TYPE_CHECKING, Final
+
+from msgspec import Struct
+from msgspec.structs import asdict
+
+from zmesh.base.config import nearest
+from zmesh.base.model import check_timeout
+from zmesh.coordinator.member_events import CONNECTING_S, CONNECTING_STEP_S
+from zmesh.errors import (
+    NetworkError,
+    NotJoined,
+    Refused,
+    RequestTimeout,
+    UsageError,
+)
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.dispatcher import Questions
+from zmesh.messaging.links.link import Link
+from zmesh.messaging.links.loopback import LocalOutbox
+from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, AskDrain, DrainReport
+from zmesh.registry.registry import Registry
+from zmesh.security.policy.enforcer import explain_refusal
+from zmesh.security.policy.rules import ANYTHING, Act
+
+if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
+    from zmesh.coordinator.coordination import Coordination
+
+logger = logging.getLogger("zmesh.coordinator.coordinator")
+
+
+# -- maintenance -------------------------------------------------------------------------------------------------------
+
+
+class Unfinished(Struct, frozen=True, kw_only=True):
+    """The node's unfinished work; false if there is none."""
+
+    handlers: int  # handlers that are running
+    queued: int  # messages that wait for a handler, or to be read
+    unacknowledged: int  # messages and answers that reachable nodes have not acknowledged yet
+    work: int = 0  # running singletons, and slots of keyed agents
+
+    def __bool__(self) -> bool:
+        return bool(self.handlers or self.queued or self.unacknowledged or self.work)
+
+
+ANSWER_S: Final = 5.0  # for the answer of another node, in addition to its time to finish
+
+
+class Maintenance:
+    """Takes a node out of service: announces that it wants no new work, and waits until its present work is done."""
+
+    def __init__(
+        self,
+        plane: DataPlane,
+        registry: Registry,
+        local: LocalOutbox,
+        coordination: Callable[[], Coordination],
+        unfinished_work: Callable[[], int],
+        link_to: Callable[[str], Link],
+        announce: Callable[[bool], None],
+        settling_s: float,
+    ) -> None:
+        """``settling_s`` is how long it takes until all nodes know an announcement and earlier messages are here."""
+        self._registry, self._link_to = registry, link_to
+        self._questions = Questions(plane.runtime, plane.dispatcher, DrainReport)
+        plane.dispatcher.register_note(AskDrain, self._asked)
+        self._runtime = plane.runtime
+        self._links = plane.links
+        self._mailboxes = plane.mailboxes
+        self._local = local
+        self._coordination, self._unfinished_work = coordination, unfinished_work
+        self._announce = announce
+        self._settling_s = settling_s
+        self._since: float | None = None
+        self._draining: dict[asyncio.Future[None], None] = {}
+        self._is_announced = False
+        plane.runtime.access.on_suspension.append(self._update)
+
+    def set(self, is_on: bool) -> None:
+        """Announce that this node wants no new work, or that it wants work again. Raises ``UsageError``."""
+        if is_on not in (True, False):
+            raise UsageError(f"maintenance is True or False, not {is_on!r:.100}")
+        if is_on is not (self._since is not None):
+            self._since = self._runtime.loop.time() if is_on else None
+            self._update()
+
+    def _update(self) -> None:
+        """A node that lets nothing in, since its audit log fails, is in maintenance too: others must not choose it."""
+        is_on = self._since is not None or self._runtime.access.is_suspended
+        if is_on is not self._is_announced:
+            self._is_announced = is_on
+            self._announce(is_on)
+            if is_on:
+                self._runtime.tasks.spawn(self._coordination().rest())
+            else:
+                self._coordination().resume()
+
+    async def drain(self, timeout_s: float) -> Unfinished:
+        """See ``AgentNetwork.drain``."""
+        check_timeout(timeout_s, is_optional=False)
+        if not 0 <= timeout_s < inf:
+            raise UsageError(f"timeout_s={timeout_s} must be finite and not negative: nothing waits for ever")
+        self.set(True)
+        loop = self._runtime.loop
+        settled = loop.time() if self._since is None else self._since + self._settling_s
+        done: asyncio.Future[None] = loop.create_future()
+        sent: dict[Link, int] = {}  # by link: the number up to which the peer must acknowledge records
+
+        def look(now: float) -> float:
+            left = self.unfinished()
+            if loop.time() < settled or left.handlers or left.queued or left.work:
+                sent.clear()
+                return now
+            if not sent:  # only now: shared state keeps sending, so there would always be unacknowledged records
+                sent.update((link, link.next_record) for link in self._links.all())
+            is_there = all(link.sending.acked >= number or not link.is_reachable for link, number in sent.items())
+            if is_there and not done.done():
+                done.set_result(None)
+            return now
+
+        # This is polled, because an event for the end of the last handler would slow down the hot path.
+        self._runtime.alarms.add(look)
+        self._draining[done] = None
+        try:
+            async with asyncio.timeout(timeout_s):
+                await done
+        except TimeoutError:
+            return self.unfinished()
+        finally:
+            self._runtime.alarms.remove(look)
+            self._draining.pop(done, None)
+        return Unfinished(handlers=0, queued=0, unacknowledged=0)
+
+    # -- other nodes ---------------------------------------------------------------------------------------------------
+
+    async def ask(self, node_id: str, timeout_s: float, *, is_on: bool) -> Unfinished:
+        """Drain another node, or end its maintenance. Raises ``Refused``, ``PeerLost``, ``RequestTimeout``."""
+        check_timeout(timeout_s, is_optional=False)
+        if node_id not in self._registry.names():
+            raise UsageError(f"no node {node_id!r} is in the mesh{nearest(node_id, self._registry.names())}")
+        if not self._registry._tells_activity(node_id):
+            raise UsageError(
+                f"node {node_id} runs an earlier version of zmesh: drain it at its own prompt, or by drain() in its "
+                "program"
+            )
+        patience_ms = int(timeout_s * 1000)
+        wait_s = timeout_s + self._runtime.patient(ANSWER_S)
+        try:
+            async with asyncio.timeout(wait_s):
+                report = await self._questions.ask(
+                    self._link_to(node_id), lambda ticket: AskDrain(ticket, is_on, patience_ms)
+                )
+        except TimeoutError:
+            late = f", and may still do it: 'zmesh drain {node_id} --end' puts it back into service" if is_on else ""
+            raise RequestTimeout(f"node {node_id} did not answer within {wait_s:g} s{late}") from None
+        if report.refusal:
+            raise Refused(report.refusal)
+        left = {name: number for name, number in report.left.items() if name in Unfinished.__struct_fields__}
+        return Unfinished(**{"handlers": 0, "queued": 0, "unacknowledged": 0} | left)
+
+    def _asked(self, outbox: Outbox, note: AskDrain) -> None:
+        self._runtime.tasks.spawn(self._receive_drain(outbox, note))
+
+    async def _receive_drain(self, outbox: Outbox, note: AskDrain) -> None:
+        node_id, refusal, left = outbox.origin.node_id, "", {}
+        if not self._runtime.access.may(node_id, Act.ADMINISTER):
+            refusal = explain_refusal(node_id, Act.ADMINISTER, ANYTHING)[:MAX_DETAIL_CHARS]
+        elif note.is_on:
+            logger.info("%s drains this node", node_id)
+            left = asdict(await self.drain(note.patience_ms / 1000))
+        else:
+            self.set(False)
+        if outbox.closed is None:
+            outbox.append_note(DrainReport(note.ticket, left, refusal))
+
+    def close(self) -> None:
+        """Fail all running ``drain`` calls, because the node leaves."""
+        for done in self._draining:
+            if not done.done():
+                done.set_exception(NotJoined("this network was left while it was being drained"))
+
+    def unfinished(self) -> Unfinished:
+        """The present unfinished work."""
+        mailboxes, links = self._mailboxes.values(), self._links.all()
+        return Unfinished(
+            handlers=sum(mailbox.running for mailbox in mailboxes),
+            queued=sum(mailbox.queued for mailbox in mailboxes) + self._local.unacknowledged,
+            unacknowledged=sum(link.unacknowledged for link in links if link.is_reachable),
+            work=self._unfinished_work(),
+        )
+
+
+async def flushed(plane: DataPlane, registry: Registry, timeout_s: float) -> int:
+    """Send everything, and wait until peers have it. Returns how many records were left after ``timeout_s``."""
+    links = plane.links.all()
+    try:
+        async with asyncio.timeout(timeout_s):
+            for link in links:
+                link.flush()
+            for link in links:
+                if link.unacknowledged and link.is_reachable and not registry._is_gone(link.node_id):
+                    with suppress(NetworkError):  # the other peers are still waited for
+                        await plane.requests.unless_dead(link, link.acknowledged(link.next_record - 1))
+    except TimeoutError:
+        pass  # the remaining records are counted below, and the links report them when they close
+    deadline = plane.runtime.clock() + min(timeout_s, plane.runtime.patient(CONNECTING_S))
+    for link in links:  # else a peer would take for lost what a short program has received
+        while link.owes_acknowledgement and not registry._is_gone(link.node_id) and plane.runtime.clock() < deadline:
+            link.open()
+            await asyncio.sleep(CONNECTING_STEP_S)
+    return sum(link.unacknowledged for link in links)

@@ -1,0 +1,5 @@
+"""Keyed agents."""
+
+from zmesh.base.moved import former_names
+
+__getattr__ = former_names(__name__, "zmesh", "KeyedAgents")

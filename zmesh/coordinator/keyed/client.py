@@ -1,0 +1,410 @@
+"""Agents that are addressed by a key, such as an account's number: ``Coordination.keyed``.
+
+This module sends their requests. ``keyed_table.py`` knows which node has a key, ``keyed_host.py`` takes and hands over
+this node's share, and ``keyed_runner.py`` runs its agents.
+
+One agent on each node receives the requests for all keys of a name. So that a crowded key cannot use up the room of the
+others, a node has only ``KEY_WINDOW_BYTES`` of open requests for each key. Further ones wait where they are made.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import OrderedDict
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any, Final
+from zlib import crc32
+
+import msgspec
+
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.model import AgentMessage
+from zmesh.base.process.loop import finished
+from zmesh.base.process.tasks import Tasks
+from zmesh.coordinator.keyed.host import KeyedHost
+from zmesh.coordinator.keyed.runner import CUT_OFF, NOT_HERE, Factory, KeyedAgent, KeyedRunner
+from zmesh.coordinator.keyed.table import SLOTS, HostEntry, Slot, SlotTable, slot_of
+from zmesh.coordinator.keyed.turns import PROBE_S, TURN, AgentKey, Circle, CircleProbe, Turn, Wait, explain_circle
+from zmesh.errors import (
+    HandlerFailed,
+    MinorityPartition,
+    NetworkError,
+    NotJoined,
+    PeerLost,
+    RequestTimeout,
+    UnknownAgent,
+    UsageError,
+)
+from zmesh.messaging.agent import Agent
+from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.pending_requests import DEADLINE
+from zmesh.messaging.validation import check_seconds
+from zmesh.state.strong.store import ANSWER_S, StrongStore, checked_lock_name, checked_lock_ttl
+
+__all__ = ["IDLE_S", "Factory", "KeyedAgent", "KeyedAgents"]
+
+KEY_BYTES: Final = 255
+IDLE_S: Final = 300.0  # without a message, before an agent ends
+SETTLE_S: Final = 0.25  # how long a leaving node goes on to answer late requests, with ``NOT_HERE``
+LAST_STOP_S: Final = 3.0  # for the agents that are left when a leaving node has waited long enough
+WAIT_S: Final = 0.05  # between two attempts at a request whose slot is moving
+ABSENT_S: Final = 3.0  # requests outlast an absence of the strong store for so long: its node may only be restarting
+KEY_WINDOW_BYTES: Final = 256 * 1024  # a 64th of what a node holds for the handlers of one link, by default
+REQUEST_BYTES: Final = 1024  # counted for each request besides its payload, so that 256 small ones fill the window
+HERE: Final = 0  # the first byte of an answer from an agent; the agent's result follows
+# the first byte of a request: the length of the key, which follows; 0 is followed by a ``CircleProbe``
+LENGTHS: Final = [bytes((size,)) for size in range(KEY_BYTES + 1)]
+
+
+def _encoded(key: object) -> bytes:
+    """Encode a key. Raises ``UsageError``."""
+    try:
+        data = key.encode() if isinstance(key, str) else b""
+    except UnicodeEncodeError:
+        data = b""
+    if not 0 < len(data) <= KEY_BYTES:
+        raise UsageError(f"a key is a text of 1 to {KEY_BYTES} bytes, not {key!r:.80}")
+    return data
+
+
+class KeyedAgents:
+    """Agents with a key each: ``await accounts.request("alice", b"pay 5")``. ``Coordination.keyed`` returns them."""
+
+    def __init__(
+        self,
+        name: str,
+        factory: Factory | None,
+        store: StrongStore,
+        process: str,
+        ttl_s: float,
+        idle_s: float,
+        request_timeout_s: float,
+        trust_s: float,
+        is_gone: Callable[[str], bool],
+        has_ended: Callable[[str], bool],
+        runtime: NodeRuntime,
+    ) -> None:
+        """``process`` is this node's name and incarnation. Raises ``UsageError``.
+
+        A process gets no requests while it ``is_gone``, and its lease is revoked when it ``has_ended``.
+        """
+        self.name = checked_lock_name(name)  # the same on all nodes
+        self._store, self._clock, self._incidents, self._process = store, runtime.clock, runtime.incidents, process
+        self._ttl_s, self._trust_s, self._has_ended = checked_lock_ttl(ttl_s), trust_s, has_ended
+        self._request_timeout_s = request_timeout_s
+        self._table = SlotTable(name, store, is_gone)
+        self._slots = self._table.slots
+        self._runner = None if factory is None else KeyedRunner(name, factory, store, runtime, idle_s)
+        # the handler of the agent that ``begin`` gets
+        self.answer: Callable[[AgentMessage], bytes | Coroutine[Any, Any, bytes]]
+        self.answer = (lambda _message: NOT_HERE) if self._runner is None else self._runner.answer
+        self._host: KeyedHost | None = None
+        self._agent: Agent | None = None
+        self._open: dict[str, int] = {}  # by key: the bytes of its window that are in use
+        self._queued: dict[str, OrderedDict[asyncio.Future[None], int]] = {}  # by key: requests without room, and sizes
+        self._absent_since = self._clock()  # of the strong store, if it is absent
+        self._was_absent = bool(store.absence)
+        self._is_leaving = self._is_closing = self._is_closed = False
+        self._tasks = Tasks(runtime.incidents)
+
+    # -- requests ------------------------------------------------------------------------------------------------------
+
+    async def request(
+        self, key: str, payload: bytes = b"", *, timeout_s: float | None = None, idempotent: bool = False
+    ) -> AgentMessage:
+        """Send a request to the agent with this key, and wait for its answer. The agent is started if necessary.
+
+        The request waits while the agent moves to another node. If the agent's node is lost before it answers, this
+        raises ``PeerLost``, since the agent may have acted on the request. ``idempotent`` requests are sent again
+        instead. If agents wait for each other in a circle, one of their requests raises ``RequestTimeout`` at once.
+        Without the strong store it raises ``MinorityPartition``. Apart from that, it is like ``Agent.request``.
+        """
+        data = _encoded(key)
+        if timeout_s is None:
+            timeout_s = self._request_timeout_s
+        else:
+            check_seconds(timeout_s=timeout_s)
+        try:
+            slot, question = self._slots[crc32(data) % SLOTS], LENGTHS[len(data)] + data + payload
+        except TypeError:
+            raise UsageError(f"a payload is bytes, not {type(payload).__name__}: encode it first") from None
+        began, used, asked, turn = self._clock(), self._open.get(key, 0), slot.asked, TURN.get()
+        if turn is not None and not turn.is_over:
+            return await self._ask_in_turn(turn, key, slot, question, timeout_s, idempotent=idempotent)
+        if asked and used < KEY_WINDOW_BYTES and not idempotent and (agent := self._agent) is not None:
+            size = len(question) + REQUEST_BYTES
+            self._open[key] = used + size
+            try:
+                answer = await agent.request(asked, question, timeout_s=timeout_s)
+            except UnknownAgent:  # the host has ended just now
+                pass
+            except NetworkError as error:
+                raise self._explained(error, key, asked, self._time_for(began, timeout_s)) from None
+            else:
+                said = answer.payload
+                if said[0] == HERE:
+                    answer.payload = said[1:]
+                    return answer
+            finally:  # ``_release``, without a call in the usual case
+                if (used := self._open.pop(key) - size) or self._queued:
+                    self._admit(key, used)
+        return await self._ask(key, slot, question, began, timeout_s, idempotent=idempotent)
+
+    async def _ask(
+        self, key: str, slot: Slot, question: bytes, began: float, timeout_s: float, *, idempotent: bool
+    ) -> AgentMessage:
+        """Wait for room in the key's window, and repeat the request until the slot has its next owner."""
+        timeout_s = self._time_for(began, timeout_s)
+        deadline, size = began + timeout_s, len(question) + REQUEST_BYTES
+        if not await self._acquire(key, size, deadline):
+            raise self._no_answer(key, timeout_s)
+        try:
+            while (left_s := deadline - self._clock()) > 0:
+                if self._is_closed:
+                    raise PeerLost("this node has left the mesh")
+                changed = self._table.changed
+                if asked := slot.asked:
+                    try:
+                        answer = await self._own_agent.request(asked, question, timeout_s=left_s)
+                    except UnknownAgent:  # the host has ended, or this node does not know it yet
+                        pass
+                    except NetworkError as error:
+                        if not (idempotent and _is_lost(error)):
+                            raise self._explained(error, key, asked, timeout_s) from None
+                    else:
+                        if answer.payload[0] == HERE:
+                            answer.payload = answer.payload[1:]
+                            return answer
+                self._check_hope(key, slot)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(min(WAIT_S, left_s)):
+                        await changed.wait()
+        finally:
+            self._release(key, size)
+        raise self._no_answer(key, timeout_s)
+
+    def _time_for(self, began: float, timeout_s: float) -> float:
+        """The timeout, or what is left of the time of the handler or ``stop()`` that makes the request."""
+        inherited = DEADLINE.get()
+        return timeout_s if inherited is None else max(0.0, min(timeout_s, inherited - began))
+
+    def _check_hope(self, key: str, slot: Slot) -> None:
+        """Raise if a request that nobody has taken should not wait for an owner."""
+        if self._store.absence and self._clock() - self._absent_since >= ABSENT_S:
+            raise MinorityPartition(f"{AgentKey(self.name, key)} has not got the request: {self._store.absence}")
+        turn, is_own = TURN.get(), slot.owner == self._own_agent.agent_id
+        holds_up_rest = self._host is not None and self._host.is_resting and turn is not None and not turn.is_over
+        if (self._is_closing and is_own) or ((holds_up_rest or self._is_leaving) and not self._is_offered):
+            raise PeerLost(
+                f"{AgentKey(self.name, key)} has not got the request: this node is drained or leaves, and no other "
+                "node has taken the key over"
+            )
+
+    @property
+    def _is_offered(self) -> bool:
+        """Whether a node that is alive takes slots."""
+        entries = (host.entry for host in self._table.hosts.values())
+        return any(not entry.is_resting and not self._table.is_gone(entry.process) for entry in entries)
+
+    @property
+    def _own_agent(self) -> Agent:
+        if self._agent is None:
+            raise UsageError(f"{self.name!r} has not started yet")
+        return self._agent
+
+    # -- the window of a key -------------------------------------------------------------------------------------------
+
+    async def _acquire(self, key: str, size: int, deadline: float) -> bool:
+        """Take room in the window of a key, in the order of the calls. Returns False if the deadline comes first."""
+        if (used := self._open.get(key, 0)) < KEY_WINDOW_BYTES:
+            self._open[key] = used + size
+            return True
+        admitted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        queue = self._queued.setdefault(key, OrderedDict())
+        queue[admitted] = size
+        try:
+            async with asyncio.timeout(deadline - self._clock()):
+                await admitted
+        except (TimeoutError, asyncio.CancelledError) as error:
+            queue.pop(admitted, None)
+            if admitted.done() and not admitted.cancelled():
+                self._release(key, size)
+            if isinstance(error, TimeoutError):
+                return False
+            raise
+        return True
+
+    def _release(self, key: str, size: int) -> None:
+        self._admit(key, self._open.pop(key) - size)
+
+    def _admit(self, key: str, used: int) -> None:
+        """Let waiting requests into a window of which ``used`` bytes are left in use."""
+        if (queue := self._queued.get(key)) is not None:
+            while queue and used < KEY_WINDOW_BYTES:
+                admitted, wanted = queue.popitem(last=False)
+                if not admitted.done():
+                    admitted.set_result(None)
+                    used += wanted
+            if not queue:
+                del self._queued[key]
+        if used:
+            self._open[key] = used
+
+    # -- circles -------------------------------------------------------------------------------------------------------
+
+    async def _ask_in_turn(
+        self, turn: Turn, key: str, slot: Slot, question: bytes, timeout_s: float, *, idempotent: bool
+    ) -> AgentMessage:
+        """Send the request of a keyed agent, and look for a circle if the answer is late."""
+        searches: list[asyncio.Task[None]] = []
+        scope = asyncio.timeout(None)
+        wait = Wait(turn, key, scope, self._send_probe)
+        timer = asyncio.get_running_loop().call_later(
+            PROBE_S, lambda: searches.append(self._tasks.spawn(wait.search(), f"circles of {self.name}"))
+        )
+        try:
+            async with scope:
+                return await self._ask(key, slot, question, self._clock(), timeout_s, idempotent=idempotent)
+        except (TimeoutError, RequestTimeout, asyncio.CancelledError) as error:
+            if not wait.circle:
+                raise
+            reason, first = explain_circle(wait.circle), turn.agent
+            self._incidents.report(IncidentKind.KEYED_CIRCLE, source=f"{first.name}/{first.key}", reason=reason)
+            if isinstance(error, asyncio.CancelledError):
+                raise
+            raise RequestTimeout(reason) from None
+        finally:
+            wait.end()
+            timer.cancel()
+            for search in searches:
+                search.cancel()
+
+    async def _send_probe(self, probe: CircleProbe) -> Circle:
+        asked = self._slots[slot_of(probe.key.encode())].asked
+        host = self._table.host_of(asked)
+        if host is None or not host.entry.takes_probes:
+            return []
+        try:
+            question = LENGTHS[0] + msgspec.msgpack.encode(probe)
+            answer = await self._own_agent.request(asked, question, timeout_s=ANSWER_S)
+            return msgspec.msgpack.decode(answer.payload[1:], type=Circle)
+        except (NetworkError, msgspec.DecodeError):  # the next probe may do better
+            return []
+
+    # -- errors --------------------------------------------------------------------------------------------------------
+
+    def _explained(self, error: NetworkError, key: str, asked: int, timeout_s: float) -> NetworkError:
+        """An error of the agent that stands for all keys, with the name and the key in place of that agent's id."""
+        if isinstance(error, RequestTimeout):
+            return self._no_answer(key, timeout_s)
+        if isinstance(error, NotJoined):
+            return NotJoined(f"this node has left the mesh: join again, and call keyed({self.name!r}) again")
+        if len(error.args) == 1:
+            text = re.sub(rf"\bagent {asked}\b", lambda _: str(AgentKey(self.name, key)), str(error))
+            text = re.sub(rf"\bagent {self._own_agent.agent_id}\b", "a caller", text)
+            error.args = (f"{text}; {self._store.absence}" if self._store.absence and _is_lost(error) else text,)
+        return error
+
+    def _no_answer(self, key: str, timeout_s: float) -> RequestTimeout:
+        agent, within = AgentKey(self.name, key), f"within {round(timeout_s, 3) or timeout_s:g} s"
+        if self._store.absence:
+            return RequestTimeout(f"{agent} did not answer {within}: {self._store.absence}")
+        if (node := self.node_of(key)) is None:
+            return RequestTimeout(f"no node that offers {self.name!r} has taken the key {key!r} {within}")
+        others = "; other requests of this node wait for it too" if self._open.get(key, 0) >= KEY_WINDOW_BYTES else ""
+        return RequestTimeout(f"{agent} on {node} did not answer {within}{others}")
+
+    # -- the table -----------------------------------------------------------------------------------------------------
+
+    @property
+    def running(self) -> int:
+        """The number of agents that run on this node now."""
+        return 0 if self._runner is None else self._runner.running
+
+    def node_of(self, key: str) -> str | None:
+        """The node that answers requests for a key now, as far as this node knows."""
+        host = self._table.host_of(self._slots[slot_of(_encoded(key))].owner)
+        return None if host is None else host.entry.process.partition(" ")[0]
+
+    async def begin(self, agent: Agent, *, is_resting: bool) -> None:
+        """Follow the table, and offer the agents. ``agent`` sends and receives their requests. Raises ``Refused``."""
+        self._agent = agent
+        self._store.on_absence.append(self._note_absence)
+        known: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._tasks.keep(f"table of {self.name}", lambda: self._table.follow(known, self._review))
+        if self._runner is not None:
+            entry = HostEntry(
+                self._process, agent.agent_id, is_resting, self._trust_s, self._trust_s, takes_probes=True
+            )
+            self._host = KeyedHost(
+                self._table, self._runner, self._store, self._incidents, entry, self._ttl_s, self._has_ended
+            )
+            self._runner.begin()
+            self._tasks.keep(f"offer of {self.name}", self._host.offer)
+        await known
+
+    def _note_absence(self, absence: str) -> None:
+        if not self._was_absent:
+            self._absent_since = self._clock()
+        self._was_absent = bool(absence)
+
+    def _review(self) -> None:
+        if self._host is not None:
+            self._host.review()
+
+    def rename(self, process: str) -> None:
+        """Go on as another process, since the node has a new incarnation."""
+        self._process = process
+        if self._host is not None:
+            self._host.rename(process)
+
+    def nodes_changed(self) -> None:
+        """Look for hosts that have died, restarted or returned."""
+        self._table.mark_gone()
+        if self._host is not None:
+            self._host.nodes_changed()
+
+    # -- maintenance ---------------------------------------------------------------------------------------------------
+
+    @property
+    def owned(self) -> int:
+        """The number of slots that this node has."""
+        own = self._agent.agent_id if self._agent is not None else 0
+        return sum(slot.owner == own for slot in self._slots) if own else 0
+
+    async def rest(self, *, is_on: bool = True) -> None:
+        """Hand all agents over to other nodes, and wait until that is done. With ``is_on=False``, take some again."""
+        if self._host is not None:
+            self._host.rest(is_on=is_on)
+            while is_on and self._host.is_resting and self.owned:
+                await self._table.changed.wait()
+
+    def leave_within(self, timeout_s: float) -> None:
+        """The node calls ``close`` after so long at the latest. This limits the time of each ``stop()``."""
+        self._is_leaving = True
+        if self._runner is not None:
+            self._runner.end_within(timeout_s + LAST_STOP_S)
+
+    async def close(self) -> None:
+        """End when the node leaves. The agents that are left stop while it has their slots, so they can still write."""
+        if not self._is_closing:
+            self._is_closing = True
+            await finished(self._close())
+
+    async def _close(self) -> None:
+        if self._runner is not None:
+            self.leave_within(0.0)
+            await self._runner.close()
+            await asyncio.sleep(SETTLE_S)  # late requests are answered, so that their senders ask another node
+        await self._tasks.close()
+        with suppress(ValueError):  # it has never begun
+            self._store.on_absence.remove(self._note_absence)
+        self._is_closed = True
+        self._table.tell()
+
+
+def _is_lost(error: NetworkError) -> bool:
+    """Whether a request has failed because its agent's node is gone, or has lost its lease."""
+    return isinstance(error, PeerLost) or (isinstance(error, HandlerFailed) and error.error_text == CUT_OFF)

@@ -1,0 +1,243 @@
+"""A node that offers keyed agents: its lease, and the slots that it takes and hands over.
+
+Only the owner of a slot hands it over, once all agents of the slot have ended. A node's slots are attached to one
+lease, with the rules of ``singletons.py``: other nodes may revoke the lease of a node that counts as dead, and a free
+slot is not used until its last owner no longer relies on its lease.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from zmesh.base.incidents import IncidentLog
+from zmesh.base.process.loop import finished
+from zmesh.base.process.tasks import Tasks
+from zmesh.coordinator.keyed.runner import KeyedRunner
+from zmesh.coordinator.keyed.table import SLOTS, Host, HostEntry, SlotTable, plan
+from zmesh.coordinator.leases import LeaseTrust, TrustNotes
+from zmesh.coordinator.singletons import LOOK_S, RETRY_S, OfferRetry
+from zmesh.errors import LeaseGone, NetworkError
+from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Operation, Put, Relation, Txn
+from zmesh.state.strong.store import ANSWER_S, Fence, Lock, StrongStore, lease_of
+
+logger = logging.getLogger("zmesh.work")
+
+CLAIMED_AT_ONCE: Final = 64  # slots in one transaction
+
+
+class KeyedHost:
+    """Keeps this node in the table, and follows the plan."""
+
+    def __init__(
+        self,
+        table: SlotTable,
+        runner: KeyedRunner,
+        store: StrongStore,
+        incidents: IncidentLog,
+        entry: HostEntry,
+        ttl_s: float,
+        has_ended: Callable[[str], bool],
+    ) -> None:
+        """``entry`` is that of this node. The lease of a process is revoked when it ``has_ended``."""
+        self._table, self._runner, self._store, self._incidents = table, runner, store, incidents
+        self._entry, self._ttl_s, self._has_ended = entry, ttl_s, has_ended
+        self._name, self._own = table.name, entry.agent_id
+        self._term: Lock | None = None
+        self._trust: LeaseTrust | None = None
+        self._notes = TrustNotes(table.name, store)
+        self._moves: dict[int, int] = {}  # the latest plan
+        self._moving: set[int] = set()  # slots that this node is taking, or handing over
+        self._revoking: set[int] = set()  # leases of other nodes
+        self._is_announcing = False
+        self._is_first = False  # of the living hosts, when it last looked
+        self._works = Tasks(incidents)  # they end with the lease
+
+    @property
+    def is_resting(self) -> bool:
+        """Whether this node hands over all its slots."""
+        return self._entry.is_resting
+
+    def rest(self, *, is_on: bool) -> None:
+        """Begin to hand over all slots, or to take some again."""
+        self._entry = msgspec.structs.replace(self._entry, is_resting=is_on)
+        self.review()
+
+    def rename(self, process: str) -> None:
+        """Put the node's new incarnation into its entry."""
+        self._entry = msgspec.structs.replace(self._entry, process=process)
+        self.review()
+
+    # -- the lease -----------------------------------------------------------------------------------------------------
+
+    async def offer(self) -> None:
+        """Keep an entry among the hosts, and make another one when its lease is lost."""
+        retry = OfferRetry(self._name, self._store)
+        while True:
+            place, entry = f"{self._table.prefix}node/{self._entry.process}/", msgspec.msgpack.encode(self._entry)
+            term = Lock(self._store, place, self._ttl_s, None, entry, trust_s=self._entry.least_trust_s)
+            try:
+                await term.acquire()
+                note = partial(self._note, term)
+                self._term = term
+                self._trust = LeaseTrust(self._name, self._store, term, term.fence.key, note, self._incidents)
+                self._works.keep(f"lease of {self._name}", self._trust.adapt)
+                self.review()
+                await term.lost()
+                logger.warning("this node could not renew its lease, so its agents of %r have ended", self._name)
+            except NetworkError as error:
+                await retry.pause(error)
+            finally:
+                self._term = self._trust = None
+                for number in range(SLOTS):  # other nodes may run the agents now
+                    self._runner.drop(number)
+                await finished(self._release(term))
+
+    async def _release(self, term: Lock) -> None:
+        await self._works.close()
+        self._moving.clear()
+        self._revoking.clear()
+        self._is_announcing = self._is_first = False
+        await term.release()
+
+    def _own_entry(self, term: Lock, trust_s: float) -> Put:
+        entry = msgspec.structs.replace(self._entry, trust_s=trust_s)
+        return Put(term.fence.key, msgspec.msgpack.encode(entry), lease_of(term).lease_id)
+
+    def _note(self, term: Lock, trust_s: float) -> tuple[Operation, ...]:
+        """The writes that tell other nodes how long this one relies on its lease. Earlier versions read the entry."""
+        return self._own_entry(term, trust_s), self._notes.change(term, trust_s, self._entry.least_trust_s)
+
+    async def _announce(self, term: Lock, trust: LeaseTrust) -> None:
+        """Write this node's entry. If the table still shows another one afterwards, ``review`` does it again."""
+        with suppress(NetworkError):
+            await self._store.transact(Txn((), (self._own_entry(term, trust.noted_s),)), ANSWER_S)
+        await asyncio.sleep(LOOK_S)
+        self._is_announcing = False
+
+    async def _outwait_last_owner(self) -> None:
+        await self._notes.outwait(max(self._table.least_trust_s, self._entry.least_trust_s))
+
+    # -- the plan ------------------------------------------------------------------------------------------------------
+
+    def review(self) -> None:
+        """Act on the table, which may have changed."""
+        table, term, trust, own = self._table, self._term, self._trust, self._own
+        for number, slot in enumerate(table.slots):
+            if slot.owner != own:
+                self._runner.drop(number)
+        if term is None or trust is None or term.is_lost or (place := table.hosts.get(term.fence.key)) is None:
+            return
+        is_outdated = place.entry.is_resting != self.is_resting or place.entry.process != self._entry.process
+        if is_outdated and not self._is_announcing:
+            self._is_announcing = True
+            self._spawn(partial(self._announce, term, trust), ())
+        self._follow_plan(term, place)
+        if not self._is_first:  # hosts may have died before it was this node's turn to remove them
+            self.nodes_changed()
+
+    def _follow_plan(self, term: Lock, place: Host) -> None:
+        """Take free slots, use those of this node, and hand over those that it has too many of."""
+        table, own = self._table, self._own
+        free, taken = [], []
+        moves = self._moves = plan(table.hosts.values(), [slot.owner for slot in table.slots])
+        for number, slot in enumerate(table.slots):
+            if number in self._moving or (slot.owner == own and slot.lease != place.lease):
+                continue  # the entry ends with its earlier lease, so another node may have the slot by now
+            if slot.owner == own and slot.was_free:
+                taken.append(number)
+            elif slot.owner == own and number in moves:
+                self._spawn(partial(self._hand_over, number), [number])
+            elif slot.owner == own:
+                self._runner.serve(number, Fence(table.key_of(number), slot.revision), term)
+            elif not slot.owner and moves.get(number) == own:
+                free.append(number)
+        if taken:
+            self._spawn(partial(self._serve_later, taken), taken)
+        for at in range(0, len(free), CLAIMED_AT_ONCE):
+            numbers = free[at : at + CLAIMED_AT_ONCE]
+            self._spawn(partial(self._claim, numbers, place.lease), numbers)
+
+    def _spawn(self, work: Callable[[], Awaitable[None]], numbers: Sequence[int]) -> None:
+        """Run a step for some slots, and leave them alone until it is done."""
+
+        async def step() -> None:
+            await work()
+            self._moving.difference_update(numbers)
+            self.review()
+
+        self._moving.update(numbers)
+        self._works.keep(f"slots of {self._name}", step)
+
+    async def _claim(self, numbers: Sequence[int], lease: int) -> None:
+        """Take free slots. If another node is quicker, this has no effect, and the table shows the owner."""
+        keys = [self._table.key_of(number) for number in numbers]
+        free = tuple(Compare(key, CompareTarget.VERSION, Relation.EQUAL, 0) for key in keys)
+        puts = tuple(Put(key, b"%d" % self._own, lease) for key in keys)
+        try:
+            await self._store.transact(Txn(free, puts), ANSWER_S)
+        except NetworkError as error:
+            logger.debug("slots of %r could not be taken: %s", self._name, error)
+            await asyncio.sleep(RETRY_S)
+
+    async def _serve_later(self, numbers: Sequence[int]) -> None:
+        """Use slots that were free, as soon as their last owner no longer relies on its lease."""
+        await self._outwait_last_owner()
+        for number in numbers:
+            self._table.slots[number].was_free = False
+        self._table.tell()
+
+    async def _hand_over(self, number: int) -> None:
+        """End the agents of a slot, and hand it over to another node, or make it free."""
+        slot, key = self._table.slots[number], self._table.key_of(number)
+        revision = slot.revision
+        is_vacant = await self._runner.vacate(number, lambda: number in self._moves, lambda: self.is_resting)
+        if not is_vacant or number not in self._moves:
+            return
+        to = self._moves[number]
+        host = self._table.host_of(to)
+        is_own = Compare(key, CompareTarget.MOD_REVISION, Relation.EQUAL, revision)
+        operation: Operation = Delete(key) if host is None else Put(key, b"%d" % to, host.lease)
+        while True:
+            try:
+                await self._store.transact(Txn((is_own,), (operation,)), ANSWER_S)
+                break
+            except LeaseGone:
+                return  # the other node is gone, and nothing has changed: keep the slot
+            except NetworkError as error:  # the transaction may have taken effect, and does so only once
+                logger.debug("slot %d of %r could not be given away: %s", number, self._name, error)
+                await asyncio.sleep(RETRY_S)
+        # the table does not show the change yet, but this node must not use the slot any more
+        if slot.revision == revision:
+            slot.owner = to
+
+    # -- other hosts ---------------------------------------------------------------------------------------------------
+
+    def nodes_changed(self) -> None:
+        """Revoke the leases of hosts that have died or restarted, if this node is the first one that is alive."""
+        hosts, term = self._table.hosts.values(), self._term
+        living = [host for host in hosts if not self._table.is_gone(host.entry.process)]
+        first = min(living, key=lambda host: host.since, default=None)
+        self._is_first = term is not None and first is not None and first.entry.process == self._entry.process
+        if term is not None and self._is_first:
+            for host in hosts:
+                if host not in living and host.lease not in self._revoking:
+                    self._revoking.add(host.lease)
+                    self._works.spawn(self._revoke(host, term), f"dead hosts of {self._name}")
+
+    async def _revoke(self, host: Host, term: Lock) -> None:
+        """Revoke a lease once this node's own is renewed, which shows that it is not the one that is cut off."""
+        try:
+            while not term.is_held:  # noqa: ASYNC110  # no event marks a renewal
+                await asyncio.sleep(LOOK_S / 5)
+            with suppress(NetworkError):  # otherwise the lease expires
+                if self._has_ended(host.entry.process):
+                    await self._store.revoke(host.lease, ANSWER_S)
+        finally:
+            self._revoking.discard(host.lease)

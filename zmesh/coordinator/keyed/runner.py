@@ -1,0 +1,508 @@
+"""The keyed agents of one name that run on this node: it starts them, gives them their turns, and stops them.
+
+Each key has a queue of its own. An agent that was made gets exactly one ``stop()``, in a turn like any other, and the
+key's next agent is made only after that turn. So a key never has two agents here, and code that hangs holds up only its
+own key, until its turn is abandoned.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections import OrderedDict
+from collections.abc import Callable, Coroutine, Iterable
+from contextlib import suppress
+from contextvars import copy_context
+from math import inf
+from typing import Any, Final, Protocol
+from zlib import crc32
+
+import msgspec
+
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.model import AgentMessage
+from zmesh.base.process.tasks import Tasks, is_cancelled
+from zmesh.coordinator.keyed.table import SLOTS, slot_of
+from zmesh.coordinator.keyed.turns import TURN, AgentKey, CircleProbe, Turn, TurnAbandoned
+from zmesh.coordinator.singletons import LOOK_S, LeasedWork
+from zmesh.errors import MinorityPartition, UsageError
+from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.pending_requests import DEADLINE
+from zmesh.state.strong.store import TIMEOUT_S, Fence, Lock, StrongStore, StrongValue
+
+logger = logging.getLogger("zmesh.work")
+
+LOOKS: Final = 10  # checks for idle agents in ``idle_s``
+WATCH_S: Final = 0.25  # between two checks for turns that must end
+STOP_S: Final = 10.0  # for ``stop()``, and for a handler whose requester has given up
+INTERRUPT_S: Final = 1.0  # for a handler that is cancelled because its agent must end
+SAVE_S: Final = 2.0  # the requests of ``stop()`` end so much earlier than its time, so that it can still save its state
+PAUSE_S: Final = 0.25  # how long a slot that is to move waits for its handlers, before it serves its other keys again
+STOPS_PAUSE_S: Final = 1.0  # and for its agents to stop
+REBALANCE_S: Final = 60.0  # after this, a move that is not urgent pauses ever longer too, or a busy slot never moves
+HELD_UP_S: Final = 10.0  # until an agent that holds up an urgent move is reported
+HAND_OVER_S: Final = 300.0  # until its handler is cancelled
+MAX_IDLE_STOPS: Final = 128  # at a time: each may write its state, and a flood of writes would time out
+MAX_WAITING: Final = 4096  # requests for one key; the senders of further ones try again
+
+SERVED, NOT_HERE = b"\0", b"\1"  # the first byte of an answer from an agent, and the whole answer that says "ask again"
+CUT_OFF: Final = "the agent's node was cut off: whether the agent acted on the request is unknown"
+HUNG: Final = "the handler took too long, and was cancelled: whether the agent acted on the request is unknown"
+
+
+class KeyedAgent(Protocol):
+    """The interface of an agent. Its ``stop``, if it has one, is called once when the agent ends or moves."""
+
+    def handle(self, message: AgentMessage) -> Any:
+        """Return the answer: bytes, None, or a coroutine for one of them. Called with one message at a time."""
+
+
+Factory = Callable[[str, StrongValue], KeyedAgent]
+
+
+class ServedSlot:
+    """The keys of one slot on this node."""
+
+    __slots__ = ("awaited", "fence", "is_open", "is_quiet", "keys")
+
+    def __init__(self) -> None:
+        self.fence: Fence | None = None  # set while this node serves the slot
+        self.is_open = False  # it is served, and not paused for a move
+        self.keys: dict[bytes, RunningKey] = {}
+        self.awaited: dict[Turn, None] = {}  # turns that a move waits for; the end of the last one pauses the slot
+        self.is_quiet = asyncio.Event()  # set then
+
+
+class RunningKey:
+    """A key that has an agent on this node, or requests that wait for one."""
+
+    __slots__ = ("agent", "data", "is_ending", "name", "slot", "turn", "used_at", "waiting")
+
+    def __init__(self, name: AgentKey, data: bytes, slot: ServedSlot) -> None:
+        self.name, self.data, self.slot = name, data, slot
+        self.agent: KeyedAgent | None = None
+        self.used_at = 0.0
+        self.turn: Turn | None = None
+        self.is_ending = False  # the agent stops after this turn
+        self.waiting: OrderedDict[asyncio.Future[Turn | None], AgentMessage] | None = None
+
+
+def _served(answer: object) -> bytes:
+    """Encode the result of an agent."""
+    if answer is None:
+        return SERVED
+    if not isinstance(answer, bytes | bytearray | memoryview):
+        raise TypeError(f"handle(message) returns bytes or None, not {type(answer).__name__}")
+    return SERVED + answer
+
+
+async def _awaited(result: Any) -> object:
+    return await result if inspect.isawaitable(result) else result
+
+
+async def _stopped(agent: Any) -> None:
+    await _awaited(agent.stop())
+
+
+class KeyedRunner:
+    """Runs the agents of the slots that this node serves."""
+
+    def __init__(self, name: str, factory: Factory, store: StrongStore, runtime: NodeRuntime, idle_s: float) -> None:
+        self._name, self._factory, self._store, self._incidents = name, factory, store, runtime.incidents
+        self._idle_s, self._stop_s = idle_s, runtime.patient(STOP_S)
+        self._clock, self._request_clock = store.clock, runtime.clock
+        self._slots = [ServedSlot() for _ in range(SLOTS)]
+        self._busy: dict[RunningKey, Turn] = {}
+        self._stopping = 0  # turns of ``stop()``
+        self._term: Lock | None = None
+        self._held_until = 0.0  # the lease can be relied on at least until then
+        self._lease_news = asyncio.Event()  # turns wait for it while the lease is not renewed in time
+        self._lease_news.set()
+        self._ends_at = inf  # when the node leaves, whatever its agents do
+        self._is_closing = False
+        self._tasks = Tasks(runtime.incidents)
+
+    def begin(self) -> None:
+        """Begin to look for idle and hung agents."""
+        self._tasks.keep(f"idle agents of {self._name}", self._end_idle)
+        self._tasks.keep(f"hung agents of {self._name}", self._end_hung)
+
+    @property
+    def running(self) -> int:
+        """The number of agents, with those that start or stop."""
+        keys = (running for slot in self._slots for running in slot.keys.values())
+        return sum(running.agent is not None or running.turn is not None for running in keys)
+
+    # -- answers -------------------------------------------------------------------------------------------------------
+
+    def answer(self, message: AgentMessage) -> bytes | Coroutine[Any, Any, bytes]:
+        """Pass a request to its agent, if this node has the slot.
+
+        If the agent is idle and answers at once, no coroutine is needed.
+        """
+        data = message.payload
+        begin = data[0] + 1
+        key, message.payload = data[1:begin], data[begin:]
+        slot, now = self._slots[crc32(key) % SLOTS], self._clock()
+        running, term = slot.keys.get(key), self._term
+        if running is None or running.turn is not None or not slot.is_open or now >= self._held_until or term is None:
+            return self._answer_later(message, key, slot) if key else self._follow(message.payload)
+        running.used_at = now
+        try:
+            result = running.agent.handle(message)  # type: ignore[union-attr]  # without a turn, it has an agent
+        except (Exception, asyncio.CancelledError) as error:
+            self._note_failure(running, error)
+            raise
+        if type(result) is bytes:
+            return SERVED + result
+        if result is None:
+            return SERVED
+        work = result if inspect.iscoroutine(result) else _awaited(result)
+        return self._take_turn(running, self._begin_turn(running, message, now), work, term)
+
+    async def _answer_later(self, message: AgentMessage, key: bytes, slot: ServedSlot) -> bytes:
+        """Answer a request whose agent must start first, is busy, or waits for a move or the renewal of the lease."""
+        if slot.fence is None:
+            return NOT_HERE
+        if (running := slot.keys.get(key)) is None:
+            running = slot.keys[key] = RunningKey(AgentKey(self._name, key.decode()), key, slot)
+        if running.turn is None and slot.is_open:
+            turn: Turn | None = self._begin_turn(running, message, self._clock())
+        else:
+            turn = await self._wait_for_turn(running, message)
+        if turn is None:
+            return NOT_HERE
+        try:
+            while (term := self._term) is not None and not turn.is_interrupted:
+                if term.is_held:
+                    self._held_until = term.held_until
+                    return await self._take_turn(running, turn, self._handled(running, message), term)
+                if term.is_lost or self._store.absence:
+                    break
+                if self._lease_news.is_set():
+                    self._lease_news = asyncio.Event()
+                    self._tasks.spawn(self._watch_lease(term, self._lease_news), f"lease of {self._name}")
+                await self._lease_news.wait()
+            return NOT_HERE
+        finally:
+            self._end_turn(running, turn)
+
+    async def _watch_lease(self, term: Lock, news: asyncio.Event) -> None:
+        """Wait for a renewal on behalf of all keys. If thousands looked for it themselves, they would delay it."""
+        try:
+            while not (term.is_held or term.is_lost or self._store.absence):  # noqa: ASYNC110  # no event marks these
+                await asyncio.sleep(LOOK_S / 5)
+        finally:
+            news.set()
+
+    async def _wait_for_turn(self, running: RunningKey, message: AgentMessage) -> Turn | None:
+        """Queue a request. Returns None if it must be sent again."""
+        if running.waiting is None:
+            running.waiting = OrderedDict()
+        if len(running.waiting) >= MAX_WAITING:
+            return None
+        granted: asyncio.Future[Turn | None] = asyncio.get_running_loop().create_future()
+        running.waiting[granted] = message
+        try:
+            return await granted
+        except asyncio.CancelledError:
+            if granted.cancelled():
+                running.waiting.pop(granted, None)
+                self._advance(running)
+            elif (turn := granted.result()) is not None:
+                self._end_turn(running, turn)
+            raise
+
+    async def _handled(self, running: RunningKey, message: AgentMessage) -> object:
+        if running.agent is None:
+            running.agent = self._made(running)
+        result = running.agent.handle(message)
+        return await result if inspect.isawaitable(result) else result
+
+    def _made(self, running: RunningKey) -> KeyedAgent:
+        fence, key = running.slot.fence, running.name.key
+        if fence is None:
+            raise MinorityPartition(CUT_OFF)  # never: the turns of a slot that is not served are interrupted
+        state = StrongValue(self._store, f"{self._name}/{key}", TIMEOUT_S, lambda: fence)
+        context = copy_context()  # tasks that the agent starts now do not belong to its first request
+        context.run(DEADLINE.set, None)
+        context.run(TURN.set, None)
+        agent = context.run(self._factory, key, state)
+        if not callable(getattr(agent, "handle", None)):
+            raise UsageError(f"the factory of {self._name!r} makes an object with handle(message), not {agent!r:.80}")
+        return agent
+
+    async def _take_turn(self, running: RunningKey, turn: Turn, work: Coroutine[Any, Any, object], term: Lock) -> bytes:
+        """Run a handler under the lease, and encode its answer."""
+        try:
+            return _served(await turn.run(LeasedWork(work, term)))
+        except (asyncio.CancelledError, TurnAbandoned) as error:
+            is_cut_off = term.is_lost or running.slot.fence is None
+            if not (is_cut_off or turn.is_interrupted or turn.is_abandoned):
+                self._note_cancelled(running, turn, error)
+                raise
+            if not self._is_closing:
+                raise MinorityPartition(CUT_OFF if is_cut_off else HUNG) from None
+        except Exception as error:
+            self._note_failure(running, error)
+            raise
+        finally:
+            self._end_turn(running, turn)
+        await asyncio.Event().wait()  # the requester sees this node leave, as with the handler of any agent
+        return NOT_HERE
+
+    def _note_failure(self, running: RunningKey, error: BaseException) -> None:
+        """Report the first error of each type. More would be noise, since errors may be a program's way to say no."""
+        error_type = type(error).__name__  # its text may quote a payload, and incidents go into the audit log
+        where = "handle()" if running.agent is not None else "the factory"
+        reason = f"{running.name} has failed in {where} with {error_type}: see the log of its node"
+        self._incidents.report(IncidentKind.KEYED_FAILED, source=f"{self._name} {where} {error_type}", reason=reason)
+
+    def _note_cancelled(self, running: RunningKey, turn: Turn, error: BaseException) -> None:
+        if not is_cancelled():
+            self._note_failure(running, error)
+        elif (took_s := self._clock() - turn.began_at) >= self._stop_s:
+            what = f"had not answered after {took_s:.0f} s, when its requester gave up: look for what it waits for"
+            self._report(IncidentKind.KEYED_HUNG, running, what)
+
+    async def _follow(self, data: bytes) -> bytes:
+        """Answer a probe for a circle."""
+        probe = msgspec.msgpack.decode(data, type=CircleProbe)
+        key = probe.key.encode()
+        running = self._slots[slot_of(key)].keys.get(key)
+        turn = running.turn if running is not None and probe.path else None
+        return SERVED + msgspec.msgpack.encode([] if turn is None else await turn.follow(probe))
+
+    # -- turns ---------------------------------------------------------------------------------------------------------
+
+    def _begin_turn(self, running: RunningKey, message: AgentMessage | None, now: float) -> Turn:
+        turn = running.turn = self._busy[running] = Turn(running.name, message, now)
+        running.used_at = now
+        return turn
+
+    def _end_turn(self, running: RunningKey, turn: Turn) -> None:
+        if running.turn is not turn:
+            return  # it has ended already
+        self._stopping -= turn.message is None
+        turn.end()
+        running.turn, slot = None, running.slot
+        del self._busy[running]
+        if turn in slot.awaited:
+            del slot.awaited[turn]
+            if not slot.awaited:
+                slot.is_open = False  # before the next request takes its turn
+                slot.is_quiet.set()
+        if running.waiting or running.is_ending or running.agent is None:
+            self._advance(running)
+
+    def _advance(self, running: RunningKey) -> None:
+        """Begin the next turn of a key, or forget the key if nothing is left of it."""
+        if running.turn is not None:
+            return
+        if running.is_ending:
+            agent, running.agent, running.is_ending = running.agent, None, False
+            if getattr(agent, "stop", None):
+                turn = self._begin_turn(running, None, self._clock())
+                turn.end_by(min(turn.began_at + self._stop_s, self._ends_at))
+                self._stopping += 1
+                self._tasks.spawn(self._stop(running, turn, agent), f"stop of {self._name}")
+                return
+        while running.waiting and running.slot.is_open:
+            granted, message = running.waiting.popitem(last=False)
+            if not granted.done():
+                granted.set_result(self._begin_turn(running, message, self._clock()))
+                return
+        if running.agent is None and not running.waiting and running.slot.keys.get(running.data) is running:
+            del running.slot.keys[running.data]
+
+    # -- the end of agents ---------------------------------------------------------------------------------------------
+
+    def _end(self, running: RunningKey) -> None:
+        """End the agent of a key after its present turn."""
+        running.is_ending = True
+        self._advance(running)
+
+    async def _stop(self, running: RunningKey, turn: Turn, agent: object) -> None:
+        left_s = (turn.ends_at or 0.0) - self._clock()
+        DEADLINE.set(self._request_clock() + left_s - min(SAVE_S, left_s / 2))
+        try:
+            await turn.run(_stopped(agent))
+        except TurnAbandoned:
+            pass
+        except (Exception, asyncio.CancelledError) as error:
+            if isinstance(error, asyncio.CancelledError) and is_cancelled():
+                raise
+            logger.exception("%s has failed to stop", running.name)
+            self._report(
+                IncidentKind.KEYED_FAILED,
+                running,
+                f"has failed to stop with {type(error).__name__}: see the log of its node",
+            )
+        finally:
+            self._end_turn(running, turn)
+
+    async def _end_idle(self) -> None:
+        """End agents that have been idle for ``idle_s``."""
+        while True:
+            await asyncio.sleep(self._idle_s / LOOKS)
+            before = self._clock() - self._idle_s
+            for slot in self._slots:
+                for running in [each for each in slot.keys.values() if each.used_at <= before]:
+                    while self._stopping >= MAX_IDLE_STOPS:  # noqa: ASYNC110  # rare, and nobody waits for it
+                        await asyncio.sleep(WATCH_S / 10)
+                    if running.used_at <= before and running.turn is None:
+                        self._end(running)
+
+    async def _end_hung(self) -> None:
+        """Abandon turns that have had their time. Time in which this process stood still does not count."""
+        while True:
+            before = self._clock()
+            await asyncio.sleep(WATCH_S)
+            now = self._clock()
+            late_s = now - before - WATCH_S
+            is_paused = bool(self._store.absence) and self._term is not None and not self._term.is_held
+            for running, turn in list(self._busy.items()):
+                if is_paused:
+                    self._turn_away(running)  # so that their senders can say why
+                if turn.ends_at is None:
+                    if turn.message is not None and turn.message.is_cancelled:
+                        turn.end_by(now + self._stop_s)
+                elif late_s > WATCH_S:
+                    turn.ends_at += late_s
+                elif now >= turn.ends_at:
+                    self._abandon(running, turn)
+
+    def _abandon(self, running: RunningKey, turn: Turn) -> None:
+        took_s = self._clock() - turn.began_at
+        if turn.message is None:
+            what = f"was still in stop() after {took_s:.0f} s, and has ended without the rest of it: make it quicker"
+        else:
+            what = f"was still in handle() after {took_s:.0f} s, and is stopped: let it end when it is cancelled"
+            running.is_ending = True  # nobody knows what state it has left
+        self._report(IncidentKind.KEYED_HUNG, running, what)
+        turn.abandon()
+        self._end_turn(running, turn)
+
+    def _report(self, kind: IncidentKind, running: RunningKey, what: str) -> None:
+        self._incidents.report(kind, source=f"{self._name}/{running.name.key}", reason=f"{running.name} {what}")
+
+    def _interrupt(self, turns: Iterable[Turn]) -> None:
+        for turn in turns:
+            if turn.message is not None:
+                turn.end_by(self._clock() + INTERRUPT_S)
+                turn.interrupt()
+                self._lease_news.set()
+
+    # -- slots ---------------------------------------------------------------------------------------------------------
+
+    def serve(self, number: int, fence: Fence, term: Lock) -> None:
+        """Answer the requests of a slot from now on, under this lease."""
+        slot = self._slots[number]
+        if slot.fence is None and not self._is_closing:
+            if term is not self._term:
+                self._term, self._held_until = term, 0.0
+            slot.fence, slot.is_open = fence, True
+
+    def drop(self, number: int) -> None:
+        """Stop serving a slot now: turn its requests away, cancel its handlers, and stop its agents."""
+        slot = self._slots[number]
+        if slot.fence is None:
+            return
+        slot.fence, slot.is_open = None, False
+        self._interrupt(self._turns_of(slot))
+        for running in list(slot.keys.values()):
+            self._turn_away(running)
+            self._end(running)
+
+    def _turn_away(self, running: RunningKey) -> None:
+        while running.waiting:
+            granted, _ = running.waiting.popitem(last=False)
+            if not granted.done():
+                granted.set_result(None)
+
+    def _turns_of(self, slot: ServedSlot) -> list[Turn]:
+        return [running.turn for running in slot.keys.values() if running.turn is not None]
+
+    async def vacate(self, number: int, is_wanted: Callable[[], bool], is_urgent: Callable[[], bool]) -> bool:
+        """End all agents of a slot, and stop serving it. Returns False if that is no longer wanted.
+
+        The slot pauses, so that no turn begins. If its turns do not end soon, it serves its other keys again, and
+        pauses anew when those turns have ended. Keys that are busy in turn could keep it for ever, so the pauses grow.
+        """
+        slot, began, pause_s = self._slots[number], self._clock(), PAUSE_S
+        try:
+            while is_wanted():
+                slot.is_open = False
+                if is_quiet := await self._become_quiet(slot, pause_s):
+                    pause_s = max(pause_s, STOPS_PAUSE_S)
+                    for running in list(slot.keys.values()):
+                        self._end(running)
+                    if await self._become_quiet(slot, pause_s):
+                        self.drop(number)
+                        return True
+                self._reopen(slot)
+                await self._outlast(slot, is_wanted, is_urgent)
+                if is_quiet or is_urgent() or self._clock() - began > REBALANCE_S:
+                    pause_s *= 2
+            return False
+        finally:
+            slot.awaited.clear()
+            self._reopen(slot)
+
+    async def _become_quiet(self, slot: ServedSlot, timeout_s: float) -> bool:
+        """Wait until a paused slot has no turn. Returns whether it has none."""
+        until = self._clock() + timeout_s
+        while turns := self._turns_of(slot):
+            slot.awaited = dict.fromkeys(turns)
+            if (left_s := until - self._clock()) <= 0:
+                return False
+            await self._wait_for_turns(slot, left_s)
+        return True
+
+    async def _wait_for_turns(self, slot: ServedSlot, timeout_s: float) -> None:
+        slot.is_quiet.clear()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await slot.is_quiet.wait()
+
+    def _reopen(self, slot: ServedSlot) -> None:
+        slot.is_open = slot.fence is not None
+        for running in list(slot.keys.values()):
+            self._advance(running)
+
+    async def _outlast(self, slot: ServedSlot, is_wanted: Callable[[], bool], is_urgent: Callable[[], bool]) -> None:
+        """Wait for the turns that have kept a slot from moving."""
+        urgent_since, source = inf, f"{self._name}/{next(iter(slot.awaited)).agent.key}"
+        try:
+            while slot.awaited and is_wanted():
+                now = self._clock()
+                urgent_since = min(urgent_since, now) if is_urgent() else inf
+                if now - urgent_since >= HAND_OVER_S:
+                    self._interrupt(slot.awaited)
+                elif now - urgent_since >= HELD_UP_S:
+                    reason = (
+                        f"{next(iter(slot.awaited)).agent} cannot move to another node, since it is still busy: its "
+                        f"handler is cancelled after {HAND_OVER_S:g} s, or when this node leaves"
+                    )
+                    self._incidents.begin(IncidentKind.KEYED_HELD_UP, source=source, reason=reason)
+                await self._wait_for_turns(slot, STOPS_PAUSE_S)
+        finally:
+            self._incidents.end(IncidentKind.KEYED_HELD_UP, source=source)
+
+    # -- leaving -------------------------------------------------------------------------------------------------------
+
+    def end_within(self, limit_s: float) -> None:
+        """The node leaves: no ``stop()`` goes on after this time."""
+        self._ends_at = min(self._ends_at, self._clock() + limit_s)
+
+    async def close(self) -> None:
+        """End the agents that are left. Call ``end_within`` first."""
+        self._is_closing = True
+        for number in range(SLOTS):
+            self.drop(number)
+        while self._busy:
+            for turn in self._busy.values():
+                turn.end_by(self._ends_at)
+            await asyncio.sleep(WATCH_S / 10)
+        await self._tasks.close()

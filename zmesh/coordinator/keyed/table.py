@@ -1,0 +1,165 @@
+"""The table of keyed agents in the strong store: their hosts, and the owner of each slot.
+
+Keys are hashed into ``SLOTS`` slots. Every node that uses the agents follows the table, so a look-up is local. The
+hosts divide the slots evenly, by a rule that gives all of them the same plan (``plan``).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import aclosing
+from typing import Final
+from zlib import crc32
+
+import msgspec
+
+from zmesh.coordinator.singletons import RETRY_S, TRUST_S
+from zmesh.errors import NetworkError, Refused
+from zmesh.state.protocol.kv_store import KeyValue
+from zmesh.state.strong.access_check import WORK
+from zmesh.state.strong.store import ANSWER_S, StrongStore
+
+logger = logging.getLogger("zmesh.work")
+
+SLOTS: Final = 256
+
+
+class HostEntry(msgspec.Struct, array_like=True, frozen=True):
+    """A node that offers the agents: its entry in the strong store. Earlier versions ignore fields that they lack."""
+
+    process: str  # the node's name and incarnation
+    agent_id: int  # the agent that receives the requests for all keyed agents on the node
+    is_resting: bool = False  # the node hands over all its slots
+    trust_s: float = TRUST_S  # how long the node relies on its lease after each renewal
+    least_trust_s: float = 0.0  # the same while renewals are quick; 0 if it never changes
+    takes_probes: bool = False  # the node answers a ``CircleProbe``
+
+
+class Host(msgspec.Struct, frozen=True):
+    """A ``HostEntry`` with its lease and revision in the strong store."""
+
+    entry: HostEntry
+    lease: int
+    since: int  # the revision that created the entry
+
+
+def plan(hosts: Iterable[Host], owners: Sequence[int]) -> dict[int, int]:
+    """The slots that must move so that all hosts have equally many, each with its next owner, or 0 for none.
+
+    As few slots as possible move. All nodes with the same table have the same plan.
+    """
+    in_order = sorted(hosts, key=lambda host: host.since)  # a node that was cut off may have two entries for a while
+    able = list(dict.fromkeys(host.entry.agent_id for host in in_order if not host.entry.is_resting))
+    if not able:
+        return {slot: 0 for slot, owner in enumerate(owners) if owner}
+    held = Counter(owner for owner in owners if owner in able)
+    least, more = divmod(len(owners), len(able))
+    ranked = sorted(able, key=lambda agent_id: (-held[agent_id], able.index(agent_id)))
+    wanted = {agent_id: least + (rank < more) for rank, agent_id in enumerate(ranked)}
+    moving = []
+    for slot in reversed(range(len(owners))):
+        owner = owners[slot]
+        if owner not in wanted:
+            moving.append(slot)
+        elif held[owner] > wanted[owner]:
+            held[owner] -= 1
+            moving.append(slot)
+    takers = iter([agent_id for agent_id in able for _ in range(wanted[agent_id] - held[agent_id])])
+    return dict(zip(sorted(moving), takers, strict=True))
+
+
+def slot_of(key: bytes) -> int:
+    """The slot of a key, the same on every node."""
+    return crc32(key) % SLOTS
+
+
+class Slot:
+    """The entry of a slot."""
+
+    __slots__ = ("asked", "lease", "owner", "revision", "was_free")
+
+    def __init__(self) -> None:
+        self.owner = 0  # the agent that receives requests for the slot; 0 if it is free
+        self.asked = 0  # the same, or 0 if its node counts as dead
+        self.revision = 0
+        self.lease = 0
+        self.was_free = False  # before the present owner took it, so that the owner must wait before it uses the slot
+
+
+class SlotTable:
+    """This node's copy of the table."""
+
+    def __init__(self, name: str, store: StrongStore, is_gone: Callable[[str], bool]) -> None:
+        """A process gets no requests while it ``is_gone``."""
+        self.name, self.prefix, self.is_gone = name, f"{WORK}{name}/", is_gone
+        self._store = store
+        self.hosts: dict[str, Host] = {}  # by key
+        self.slots = [Slot() for _ in range(SLOTS)]
+        self.least_trust_s = 0.0  # the longest of all hosts that were seen
+        self.changed = asyncio.Event()  # replaced after each change
+
+    async def follow(self, known: asyncio.Future[None], review: Callable[[], None]) -> None:
+        """Keep the copy current, and call ``review`` after each change. ``known`` is set after the first attempt."""
+        waited_s = 0.0
+        while True:
+            try:
+                items, revision = await self._store.items(self.prefix, ANSWER_S)
+                self.hosts.clear()
+                for slot in self.slots:
+                    slot.owner = 0
+                self._take(items, review)
+                if not known.done():
+                    known.set_result(None)
+                async with aclosing(self._store.watch_prefix(self.prefix, revision + 1)) as changes:
+                    async for news in changes:
+                        self._take(news, review)
+            except NetworkError as error:
+                logger.debug("the table of %s cannot be read now: %s", self.name, error)
+                if not known.done() and isinstance(error, Refused):
+                    known.set_exception(error)
+                elif not known.done():
+                    known.set_result(None)
+                if isinstance(error, Refused):
+                    waited_s = await self._store.wait_after_refusal(waited_s)
+                else:
+                    await asyncio.sleep(RETRY_S)
+
+    def _take(self, items: Iterable[KeyValue], review: Callable[[], None]) -> None:
+        for item in items:
+            kind, _, name = item.key.removeprefix(self.prefix).partition("/")
+            if kind == "node" and item.version:
+                entry = msgspec.msgpack.decode(item.value, type=HostEntry)
+                self.hosts[item.key] = Host(entry, item.lease, item.create_revision)
+                self.least_trust_s = max(self.least_trust_s, entry.least_trust_s or entry.trust_s)
+            elif kind == "node":
+                self.hosts.pop(item.key, None)
+            elif kind == "slot":
+                slot = self.slots[int(name)]
+                slot.owner, slot.revision, slot.lease = int(item.value or b"0"), item.mod_revision, item.lease
+                slot.was_free = item.version == 1
+        self.mark_gone()
+        review()
+        self.tell()
+
+    def mark_gone(self) -> None:
+        """Send no requests to nodes that count as dead. The requests wait until another node has the slots."""
+        gone = [host.entry.agent_id for host in self.hosts.values() if self.is_gone(host.entry.process)]
+        for slot in self.slots:
+            slot.asked = 0 if slot.owner in gone else slot.owner
+
+    def tell(self) -> None:
+        """Wake those who wait for a change."""
+        self.changed.set()
+        self.changed = asyncio.Event()
+
+    def key_of(self, number: int) -> str:
+        """The key of a slot in the strong store."""
+        return f"{self.prefix}slot/{number}"
+
+    def host_of(self, agent_id: int) -> Host | None:
+        """The host with this agent. A node that was cut off may have two entries for a while: then the older one."""
+        hosts = (host for host in self.hosts.values() if host.entry.agent_id == agent_id)
+        return min(hosts, key=lambda host: host.since, default=None)

@@ -1,0 +1,221 @@
+"""The turns of keyed agents, and circles of agents that wait for each other.
+
+An agent does one thing at a time: it handles a message, or it stops. That is a ``Turn``. A keyed request that is made
+in a turn is a ``Wait``. If its answer is late, a probe follows the waits from agent to agent, over any nodes and names
+(edge chasing, after Chandy, Misra and Haas). A probe that comes back to its first agent has found a circle.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import suppress
+from contextvars import ContextVar
+from itertools import islice
+from typing import Any, Final, NamedTuple, TypeVar
+
+import msgspec
+
+from zmesh.base.model import AgentMessage
+
+PROBE_S: Final = 0.2  # until the first probe for a request
+PROBE_GROWTH: Final = 4  # of the pause between probes; the first one nearly always finds the circle
+MAX_CIRCLE: Final = 64  # agents
+MAX_BRANCHES: Final = 64  # waits of one turn that a probe follows; the others send probes of their own
+MAX_SEEN: Final = 1024  # probes that a turn remembers
+
+T = TypeVar("T")
+
+
+class AgentKey(NamedTuple):
+    """A keyed agent, as errors and incidents name it."""
+
+    name: str
+    key: str
+
+    def __str__(self) -> str:
+        return f"{self.name} {self.key!r}"
+
+
+class CircleStep(msgspec.Struct, array_like=True, frozen=True):
+    """An agent that waits for the next one."""
+
+    agent: AgentKey
+    is_certain: bool  # False if the request is from a task of the agent that its turn may not wait for
+
+
+Circle = list[CircleStep]
+
+
+class CircleProbe(msgspec.Struct, array_like=True, frozen=True):
+    """Asks whether the agent of a key waits, directly or not, for the first agent of the path."""
+
+    key: str
+    number: int  # with the first agent, it identifies the probe
+    path: Circle
+
+
+class TurnAbandoned(Exception):
+    """The code of an agent did not end when it was cancelled, and gets no more steps."""
+
+
+class Turn:
+    """The time in which an agent handles one message, or stops."""
+
+    __slots__ = (
+        "_seen",
+        "_steps",
+        "agent",
+        "began_at",
+        "ends_at",
+        "is_abandoned",
+        "is_interrupted",
+        "is_over",
+        "message",
+        "task",
+        "waits",
+    )
+
+    def __init__(self, agent: AgentKey, message: AgentMessage | None, now: float) -> None:
+        """``message`` is None for the turn in which the agent stops."""
+        self.agent, self.message, self.began_at = agent, message, now
+        self.task: asyncio.Task[Any] | None = None  # set when the agent's code begins
+        self.ends_at: float | None = None  # when it is abandoned
+        self.is_interrupted = self.is_abandoned = self.is_over = False
+        self.waits: dict[Wait, None] = {}
+        self._seen: set[tuple[AgentKey, int]] | None = None
+        self._steps: Generator[Any, Any, Any] | None = None
+
+    def __await__(self) -> Generator[Any, Any, Any]:
+        steps, error = self._steps, None
+        if steps is None or self.is_abandoned:
+            raise TurnAbandoned
+        self.task, token = asyncio.current_task(), TURN.set(self)
+        try:
+            while True:
+                waits_for = steps.send(None) if error is None else steps.throw(error)
+                error = None
+                try:
+                    yield waits_for
+                except BaseException as raised:  # noqa: BLE001  # all exceptions are passed on to the agent
+                    error = raised
+                if self.is_abandoned:
+                    raise TurnAbandoned
+        except StopIteration as done:
+            return done.value
+        finally:
+            if not isinstance(error, GeneratorExit):  # the garbage collector runs in another context
+                TURN.reset(token)
+
+    def run(self, work: Awaitable[T]) -> Awaitable[T]:
+        """Await the agent's code so that it can be abandoned. Raises ``TurnAbandoned`` then."""
+        self._steps = work.__await__()
+        return self
+
+    def end_by(self, ends_at: float) -> None:
+        """Set the time at which the turn is abandoned, unless it has an earlier one."""
+        self.ends_at = ends_at if self.ends_at is None else min(self.ends_at, ends_at)
+
+    def interrupt(self) -> None:
+        """Cancel the agent's code, once."""
+        if not self.is_interrupted:
+            self.is_interrupted = True
+            if self.task is not None:
+                self.task.cancel()
+
+    def abandon(self) -> None:
+        """Give the agent's code no further step. Its ``finally`` blocks run now, as far as they do not wait."""
+        self.is_abandoned = True
+        if self._steps is not None:
+            with suppress(Exception, asyncio.CancelledError):  # it has been reported as hung already
+                self._steps.close()
+        if self.task is not None:
+            self.task.cancel()
+
+    def end(self) -> None:
+        """Mark the turn as over. Tasks that the agent has started keep it in their context."""
+        self.is_over, self.message, self.task, self._steps, self._seen = True, None, None, None, None
+
+    async def follow(self, probe: CircleProbe) -> Circle:
+        """Pass a probe on to the agents that this one waits for. Returns the circle, or nothing."""
+        first = probe.path[0].agent
+        if self.agent == first:
+            return probe.path
+        if self._seen is None or len(self._seen) >= MAX_SEEN:
+            self._seen = set()
+        if (first, probe.number) in self._seen or len(probe.path) >= MAX_CIRCLE:
+            return []
+        self._seen.add((first, probe.number))
+        waits = islice(self.waits, MAX_BRANCHES)
+        circles = await asyncio.gather(*(wait.probe(probe.number, probe.path) for wait in waits))
+        return next((circle for circle in circles if circle), [])
+
+
+# In the code of a keyed agent, and in the tasks that it starts.
+TURN: Final[ContextVar[Turn | None]] = ContextVar("zmesh_turn", default=None)
+
+
+class Wait:
+    """A keyed request that an agent has made in its turn."""
+
+    def __init__(
+        self, turn: Turn, key: str, scope: asyncio.Timeout, send: Callable[[CircleProbe], Awaitable[Circle]]
+    ) -> None:
+        """Made by the task that requests, within ``scope``, which ends the request if it is in a circle."""
+        self.circle: Circle = []  # the last one found
+        self._turn, self._key, self._scope, self._send = turn, key, scope, send
+        self._task = asyncio.current_task()
+        turn.waits[self] = None
+
+    def end(self) -> None:
+        """The request has ended."""
+        del self._turn.waits[self]
+
+    @property
+    def _is_open(self) -> bool:
+        return self in self._turn.waits and not self._turn.is_over
+
+    async def search(self) -> None:
+        """Send probes, ever more rarely, for as long as the request is open."""
+        loop, pause_s = asyncio.get_running_loop(), PROBE_S
+        while self._is_open:
+            await self.probe(int(loop.time() * 1e6), [])
+            pause_s *= PROBE_GROWTH
+            await asyncio.sleep(pause_s)
+
+    async def probe(self, number: int, path: Circle) -> Circle:
+        """Send a probe after the request. Returns the circle that it has found, or nothing.
+
+        All waits of a circle see it on its way back. Only that of the least agent ends, so that the others go on.
+        """
+        step = CircleStep(self._turn.agent, _awaits(self._turn.task, self._task))
+        circle = await self._send(CircleProbe(self._key, number, [*path, step]))
+        if not circle or not self._is_open:
+            return []
+        self.circle = circle[len(path) :] + circle[: len(path)]
+        is_least = step.agent == min(each.agent for each in circle)
+        if is_least and all(each.is_certain for each in circle) and not self._scope.expired():
+            self._scope.reschedule(asyncio.get_running_loop().time())
+        return circle
+
+
+def _awaits(waiting: object, task: object) -> bool:
+    """Whether a task is known to wait for another: it is that one, awaits it, or gathers it.
+
+    An agent may also start a task that asks the agent itself, and not wait for it. That is no circle. ``asyncio`` has
+    no public way to tell the two apart, so where its attributes say nothing, the request keeps its time.
+    """
+    if waiting is task:
+        return True
+    awaited = getattr(waiting, "_fut_waiter", None)
+    return any(_awaits(each, task) for each in ([awaited] if awaited else getattr(waiting, "_children", ())))
+
+
+def explain_circle(circle: Circle) -> str:
+    """A circle in words, with the remedy."""
+    first, *others = (str(step.agent) for step in circle)
+    waits = ", which waits for ".join([*others, first]) if others else "itself"
+    return (
+        f"{first} waits for {waits}, and a keyed agent handles one message at a time: let agents ask each other in "
+        "one direction only, or from a task that the handler does not wait for"
+    )

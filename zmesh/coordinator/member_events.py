@@ -1,0 +1,254 @@
+"""The Network Coordinator: applies the notices of the control plane, and takes this node out of service.
+
+``Coordinator`` turns each notice into changes of the registry, links and subscriptions. ``PeerCache`` stores the
+addresses of members, for a node that finds no other when it starts. ``Maintenance`` lets a node finish its work before
+it stops.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+from zmesh.base.config import Timings
+from zmesh.base.incidents import Incident
+from zmesh.base.records import MemberEventKind, NodeRecord
+from zmesh.coordinator.partitions import Partitions
+from zmesh.errors import (
+    PeerLost,
+)
+from zmesh.messaging.agent import Messenger
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.link import Link
+from zmesh.registry.control_events import (
+    ControlNotice,
+    ExpelledNotice,
+    PeerNotice,
+    PolicyNotice,
+    RelaysNotice,
+    RenumberNotice,
+    RolesNotice,
+)
+from zmesh.registry.registry import Registry
+from zmesh.security.policy.signed import PolicyOrder
+from zmesh.transport.interfaces import PeerAddress, endpoint_of
+
+logger = logging.getLogger("zmesh.coordinator.coordinator")
+
+NOTICES_PER_TURN: Final = 128  # after these, the loop's other callbacks get their turn
+PARTING_GRACE_S: Final = 0.5
+PARTING_STEPS: Final = 5
+CONNECTING_S: Final = 2.0  # how long a leaving node waits for the connections that its last acknowledgements need
+CONNECTING_STEP_S: Final = 0.005
+REVIEW_INTERVAL_S: Final = 1.0
+
+
+class Coordinator:
+    """Applies the notices of the control plane. Runs on the event loop; the control thread only calls ``notify``."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        plane: DataPlane,
+        registry: Registry,
+        messenger: Messenger,
+        timings: Timings,
+        incident: Callable[[Incident], None],
+        renumber: Callable[[int], None],
+        take_policy: Callable[[PolicyOrder], None],
+        note: Callable[[ControlNotice], None],
+        partitions: Partitions,
+    ) -> None:
+        """``note`` gets every notice first, for the audit log, the inventory and the roles."""
+        self._loop = loop
+        self._links = plane.links
+        self._requests = plane.requests
+        self._mailboxes = plane.mailboxes
+        self._registry = registry
+        self._messenger = messenger
+        self._timings = timings
+        self._incident = incident
+        self._renumber = renumber
+        self._take_policy = take_policy
+        self._note, self._partitions = note, partitions
+        self._is_closed = False
+        self._notices: deque[ControlNotice] = deque()
+        self._is_called = False  # whether the loop is going to take them
+        # by node: the timer that gives up or forgets an absent node
+        self._removals: dict[str, asyncio.TimerHandle] = {}
+        self._unreached: dict[Link, float] = {}  # by link: how long it has had data to send and no connection, in s
+        self._alarms = plane.runtime.alarms
+        self._alarms.add(self._review, REVIEW_INTERVAL_S)
+
+    def notify(self, notice: ControlNotice) -> None:
+        """Handle a notice on the loop, in the order of the calls. Safe from any thread."""
+        self._notices.append(notice)
+        if self._is_called:
+            return
+        self._is_called = True
+        try:
+            self._loop.call_soon_threadsafe(self._take_waiting)
+        except RuntimeError:
+            self._notices.clear()
+            self._is_called = False
+            logger.debug("the loop is closed; dropped %r", notice)
+
+    def _take_waiting(self) -> None:
+        """A new view brings a notice for each member. Waking the loop for each would cost more than handling it."""
+        try:
+            for _ in range(min(len(self._notices), NOTICES_PER_TURN)):
+                self._take(self._notices.popleft())
+        finally:
+            self._is_called = False  # before the check, or a notice that arrives in between would wait
+            if self._notices:
+                self._is_called = True
+                self._loop.call_soon(self._take_waiting)
+
+    def close(self) -> None:
+        """Cancel all timers, and ignore further notices, since they could open connections that nobody closes."""
+        self._is_closed = True
+        for removal in self._removals.values():
+            removal.cancel()
+        self._removals.clear()
+
+    def _take(self, notice: ControlNotice) -> None:
+        if self._is_closed:
+            return
+        self._alarms.stir()
+        self._note(notice)
+        if isinstance(notice, PeerNotice):
+            self._take_peer(notice)
+        elif isinstance(notice, RenumberNotice):
+            self._renumber(notice.above)
+        elif isinstance(notice, ExpelledNotice):
+            self._expel(notice.node_id, notice.reason)
+        elif isinstance(notice, PolicyNotice):
+            self._take_policy(notice.order)
+        elif not isinstance(notice, RolesNotice | RelaysNotice):  # which ``note`` has handled
+            self._incident(notice)
+
+    def _take_peer(self, notice: PeerNotice) -> None:
+        event, record = notice.event, notice.event.record
+        if record.incarnation < self._registry.incarnation_of(record.node_id):
+            # The node restarted with its clock set back, so its new sessions would look older than the ones we
+            # remember.
+            self._links.forget_sessions(record.node_id, f"node {record.node_id} has restarted")
+        is_known = self._registry.incarnation_of(record.node_id) == record.incarnation
+        was_dead = is_known and not self._registry.is_alive(record.node_id)
+        # without a route, as in a wide mesh, a relay is the likely way
+        relay = notice.way.relay if notice.host else next((via.relay for via in record.via), "")
+        # the first address that the node states, until one has answered
+        host = ("" if relay else notice.host) or next(iter(record.hosts), "")
+        self._registry._apply(event, host, notice.fingerprint, 0 if relay else notice.shift, relay)
+        self._partitions.take(event)
+        if event.kind not in (MemberEventKind.SUSPECTED, MemberEventKind.DIED, MemberEventKind.LEFT):
+            self._connect(record, notice)
+            if was_dead:  # the same process is back
+                self._links.peer_returned(record.node_id)
+        if event.kind in (MemberEventKind.DIED, MemberEventKind.LEFT):
+            self._messenger.groups.set_wide(notice.is_wide)
+            self._messenger.groups.peer_away(record.node_id)
+            self._messenger.forget_senders(record.node_id)
+        if event.kind is MemberEventKind.DIED:
+            self._end_requests(record.node_id)
+            self._messenger.queues.node_died(record.node_id)
+            self._plan_giving_up(record)
+        elif event.kind is MemberEventKind.LEFT:
+            self._plan_departure(record.node_id)
+        elif event.kind is not MemberEventKind.SUSPECTED:
+            self._cancel_removal(record.node_id)
+        self._messenger.forget_routes()
+
+    def _expel(self, node_id: str, reason: str) -> None:
+        """Close everything that concerns a revoked node, and forget its address."""
+        self._links.forget_peer(node_id, reason)
+        self._give_up(node_id, reason)
+
+    def _connect(self, record: NodeRecord, notice: PeerNotice) -> None:
+        node_id, incarnation = record.node_id, record.incarnation
+        self._links.set_peer(node_id, incarnation, _address(notice, record.data_port, record.tls_port))
+        self._links.renew(node_id)
+        self._messenger.groups.set_size(notice.members)
+        self._messenger.groups.connect(record, _address(notice, record.publish_port), is_wide=notice.is_wide)
+
+    # -- absent nodes --------------------------------------------------------------------------------------------------
+
+    def _end_requests(self, node_id: str) -> None:
+        """End all requests, in both directions. Messages are kept, since the node may only be suspended."""
+        link = self._links.get(node_id)
+        if link is not None:
+            reason = (
+                f"node {node_id} has fallen silent and is presumed dead; whether it acted on the request is unknown"
+            )
+            self._requests.fail(link, PeerLost(reason))
+            self._mailboxes.handlers.requester_lost(
+                link, "its requester's node had fallen silent and was presumed dead"
+            )
+
+    def _plan_giving_up(self, record: NodeRecord) -> None:
+        """Keep the session with the node for ``resume_window_s``, since it may only be suspended."""
+        self._cancel_removal(record.node_id)
+        window_s = self._timings.resume_window_s
+        reason = f"node {record.node_id} has been silent for {window_s:g} s"
+        self._removals[record.node_id] = self._loop.call_later(window_s, self._give_up, record.node_id, reason)
+
+    def _plan_departure(self, node_id: str, steps: int = PARTING_STEPS) -> None:
+        """Give up a node that has left, but only after its last acknowledgements had time to arrive.
+
+        It waits in steps, so that the time does not run out while this process stands still.
+        """
+        self._cancel_removal(node_id)
+        if steps:
+            step_s = PARTING_GRACE_S / PARTING_STEPS
+            self._removals[node_id] = self._loop.call_later(step_s, self._plan_departure, node_id, steps - 1)
+        else:
+            self._give_up(node_id, f"node {node_id} has left the mesh")
+
+    def _review(self, now: float) -> float:
+        """Close links to nodes that are alive, but that this node could not reach for ``resume_window_s``."""
+        before, self._unreached = self._unreached, {}
+        for link in self._links.awake():
+            node_id = link.node_id
+            if link.is_reachable or link.is_idle() or node_id in self._removals:
+                continue
+            waited_s = before.get(link, 0.0)  # counted in reviews, which leaves out time when the process was suspended
+            if waited_s < self._timings.resume_window_s:
+                self._unreached[link] = waited_s + REVIEW_INTERVAL_S
+            else:
+                reason = f"node {node_id} is alive, but no connection to it could be made for {waited_s:g} s"
+                self._links.close(node_id, reason)
+                if node_id in self._registry.names() and self._registry.is_alive(node_id):
+                    self._links.renew(node_id)
+        return now if self._unreached else inf
+
+    def _give_up(self, node_id: str, reason: str) -> None:
+        self._close_link(node_id, reason)
+        self._registry.forget_agents(node_id)
+        self._messenger.forget_senders(node_id)
+        self._messenger.forget_routes()
+        self._plan_forgetting(node_id)
+
+    def _plan_forgetting(self, node_id: str) -> None:
+        self._cancel_removal(node_id)
+        delay_s = self._timings.forget_after_s
+        self._removals[node_id] = self._loop.call_later(delay_s, self._registry.forget, node_id)
+
+    def _close_link(self, node_id: str, reason: str) -> None:
+        self._links.close(node_id, reason)
+        self._messenger.groups.forget_peer(node_id)
+
+    def _cancel_removal(self, node_id: str) -> None:
+        removal = self._removals.pop(node_id, None)
+        if removal is not None:
+            removal.cancel()
+
+
+def _address(notice: PeerNotice, port: int, tls_port: int = 0) -> PeerAddress | None:
+    if not notice.host:
+        return None
+    tls = (notice.host, tls_port + notice.shift) if tls_port else None
+    return PeerAddress(endpoint_of(notice.host, port + notice.shift), notice.curve_public, tls, notice.way)

@@ -1,0 +1,134 @@
+"""How an exception that a function lists in ``raises`` travels to its caller (docs/spec/14-functions.md).
+
+The caller chooses among the classes that its own ``raises`` lists, and those of their subclasses that it has loaded.
+Nothing is imported. No constructor runs, because constructors often take other arguments than the exception keeps.
+"""
+
+from __future__ import annotations
+
+import typing
+from collections.abc import Iterator
+from contextlib import suppress
+from types import MemberDescriptorType
+from typing import Any, Final
+
+import msgspec
+
+from zmesh.errors import ExpectedError, HandlerFailed, UsageError
+from zmesh.functions.encoding import pack, unpack
+from zmesh.messaging.mailboxes.handlers import describe_error
+from zmesh.messaging.protocol.frames import MAX_FAILURE_DETAILS_BYTES
+
+Classes = tuple[type[Exception], ...]
+MAX_CLASSES: Final = 32  # in the ancestry of one exception
+
+
+class Details(msgspec.Struct, array_like=True):
+    """An exception beyond its name and text. Each value is packed by itself, and is missing if it cannot be."""
+
+    classes: list[tuple[str, str]]  # module and name, from its own class up
+    args: bytes | None = None
+    attributes: dict[str, bytes] = {}
+
+
+def expected_error(error: Exception, listed: Classes) -> ExpectedError:
+    """The answer for an error that is an instance of a listed class. It has the name of that class."""
+    ancestry = [kind for kind in type(error).__mro__ if issubclass(kind, listed)]
+    named = next((kind for kind in ancestry if kind in listed), listed[0])
+    classes = [(kind.__module__, kind.__name__) for kind in ancestry[:MAX_CLASSES]]
+    attributes = {name: packed for name, value in _attributes(error) if (packed := _packed(value)) is not None}
+    details = msgspec.msgpack.encode(Details(classes, _packed(error.args), attributes))
+    if len(details) > MAX_FAILURE_DETAILS_BYTES:
+        details = msgspec.msgpack.encode(Details(classes))
+    return ExpectedError(named.__name__, describe_error(error)[1], details)
+
+
+def own_error(failure: HandlerFailed, listed: Classes) -> Exception:
+    """The error as the function has raised it; the failure itself if the caller does not list its class."""
+    if not failure.is_expected:
+        return failure
+    try:
+        details = msgspec.msgpack.decode(failure.details, type=Details)
+    except (msgspec.MsgspecError, ValueError):  # a worker in another language need not send any
+        details = Details([])
+    for kind in _matching(listed, [*details.classes[:MAX_CLASSES], ("", failure.error_type)]):
+        with suppress(TypeError):  # a class of an extension module that only its own constructor can make
+            return _rebuilt(kind, details, failure.error_text)
+    return failure
+
+
+def _matching(listed: Classes, names: list[tuple[str, str]]) -> Iterator[type[Exception]]:
+    known = list(listed)
+    for kind in known:
+        known += [each for each in kind.__subclasses__() if each not in known and not _is_stand_in(each)]
+    for module, name in names:  # the module only decides between namesakes: a stub or a script has another one
+        named = [kind for kind in known if kind.__name__ == name and not issubclass(kind, StopIteration)]
+        yield from sorted(named, key=lambda kind: kind.__module__ != module)[:1]
+
+
+def _rebuilt(kind: type[Exception], details: Details, text: str) -> Exception:
+    error = _filled(kind, details, text)
+    if describe_error(error)[1].startswith(text):  # a long text arrives cut
+        return error
+    # Its text needs a value that could not travel.
+    stand_in = next(filter(_is_stand_in, kind.__subclasses__()), None) or type(
+        kind.__name__, (kind,), {"__str__": _told_text, "__module__": kind.__module__}
+    )
+    error = _filled(stand_in, details, text)
+    object.__setattr__(error, "_told_text", text)
+    return error
+
+
+def _told_text(error: Any) -> str:
+    return str(error._told_text)
+
+
+def _is_stand_in(kind: type) -> bool:
+    return vars(kind).get("__str__") is _told_text
+
+
+def _filled(kind: type[Exception], details: Details, text: str) -> Exception:
+    built_in: Any = next(each for each in kind.__mro__ if each.__module__ == "builtins")
+    error: Exception = built_in.__new__(kind)
+    args: Any = (text,)
+    with suppress(UsageError):
+        args = args if details.args is None else unpack(details.args, tuple)
+    object.__setattr__(error, "args", args)
+    hints = _hints(kind)
+    for name, packed in details.attributes.items():
+        if name.startswith("__") or callable(getattr(kind, name, None)):
+            continue
+        for hint in (hints.get(name, Any), Any):
+            with suppress(UsageError, AttributeError, TypeError, ValueError, OverflowError):
+                object.__setattr__(error, name, unpack(packed, hint))
+                break
+    return error
+
+
+def _hints(kind: type[Exception]) -> dict[str, Any]:
+    """The types of attributes, by the annotations of the class or of its constructor."""
+    hints: dict[str, Any] = {}
+    for annotated in (kind.__init__, kind):
+        with suppress(NameError, TypeError, AttributeError):
+            hints |= typing.get_type_hints(annotated)
+    return hints
+
+
+def _attributes(error: Exception) -> Iterator[tuple[str, object]]:
+    """Those of the instance, and slots such as the ``errno`` of an ``OSError``."""
+    yield from ((name, value) for name, value in vars(error).items() if not name.startswith("__"))
+    for kind in type(error).__mro__:
+        for name, member in vars(kind).items():
+            if isinstance(member, MemberDescriptorType) and not name.startswith("__") and hasattr(error, name):
+                value = getattr(error, name)
+                is_built_in = kind.__module__ == "builtins"
+                # There, None stands for "not set", and ``obj`` is whatever object an AttributeError is about.
+                if not (is_built_in and (value is None or name == "obj")):
+                    yield name, value
+
+
+def _packed(value: object) -> bytes | None:
+    try:
+        return pack(value)
+    except UsageError:
+        return None

@@ -1,0 +1,26 @@
+"""``NodeParts``: what functions and jobs use of a running node."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol
+
+from zmesh.base.config import NetworkConfig
+from zmesh.messaging.agent import Messenger
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.registry.registry import Registry, StartupPeers
+
+if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
+    from zmesh.coordinator.coordination import Coordination
+
+
+class NodeParts(Protocol):
+    """A ``Node``."""
+
+    config: NetworkConfig
+    plane: DataPlane
+    registry: Registry
+    messenger: Messenger
+    startup_peers: StartupPeers
+
+    @property
+    def coordination(self) -> Coordination: ...

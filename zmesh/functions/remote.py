@@ -1,0 +1,471 @@
+"""Remotes: the objects that ``AgentNetwork.remote`` returns, which call a function of the mesh."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections import Counter
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    AsyncIterator,
+    Callable,
+    Coroutine,
+    Generator,
+    Iterable,
+    Sequence,
+)
+from contextlib import aclosing
+from math import inf
+from types import MethodType
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypedDict, TypeVar
+from weakref import WeakKeyDictionary
+
+from zmesh.base.lazy import load
+from zmesh.base.model import Capability, Choice, MessagePriority
+from zmesh.errors import (
+    HandlerFailed,
+    InvalidArguments,
+    NetworkError,
+    PeerLost,
+    RequestTimeout,
+    UnknownAgent,
+    UnknownFunction,
+    UsageError,
+)
+from zmesh.functions.decorator import Marks, check_durable_name, is_unbound, marks_of
+from zmesh.functions.encoding import read_untyped
+from zmesh.functions.exceptions import own_error
+from zmesh.functions.server import SERVING
+from zmesh.functions.service import Functions
+from zmesh.functions.signatures import Signature, pack_named
+from zmesh.functions.steps import RemoteFunction
+from zmesh.messaging.pending_requests import OnProgress
+from zmesh.messaging.rpc.requester import LEAST_TIMEOUT_S
+from zmesh.messaging.rpc.slot_requests import IS_PATIENT
+from zmesh.messaging.validation import check_ahead, check_destination, check_hedge, check_progress, check_seconds
+
+if TYPE_CHECKING:  # it needs shared state: see ``zmesh/state/lazy_start.py``
+    from zmesh.functions.jobs.handle import Job
+
+P = ParamSpec("P")
+R = TypeVar("R")
+Positional = tuple[Any, ...] | bytes  # or all arguments, which a blocking remote has packed in its own thread
+Names = tuple[str, ...]
+MAP_AHEAD: Final = 64  # calls of ``map`` that are open, or whose results are not read yet
+REQUEST_OPTIONS: Final[Names] = (
+    "timeout_s",
+    "priority",
+    "idempotent",
+    "hedge_after_s",
+    "idle_timeout_s",
+    "on_progress",
+)
+STREAM_OPTIONS: Final[Names] = (
+    "timeout_s",
+    "priority",
+    "idempotent",
+    "idle_timeout_s",
+    "on_progress",
+    "ahead",
+    "resume",
+)
+_SIGNATURES: Final = WeakKeyDictionary[Callable[..., Any], dict[tuple[bool, str | None], Signature]]()
+
+
+class CallOptions(TypedDict, total=False):
+    """The keyword arguments of ``AgentNetwork.remote``. They apply to each call of the remote."""
+
+    to: int | Capability | None
+    """The agent to call, or how to choose one: ``Capability("chat", Choice.STICKY, key=user)``."""
+
+    timeout_s: float | None
+    """The limit of a call, or of a whole stream. For a call the default is ``NetworkConfig.request_timeout_s``."""
+
+    idle_timeout_s: float | None
+    """Fail after this long without a sign of work. Without ``timeout_s`` a call may then last as long as it needs."""
+
+    priority: MessagePriority
+    """Calls with a higher priority go first wherever calls wait."""
+
+    idempotent: bool
+    """The function may run twice: if its worker is lost, another one gets the call."""
+
+    hedge_after_s: float | None
+    """Call a second worker too if the first has not answered after this many seconds. Only with ``idempotent``."""
+
+    on_progress: OnProgress | None
+    """Called with a ``zmesh.Progress`` for each ``Context.progress`` of the function."""
+
+    ahead: int
+    """How far ``map`` may be ahead of its reader (64 calls), or a stream (1,024 items)."""
+
+    resume: bool
+    """Continue a stream on another worker if its own is lost. The function must be ``zmesh.resumable``."""
+
+
+class BaseRemote(RemoteFunction):
+    """What all remotes do. ``signature`` is None for a function that is known by its name alone."""
+
+    def __init__(
+        self, functions: Functions, name: str, signature: Signature | None, marks: Marks, options: CallOptions
+    ) -> None:
+        given: dict[str, Any] = {option: value for option, value in options.items() if value is not None}
+        _check_options(given)
+        self.name = name  # of the function
+        self._functions, self._raises, self._is_durable = functions, marks.raises, marks.durable
+        self._read: Callable[[bytes], Any] = read_untyped if signature is None else signature.read_result
+        self._signature = signature
+        self._to: int | Capability = given.get("to", Capability(name, Choice.LEAST_OUTSTANDING))
+        self._ahead: int = given.get("ahead", MAP_AHEAD)
+        self._of_request = {option: given[option] for option in REQUEST_OPTIONS if option in given}
+        self._of_stream = {option: given[option] for option in STREAM_OPTIONS if option in given}
+
+    async def _pack(self, args: Positional, kwargs: dict[str, Any]) -> bytes:
+        if isinstance(args, bytes):
+            return args
+        return self._pack_known(args, kwargs, await self._names() if args and self._signature is None else ())
+
+    def _pack_known(self, args: tuple[Any, ...], kwargs: dict[str, Any], names: Sequence[str]) -> bytes:
+        """Any thread may call this. ``names`` are the parameters of a function that is known by its name alone."""
+        try:
+            if self._signature is not None:
+                return self._signature.pack_arguments(args, kwargs)
+            named = dict(zip(names, args, strict=False), **kwargs)
+            if len(named) < len(args) + len(kwargs):
+                got = ", ".join([f"{len(args)} by position", *kwargs])
+                raise InvalidArguments(f"{self.name}: it takes each of ({', '.join(names)}) once, and got {got}")
+            return pack_named(self.name, named)
+        except InvalidArguments as error:
+            error.is_of_call = True
+            raise
+
+    async def _names(self) -> list[str]:
+        """The parameters of a function that is known by its name alone."""
+        node, catalog = self._functions.node(), self._functions.catalog
+        if (names := catalog.parameters(self.name)) is not None:
+            return names
+        await node.startup_peers.wait_for_agent(Capability(self.name))
+        node.plane.runtime.access.check_ask(self.name, self._functions.caller().agent_id)
+        await catalog.describe(self.name, self._of_request.get("timeout_s", node.config.request_timeout_s))
+        if (names := catalog.parameters(self.name)) is not None:
+            return names
+        if not catalog.workers(self.name):
+            raise catalog.unknown(self.name)
+        raise RequestTimeout(f"{self.name}: no worker has told its parameters: try again, or pass arguments by name")
+
+    async def _answer(
+        self, to: int | Capability, args: Positional, kwargs: dict[str, Any], options: dict[str, Any] | None = None
+    ) -> Any:
+        """``options`` are given for a second try, with a function that has just appeared."""
+        if self._signature is None or isinstance(args, bytes):
+            payload = await self._pack(args, kwargs)
+        else:  # the usual way, without two calls more
+            try:
+                payload = self._signature.pack_arguments(args, kwargs)
+            except InvalidArguments as error:
+                error.is_of_call = True
+                raise
+        agent = self._functions.agent
+        if agent is None or SERVING.get() is not None:
+            agent = self._functions.caller()
+        try:
+            given = options or self._of_request
+            answer = await (agent.request(to, payload, **given) if given else agent.request(to, payload))
+        except NetworkError as error:
+            if options is not None or (options := await self._once_served(error, to, self._of_request)) is None:
+                raise self._explained(error, to) from None
+        else:
+            return self._read(answer.payload)
+        return await self._answer(to, payload, {}, options)
+
+    async def _items(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> AsyncGenerator[Any]:
+        payload, options = await self._pack(args, kwargs), self._of_stream
+        while True:
+            items = self._functions.caller().stream(to, payload, **options)
+            try:
+                async with items:
+                    async for item in items:
+                        yield self._read(item)
+                return
+            except NetworkError as error:
+                is_new = options is self._of_stream and not items.count
+                if not is_new or (left := await self._once_served(error, to, options)) is None:
+                    raise self._explained(error, to) from None
+                options = left
+
+    async def _once_served(
+        self, error: NetworkError, to: int | Capability, options: dict[str, Any]
+    ) -> dict[str, Any] | None:
+        """If a call has found no worker and one appears in a moment, the options for another try."""
+        if not (isinstance(error, UnknownAgent) and isinstance(to, Capability)) or self._functions.agent is None:
+            return None
+        node, timeout_s = self._functions.node(), options.get("timeout_s", inf)
+        began = node.plane.runtime.clock()
+        catalog = self._functions.catalog
+        wait = catalog.wait_until_heard if node.registry.is_offered(to.name) else catalog.wait_for
+        if not await wait(to.name, timeout_s):
+            return None
+        left_s = max(timeout_s - (node.plane.runtime.clock() - began), LEAST_TIMEOUT_S)
+        return options | ({"timeout_s": left_s} if left_s < inf else {})
+
+    async def _whole(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> Any:
+        """The result of a call, or the list of a stream's items."""
+        if self._signature is not None and self._signature.is_stream:
+            return [item async for item in self._items(to, args, kwargs)]
+        return await self._answer(to, args, kwargs)
+
+    def _explained(self, error: NetworkError, to: int | Capability) -> Exception:
+        """The error as the caller gets it: of its own class, or with the name of the function."""
+        if isinstance(error, HandlerFailed):
+            error.args = (f"{self.name} raised {error.error_type}: {error.error_text}".removesuffix(": "),)
+            return own_error(error, self._raises)
+        if isinstance(error, UnknownAgent) and isinstance(to, Capability) and self._functions.agent is not None:
+            if self._functions.node().registry.is_offered(to.name):
+                return UnknownFunction(f"no worker takes calls of {to.name!r} now: {error}")
+            return self._functions.catalog.unknown(to.name)
+        return type(error)(f"{self.name}: {error}") if type(error) in (RequestTimeout, PeerLost) else error
+
+    async def _map(self, columns: tuple[Any, ...], fixed: dict[str, Any]) -> AsyncGenerator[Any]:
+        calls: asyncio.Queue[asyncio.Task[Any] | None] = asyncio.Queue()
+        room, unread = asyncio.Semaphore(self._ahead), dict[asyncio.Task[Any], None]()
+
+        async def in_line(payload: bytes) -> Any:
+            IS_PATIENT.set(True)
+            return await self._whole(self._to, payload, {})
+
+        async def feed() -> None:
+            try:
+                async with aclosing(_rows(columns)) as rows:
+                    await room.acquire()
+                    async for row in rows:
+                        payload = await self._pack(row, fixed)  # now: a source may fill the same array again
+                        call = asyncio.create_task(in_line(payload))
+                        unread[call] = None
+                        calls.put_nowait(call)
+                        await room.acquire()
+            finally:
+                calls.put_nowait(None)
+
+        feeder = asyncio.create_task(feed())
+        try:
+            while (call := await calls.get()) is not None:
+                result = await call
+                del unread[call]
+                room.release()
+                yield result
+            await feeder  # raises what an iterable has raised, after the results before it
+        finally:
+            await _cancelled([feeder, *unread])
+
+    async def _all(self, args: Positional, kwargs: dict[str, Any]) -> dict[str, Any]:
+        await self._functions.node().startup_peers.wait_for_news()
+        catalog = self._functions.catalog
+        await catalog.wait_for(self.name)
+        workers = sorted(catalog.workers(self.name), key=lambda worker: (worker.node_id, worker.agent_id))
+        if not workers:
+            raise catalog.unknown(self.name)
+        payload = await self._pack(args, kwargs)  # what cannot be sent is the caller's mistake, not each worker's
+
+        outcomes: tuple[type[Exception], ...] = (NetworkError, *self._raises)
+
+        async def outcome(agent_id: int) -> Any:
+            try:
+                return await self._whole(agent_id, payload, {})
+            except outcomes as error:
+                return error
+
+        calls = [asyncio.create_task(outcome(worker.agent_id)) for worker in workers]
+        try:
+            results = [await call for call in calls]
+        finally:
+            await _cancelled(calls)
+        on_node = Counter(worker.node_id for worker in workers)
+        keys = [one.node_id if on_node[one.node_id] == 1 else f"{one.node_id}/{one.agent_id}" for one in workers]
+        return dict(zip(keys, results, strict=True))
+
+    async def _spawn(self, job_id: str | None, args: Positional, kwargs: dict[str, Any]) -> Job[Any]:
+        """A function that is marked as durable needs no worker for this."""
+        check_durable_name(self.name)
+        if self._to != Capability(self.name, Choice.LEAST_OUTSTANDING):
+            raise UsageError("a job goes to whoever is free: leave out to=, or serve the function under another name")
+        payload, jobs = await self._pack(args, kwargs), self._functions.jobs
+        try:
+            if self._signature is not None and self._is_durable:
+                self._signature.read_arguments(payload)
+            else:
+                await jobs._check_with_worker(self.name, payload)
+        except InvalidArguments as error:
+            error.is_of_call = True
+            raise
+        job_id, is_new = await jobs._store_job(self.name, payload, job_id)
+        return self._job(job_id, is_new=is_new)
+
+    def _job(self, job_id: str, *, is_new: bool = False) -> Job[Any]:
+        make, name = load("zmesh.functions.jobs.handle").Job, check_durable_name(self.name)
+        job: Job[Any] = make(self._functions.ledger_of, name, job_id, self._read, self._raises, is_new=is_new)
+        return job
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.name!r})"
+
+
+class Remote(BaseRemote, Generic[P, R]):
+    """A function of the mesh, made by ``AgentNetwork.remote``. Call it as the function itself, and await the result.
+
+    A call raises ``InvalidArguments``, ``UnknownFunction``, the errors in the function's ``raises``, and those of
+    ``Agent.request``.
+    """
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
+        return self._answer(self._to, args, kwargs)
+
+    def map(self, /, *columns: Iterable[Any] | AsyncIterable[Any], **fixed: Any) -> AsyncGenerator[R]:
+        """Call the function for each item, as the built-in ``map`` does, and yield the results in that order.
+
+        Calls run side by side, at most ``ahead`` of them. Keyword arguments go to every call. The first error is raised
+        in its place. Then, or when the reader stops, the open calls are cancelled.
+        """
+        return self._map(_checked_columns(columns), fixed)
+
+    async def all(self, /, *args: P.args, **kwargs: P.kwargs) -> dict[str, R | Exception]:
+        """Call every worker of the function. Returns the result or the error of each, by the name of its node.
+
+        Several workers on one node are named ``NODE/AGENT_ID``. Raises ``UnknownFunction`` if there is no worker.
+        """
+        return await self._all(args, kwargs)
+
+    async def spawn(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
+        """Start a job of a durable function. Returns when the mesh has stored it: this process may end then.
+
+        A job that spawns others finds the same ones again when it resumes. The options of the remote do not apply.
+        Raises ``InvalidArguments``, ``MessageTooLarge``, ``BacklogFull``, ``UnknownFunction``, ``Refused``, and
+        ``MinorityPartition``, after which the job may exist or not.
+        """
+        return await self._spawn(None, args, kwargs)
+
+    async def spawn_as(self, job_id: str, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
+        """``spawn``, once: if the function has a job with this id, that is returned, whatever its arguments."""
+        return await self._spawn(self._job(job_id).id, args, kwargs)
+
+    def job(self, job_id: str) -> Job[R]:
+        """The job of this function with that id. Nothing is looked up yet. Raises ``UsageError``."""
+        return self._job(job_id)
+
+
+class RemoteStream(BaseRemote, Generic[P, R]):
+    """A generator of the mesh, made by ``AgentNetwork.remote``. Call it, and read its items with ``async for``."""
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> AsyncGenerator[R]:
+        return self._items(self._to, args, kwargs)
+
+    def map(self, /, *columns: Iterable[Any] | AsyncIterable[Any], **fixed: Any) -> AsyncGenerator[list[R]]:
+        """As ``Remote.map``. Each result is the list of one stream's items."""
+        return self._map(_checked_columns(columns), fixed)
+
+    async def all(self, /, *args: P.args, **kwargs: P.kwargs) -> dict[str, list[R] | Exception]:
+        """As ``Remote.all``. Each result is the list of one stream's items."""
+        return await self._all(args, kwargs)
+
+
+class NamedRemote(Remote[..., Any]):
+    """A function that is known by its name alone. Only its worker checks the arguments; results are plain values."""
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> NamedCall:
+        return NamedCall(self, args, kwargs)
+
+
+class NamedCall(Coroutine[Any, Any, Any]):
+    """A call by name. Await its result, or read its items with ``async for``. An awaited stream gives a list."""
+
+    def __init__(self, remote: BaseRemote, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        self._remote, self._args, self._kwargs = remote, args, kwargs
+        self._coroutine: Coroutine[Any, Any, Any] | None = None
+
+    def _begun(self) -> Coroutine[Any, Any, Any]:
+        if self._coroutine is None:
+            self._coroutine = self._remote._answer(self._remote._to, self._args, self._kwargs)
+        return self._coroutine
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self._begun().__await__()
+
+    def __aiter__(self) -> AsyncGenerator[Any]:
+        return self._remote._items(self._remote._to, self._args, self._kwargs)
+
+    def send(self, value: Any, /) -> Any:
+        """For asyncio, as for any coroutine."""
+        return self._begun().send(value)
+
+    def throw(self, *error: Any) -> Any:
+        """For asyncio, as for any coroutine."""
+        return self._begun().throw(*error)
+
+    def close(self) -> None:
+        """For asyncio, as for any coroutine."""
+        self._begun().close()
+
+
+def remote_for(functions: Functions, target: Callable[..., Any] | str, options: CallOptions) -> BaseRemote:
+    """See ``AgentNetwork.remote``."""
+    if isinstance(target, str) and target:
+        return NamedRemote(functions, str(target), None, Marks(), options)
+    if not callable(target) or isinstance(target, type):
+        raise UsageError(f"remote takes a function or its name, not {target!r:.100}")
+    marks = marks_of(target) or Marks()
+    signature = _signature_of(target, marks.name)
+    return (RemoteStream if signature.is_stream else Remote)(functions, signature.name, signature, marks, options)
+
+
+def _signature_of(function: Any, name: str | None) -> Signature:
+    """Reading a signature takes as long as dozens of calls, and many programs make a remote for each call."""
+    is_method = inspect.ismethod(function)
+    key = function.__func__ if is_method else function
+    if not inspect.isfunction(key):
+        return Signature(function, name)
+    known = _SIGNATURES.setdefault(key, {})
+    if (is_method, name) not in known:  # a caller may name a method by its class, since it has no instance
+        bound = MethodType(function, object()) if is_unbound(function) else function
+        known[is_method, name] = Signature(bound, name)
+    return known[is_method, name]
+
+
+def _check_options(options: dict[str, Any]) -> None:
+    for name in options:
+        if name not in CallOptions.__annotations__:
+            raise UsageError(
+                f"remote has no option {name!r}: it takes {', '.join(CallOptions.__annotations__)}. "
+                f"The function's own arguments go to the call: remote(function)({name}=...)"
+            )
+    if "to" in options:
+        check_destination(options["to"])
+    check_seconds(timeout_s=options.get("timeout_s"), idle_timeout_s=options.get("idle_timeout_s"))
+    check_hedge(options.get("idempotent", False), options.get("hedge_after_s"))
+    check_progress(options.get("on_progress"))
+    check_ahead(options.get("ahead", 1))
+
+
+def _checked_columns(columns: tuple[Any, ...]) -> tuple[Any, ...]:
+    if not columns or not all(isinstance(column, Iterable | AsyncIterable) for column in columns):
+        raise UsageError("map takes an iterable for each parameter, and fixed arguments by name: map(texts, words=10)")
+    return columns
+
+
+async def _rows(columns: tuple[Any, ...]) -> AsyncGenerator[tuple[Any, ...]]:
+    """``zip`` for plain and async iterables."""
+    sources = [aiter(column) if isinstance(column, AsyncIterable) else iter(column) for column in columns]
+    while True:
+        try:
+            row = []
+            for source in sources:
+                row.append(await anext(source) if isinstance(source, AsyncIterator) else next(source))
+        except (StopIteration, StopAsyncIteration):
+            return
+        yield tuple(row)
+
+
+async def _cancelled(tasks: list[asyncio.Task[Any]]) -> None:
+    """Cancel the tasks, and wait for their end."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)

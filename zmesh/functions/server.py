@@ -1,0 +1,239 @@
+"""``Server``: the handler of a function's agent. It reads the arguments, runs the function, and writes the result."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections.abc import AsyncGenerator, AsyncIterable, Callable
+from contextlib import aclosing
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from zmesh.base.model import MessageType
+from zmesh.errors import InvalidArguments, UsageError
+from zmesh.functions.catalog import DESCRIBE, MARK_KEY, hash_of
+from zmesh.functions.context import Call, CallContext, PlainCall
+from zmesh.functions.decorator import Marks, check_durable_name
+from zmesh.functions.encoding import is_json
+from zmesh.functions.exceptions import expected_error
+from zmesh.functions.signatures import Signature
+from zmesh.functions.thread_pool import Lane, Threads, as_failure, outcome_of
+from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.mailboxes.handlers import is_coroutine_function, is_resumable, resumable
+from zmesh.messaging.outbox import ReceivedMessage
+from zmesh.messaging.routes.router import CONCURRENCY_KEY
+from zmesh.messaging.rpc.slots import Places
+
+logger = logging.getLogger("zmesh.handlers")
+THREADS: Final = 32  # of a plain function without ``concurrency``
+BROADCAST: Final = MessageType.BROADCAST
+_END: Final = object()
+# Within a function, while the mesh has a policy: its calls come from its own agent, and so have that agent's rights.
+SERVING: Final[ContextVar[Server | None]] = ContextVar("zmesh_serving", default=None)
+
+MakeContext = Callable[[Call], CallContext]
+
+
+class Server:
+    """Answers the calls of one function. Raises ``UsageError`` for a function that cannot be served."""
+
+    def __init__(
+        self, function: Callable[..., Any], marks: Marks, runtime: NodeRuntime, context: MakeContext, network: object
+    ) -> None:
+        self._function, self._access = function, runtime.access
+        self.signature = signature = Signature(function, marks.name)
+        self.name: str = signature.name
+        self.raises, self._most_bytes, self._context = marks.raises, runtime.max_message_bytes, context
+        self.is_durable, self.retries = marks.durable, marks.retries
+        if marks.durable and signature.is_stream:
+            raise UsageError(f"{self.name} yields items, but a job has one result: return a list, or report progress")
+        if marks.durable:
+            check_durable_name(self.name)
+        raises = tuple(kind.__name__ for kind in marks.raises)
+        info = msgspec.structs.replace(signature.describe(), raises=raises, durable=marks.durable)
+        fields = msgspec.structs.asdict(info)
+        if not marks.durable:
+            del fields["durable"]
+        self._description = msgspec.json.encode(fields)
+        self.metadata = {MARK_KEY: hash_of(self._description)}
+        self.places: Places | None = None
+        if marks.concurrency:
+            self.places = Places(marks.concurrency, runtime.clock)
+            self.metadata[CONCURRENCY_KEY] = str(marks.concurrency)
+        self.threads = Threads(runtime.loop, self.name, marks.concurrency or THREADS, network, runtime.incidents)
+        self.step_threads = Threads(
+            runtime.loop, f"a step of {self.name}", THREADS + (marks.concurrency or 0), network, runtime.incidents
+        )
+        # The outermost function decides: a plain decorator around an ``async def`` may block, too.
+        self._yields_async = inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(type(function).__call__)
+        self._is_plain = not (is_coroutine_function(function) or self._yields_async)
+        self._is_direct = not (self._is_plain or marks.concurrency or signature.takes_context)
+        self.handler: Any = resumable(partial(self._handle)) if is_resumable(function) else self._handle
+
+    async def _handle(self, message: ReceivedMessage) -> Any:
+        """Answer a call: with bytes, or with the items of a stream."""
+        payload, signature = message.payload, self.signature
+        if message.message_type is BROADCAST and message.group is None:
+            return None  # it is for all agents, and so is no call
+        if payload[:1] == DESCRIBE:
+            self._forgo(message)
+            if len(payload) > 1:  # the arguments of a job, which are only checked
+                signature.read_arguments(payload[1:])
+                return b""
+            return self._description
+        try:
+            arguments = signature.read_arguments(payload)
+        except BaseException:
+            self._forgo(message)
+            raise
+        if self._access.policy is not None:
+            SERVING.set(self)
+        if signature.is_stream:
+            items = self._items(message, arguments)
+            return items if message._is_stream or is_json(payload) else await self._listed(items)
+        try:
+            result = await (self._function(**arguments) if self._is_direct else self._run(message, arguments))
+        except Exception as error:
+            self._judge(error, message)
+            raise
+        except SystemExit as error:
+            raise as_failure(error) from error
+        return signature.write_result(result, is_json(payload))
+
+    def _forgo(self, message: ReceivedMessage) -> None:
+        if self.places is not None:
+            self.places.forgo(message)
+
+    def _judge(self, error: Exception, message: ReceivedMessage) -> None:
+        """Raise the answer for an error that the function lists, if a caller waits for it."""
+        is_refusal = isinstance(error, InvalidArguments) and not error.is_of_call
+        if isinstance(error, self.raises) and not is_refusal and message.message_type is MessageType.QUERY:
+            raise expected_error(error, self.raises) from error
+
+    def _bound(self, message: ReceivedMessage, arguments: dict[str, Any]) -> tuple[partial[Any], Call | None]:
+        if not self.signature.takes_context:
+            return partial(self._function, **arguments), None
+        call = PlainCall(message, self.threads, self.step_threads)
+        return partial(self._function, self._context(call), **arguments), call
+
+    async def run_job(self, run: Call, arguments: dict[str, Any]) -> Any:
+        """Call the function in the task of a job, which has a place."""
+        SERVING.set(self if self._access.policy is not None else None)
+        call = partial(self._function, *[self._context(run)] * self.signature.takes_context, **arguments)
+        try:
+            return await (self.threads.call(call, run.thread_began()) if self._is_plain else call())
+        except SystemExit as error:
+            raise as_failure(error) from error
+
+    def close(self) -> None:
+        """Threads end when their calls do."""
+        self.threads.close()
+        self.step_threads.close()
+
+    async def _run(self, message: ReceivedMessage, arguments: dict[str, Any]) -> Any:
+        call, context = self._bound(message, arguments)
+        place = None if self.places is None else await _Place.taken(self.places, message)
+        try:
+            if not self._is_plain:
+                return await call()
+            return await self.threads.call(call, None if place is None else place.shared())
+        except asyncio.CancelledError:
+            if context is not None:
+                context.is_stopped = True
+            raise
+        finally:
+            if place is not None:
+                place.leave()
+
+    async def _items(self, message: ReceivedMessage, arguments: dict[str, Any]) -> AsyncGenerator[bytes]:
+        call, context = self._bound(message, arguments)
+        write, as_json, skipped = self.signature.write_result, is_json(message.payload), message.offset
+        place = None if self.places is None else await _Place.taken(self.places, message)
+        try:
+            async with aclosing(call() if self._yields_async else self._source(call, place)) as items:
+                try:
+                    async for item in items:
+                        if skipped:
+                            skipped -= 1
+                        else:
+                            yield write(item, as_json) + b"\n" if as_json else write(item, as_json)
+                except (asyncio.CancelledError, GeneratorExit):
+                    if context is not None:
+                        context.is_stopped = True
+                    raise
+        except Exception as error:
+            self._judge(error, message)
+            raise
+        except SystemExit as error:
+            raise as_failure(error) from error
+        finally:
+            if place is not None:
+                place.leave()
+
+    async def _source(self, call: Callable[[], Any], place: _Place | None) -> AsyncGenerator[Any]:
+        """The items of any function but an async generator. Plain code runs in one thread, its ``finally`` too."""
+        lane = Lane(self.threads, None if place is None else place.shared())
+        items: Any = None
+        try:
+            items = outcome_of(*await lane.run(call)) if self._is_plain else call()
+            if inspect.isawaitable(items):
+                items = await items
+            if isinstance(items, AsyncIterable):
+                async for item in items:
+                    yield item
+                return
+            items = outcome_of(*await lane.run(partial(iter, items)))
+            while (item := outcome_of(*await lane.run(partial(next, items, _END)))) is not _END:
+                yield item
+        finally:
+            if inspect.isgenerator(items):
+                lane.run(partial(_close, items, self.name))
+            lane.close()
+            if inspect.isasyncgen(items):
+                await items.aclose()
+
+    async def _listed(self, items: AsyncGenerator[bytes]) -> bytes:
+        """All items as one MessagePack array, for a caller that wants one answer."""
+        parts, size = [], 0
+        async with aclosing(items):
+            async for item in items:
+                parts.append(msgspec.Raw(item))
+                size += len(item)
+                if size > self._most_bytes:  # such an answer is refused, with advice
+                    break
+        return msgspec.msgpack.encode(parts)
+
+
+class _Place:
+    """A call's place under ``concurrency``. It is free when the call's task and its thread have both left."""
+
+    __slots__ = ("_holders", "_places")
+
+    def __init__(self, places: Places) -> None:
+        self._places, self._holders = places, 1
+
+    @classmethod
+    async def taken(cls, places: Places, message: ReceivedMessage) -> _Place:
+        await places.enter(message)
+        return cls(places)
+
+    def shared(self) -> Callable[[], None]:
+        """Let a thread hold the place too. Returns how it leaves."""
+        self._holders += 1
+        return self.leave
+
+    def leave(self) -> None:
+        self._holders -= 1
+        if not self._holders:
+            self._places.leave()
+
+
+def _close(items: Any, name: str) -> None:
+    try:
+        items.close()
+    except Exception:
+        logger.exception("the generator %s raised while it was closed", name)

@@ -1,0 +1,122 @@
+"""``Functions``: what a network needs to serve functions and to call them. It outlasts leaving and joining again."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+from weakref import WeakSet
+
+from zmesh.base.lazy import load
+from zmesh.errors import UsageError
+from zmesh.functions.catalog import MARK_KEY, Catalog
+from zmesh.functions.decorator import Marks, checked_marks, is_unbound, marks_of
+from zmesh.functions.node_interface import NodeParts
+from zmesh.functions.server import SERVING, MakeContext, Server
+from zmesh.messaging.agent import Agent
+from zmesh.registry.health import HealthCheck
+
+if TYPE_CHECKING:  # they need shared state: see ``zmesh/state/lazy_start.py``
+    from zmesh.functions.jobs.service import Jobs
+    from zmesh.functions.jobs.store import Ledger
+
+logger = logging.getLogger("zmesh.handlers")
+_in_thread = threading.local()
+
+
+def is_serving_here() -> bool:
+    """Whether a node whose event loop runs in this thread now serves functions."""
+    loop, serving = asyncio.get_running_loop(), getattr(_in_thread, "serving", ())
+    return any(server.threads.loop is loop for functions in serving for server in functions._servers)
+
+
+class Functions:
+    """The functions that one network serves, and the agent by which it calls those of the mesh."""
+
+    def __init__(self, node: Callable[[], NodeParts], context: MakeContext, network: object) -> None:
+        """``node`` raises ``NotJoined``, and ``UsageError`` outside the node's event loop."""
+        self.node, self._context, self._network = node, context, network
+        self.agent: Agent | None = None  # the caller, from the first call on
+        self._catalog: Catalog | None = None
+        self._jobs: Jobs | None = None
+        self._servers: dict[Server, Agent] = {}
+
+    def caller(self) -> Agent:
+        """The agent that this task's calls come from."""
+        node, server = self.node(), SERVING.get()
+        if self.agent is None:
+            self.agent = node.messenger.register(None, (), lambda _: None, None, None, 1)  # it ignores broadcasts
+        own = None if server is None else self._servers.get(server)
+        return own if own is not None and own.agent_id in node.plane.mailboxes else self.agent
+
+    @property
+    def catalog(self) -> Catalog:
+        node = self.node()
+        if self._catalog is None:
+            self._catalog = Catalog(node.plane.runtime, node.registry, self.caller)
+        return self._catalog
+
+    @property
+    def jobs(self) -> Jobs:
+        node = self.node()
+        if self._jobs is None:
+            self._jobs = load("zmesh.functions.jobs.service").Jobs(node, self.catalog, self.ledger_of)
+        return self._jobs
+
+    async def ledger_of(self, function: str) -> Ledger:
+        """For handles of jobs, which outlast leaving and joining again."""
+        return await self.jobs._ledger_with_news(function)
+
+    def serve(
+        self,
+        function: Any,
+        name: str | None,
+        concurrency: int | None,
+        agent_id: int | None,
+        health: HealthCheck | None,
+    ) -> Agent:
+        """See ``AgentNetwork.serve``."""
+        node = self.node()
+        if not callable(function) or isinstance(function, type):
+            raise UsageError(f"serve takes a function or a bound method, not {function!r:.100}")
+        if is_unbound(function):
+            raise UsageError(f"{function.__qualname__} needs an instance: write serve(instance.{function.__name__})")
+        marks = marks_of(function) or Marks()
+        marks = checked_marks(
+            marks.name if name is None else name,
+            marks.concurrency if concurrency is None else concurrency,
+            marks.raises,
+            marks.durable,
+            marks.retries,
+        )
+        server = Server(function, marks, node.plane.runtime, self._context, self._network)
+        if server.name in ("", "<lambda>", "__call__"):
+            raise UsageError(f"{function!r:.100} has no name for its callers: write serve(function, name=...)")
+        if others := [each for each in node.registry.agents(capability=server.name) if MARK_KEY not in each.metadata]:
+            logger.warning(
+                "agent %d has the capability %r and is no function, but gets calls of this one too: use another name",
+                others[0].agent_id,
+                server.name,
+            )
+        handlers = node.config.handler_concurrency + (marks.concurrency or 0)  # calls that wait count as handlers
+        agent = node.messenger.register(
+            agent_id, [server.name], server.handler, server.metadata, health, 1, concurrency=handlers
+        )
+        if server.places is not None:
+            node.messenger.places.add(agent.agent_id, server.places)
+        for closed in [each for each, own in self._servers.items() if own.agent_id not in node.plane.mailboxes]:
+            closed.close()
+            del self._servers[closed]
+        self._servers[server] = agent
+        if server.is_durable:
+            self.jobs._serve(server, agent.agent_id)
+        vars(_in_thread).setdefault("serving", WeakSet()).add(self)
+        return agent
+
+    def close(self) -> None:
+        """Forget the node, which has left. Threads end when their calls do."""
+        for server in self._servers:
+            server.close()
+        self.agent, self._catalog, self._jobs, self._servers = None, None, None, {}

@@ -1,0 +1,290 @@
+"""The threads in which a plain function runs, away from the event loop.
+
+``ThreadPoolExecutor`` does not fit. Python waits for its threads at exit, however long a cancelled call takes. And it
+wakes a thread, and then the loop, for every call, which costs many times what a short call does.
+
+Here the loop wakes one thread for all the jobs of its turn. A thread that takes a job and leaves others behind wakes
+the next thread, which gets the interpreter only once that job blocks. So short jobs run one after the other in one
+thread, and jobs that block get a thread each. Results return in batches in the same way.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import threading
+from collections import deque
+from collections.abc import Callable
+from queue import SimpleQueue
+from typing import Any, Final
+from weakref import WeakSet
+
+from zmesh.base.incidents import IncidentKind, IncidentLog
+
+IDLE_S: Final = 10.0  # without a job, after which a thread ends
+OVERDUE_S: Final = 10.0  # for which a thread may go on after its call was cancelled, before that is reported
+# Within a plain function: the network that serves it, and the future that is cancelled with its call.
+SERVED: Final[contextvars.ContextVar[tuple[object, asyncio.Future[Any]] | None]] = contextvars.ContextVar(
+    "zmesh_served", default=None
+)
+_told: Final[WeakSet[asyncio.Future[Any]]] = WeakSet()  # by ``check_cancelled``
+
+
+def check_cancelled() -> None:
+    """Raise ``CancelledError`` in a plain function whose call is cancelled. As in a task, that happens only once."""
+    served = SERVED.get()
+    if served is not None and served[1].cancelled() and served[1] not in _told:
+        _told.add(served[1])
+        raise asyncio.CancelledError
+
+
+def outcome_of(result: Any, error: BaseException | None) -> Any:
+    """Return what a thread has returned, or raise its error."""
+    if error is None:
+        return result
+    if isinstance(error, Exception) and not isinstance(error, StopIteration | StopAsyncIteration):
+        raise error
+    raise as_failure(error) from error
+
+
+def as_failure(error: BaseException) -> RuntimeError:
+    """``sys.exit``, as libraries call it for bad input, fails one call. Else a caller could end every worker."""
+    return RuntimeError(f"the function raised {error!r}")
+
+
+class ThreadCall:
+    """One call in a thread. ``future`` gets ``(result, error)``: a future would refuse ``StopIteration``."""
+
+    __slots__ = ("context", "ended", "future", "has_ended", "outcome", "work")
+
+    def __init__(
+        self,
+        work: Callable[[], object],
+        context: contextvars.Context,
+        future: asyncio.Future[tuple[Any, BaseException | None]],
+        ended: Callable[[], None] | None,
+    ) -> None:
+        self.work, self.context, self.future, self.ended = work, context, future, ended
+        self.outcome: tuple[Any, BaseException | None] = None, None
+        self.has_ended = False  # and the loop knows it
+
+    def run(self, network: object) -> None:
+        """Do the work, unless nobody waits for it any more."""
+        if not self.future.done():
+            self.context.run(SERVED.set, (network, self.future))
+            try:
+                self.outcome = self.context.run(self.work), None
+            except BaseException as error:  # noqa: BLE001  # it is for the task that waits
+                self.outcome = None, error
+
+    def __call__(self) -> None:
+        """Hand the outcome over, in the event loop."""
+        self.has_ended = True
+        if not self.future.done():
+            self.future.set_result(self.outcome)
+        if self.ended is not None:
+            self.ended()
+
+
+class Threads:
+    """Up to ``limit`` daemon threads, which start when they are needed. A simulation runs each job at once instead."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        name: str,
+        limit: int,
+        network: object = None,
+        incidents: IncidentLog | None = None,
+        overdue_s: float = OVERDUE_S,
+    ) -> None:
+        self._incidents, self._overdue_s = incidents, overdue_s
+        self._overdue = 0  # threads whose calls were cancelled long ago
+        self.loop, self._name, self._limit, self.network = loop, name, limit, network
+        self.is_simulated: bool = getattr(loop, "is_simulated", False)
+        self._jobs: deque[ThreadCall] = deque()
+        self._posted: deque[Callable[[], None]] = deque()
+        self._is_posting = False  # the loop will look at what is posted
+        self._is_starting = False  # the loop will wake a thread at the end of its turn
+        self._lock = threading.Lock()  # for all below
+        self._idle: list[threading.Lock] = []  # each is held, and its thread waits for it
+        self._count = 0
+        self._is_waking = False  # a thread is on its way to the jobs
+        self._is_closed = False
+
+    async def call(self, work: Callable[[], object], ended: Callable[[], None] | None = None) -> Any:
+        """``run``, and return or raise the outcome. A decorator may have hidden that it is to be awaited."""
+        job = self.run(work, ended)
+        try:
+            result = outcome_of(*await job.future)
+        except asyncio.CancelledError:
+            self.expect_end(job)
+            raise
+        return await result if hasattr(type(result), "__await__") else result
+
+    def expect_end(self, job: ThreadCall) -> None:
+        """Nobody waits for this call any more. If it hangs, callers would only be told that no worker has room."""
+        if job.has_ended:
+            return
+        ended, is_overdue = job.ended, False
+
+        def be_overdue() -> None:
+            nonlocal is_overdue
+            is_overdue = True
+            self._count_overdue(+1)
+
+        def end() -> None:
+            timer.cancel()
+            if is_overdue:
+                self._count_overdue(-1)
+            if ended is not None:
+                ended()
+
+        job.ended, timer = end, self.loop.call_later(self._overdue_s, be_overdue)
+
+    def _count_overdue(self, change: int) -> None:
+        self._overdue += change
+        if self._incidents is not None and self._overdue and not self._is_closed:
+            reason = (
+                f"{self._name} goes on in {self._overdue} of its {self._limit} threads although nobody has waited for "
+                f"that for {self._overdue_s:g} s, and each keeps a place. Python cannot stop a thread: give its slow "
+                "calls a timeout, let it look at context.is_cancelled, or restart this node"
+            )
+            self._incidents.begin(IncidentKind.WORK_GOES_ON, source=self._name, reason=reason)
+        elif self._incidents is not None:
+            self._incidents.end(IncidentKind.WORK_GOES_ON, source=self._name)
+
+    def run(self, work: Callable[[], object], ended: Callable[[], None] | None = None) -> ThreadCall:
+        """Call ``work`` with this task's context variables. The loop calls ``ended`` then, even if none waits."""
+        job = ThreadCall(work, contextvars.copy_context(), self.loop.create_future(), ended)
+        if self.is_simulated:
+            job.run(self.network)
+            self.loop.call_soon(job)
+            return job
+        self._jobs.append(job)
+        if not self._is_starting:
+            self._is_starting = True
+            self.loop.call_soon(self._start)
+        return job
+
+    def post(self, callback: Callable[[], None]) -> None:
+        """Have the loop call this, from any thread. Callbacks keep their order."""
+        self._posted.append(callback)
+        if not self._is_posting:
+            self._is_posting = True
+            try:
+                self.loop.call_soon_threadsafe(self._take_posted)
+            except RuntimeError:  # the loop has ended
+                self._posted.clear()
+
+    def close(self) -> None:
+        """End each thread as soon as it has no job. This does not wait for them."""
+        with self._lock:
+            self._is_closed = True
+            while self._idle:
+                self._idle.pop().release()
+
+    def _take_posted(self) -> None:
+        self._is_posting = False
+        for _ in range(len(self._posted)):
+            self._posted.popleft()()
+
+    def _start(self) -> None:
+        self._is_starting = False
+        self._wake()
+
+    def _wake(self) -> None:
+        with self._lock:
+            if self._is_waking or not self._jobs or not (self._idle or self._count < self._limit):
+                return
+            self._is_waking = True
+            if self._idle:
+                self._idle.pop().release()
+                return
+            self._count += 1
+        try:
+            threading.Thread(target=self._work, name=f"zmesh {self._name}", daemon=True).start()
+        except RuntimeError as error:  # the system has no more threads
+            self._do_without(error)
+
+    def _do_without(self, error: RuntimeError) -> None:
+        """Leave the jobs to the threads that there are. If there is none, the jobs fail."""
+        with self._lock:
+            self._count, self._is_waking = self._count - 1, False
+            while self._jobs and not self._count:
+                job = self._jobs.popleft()
+                job.outcome = None, error
+                self.post(job)
+
+    def _work(self) -> None:
+        bell = threading.Lock()
+        bell.acquire()
+        while True:
+            self._is_waking = False
+            self._run_jobs()
+            if not self._rest(bell):
+                return
+
+    def _run_jobs(self) -> None:
+        jobs = self._jobs
+        while jobs:
+            try:
+                job = jobs.popleft()
+            except IndexError:  # another thread was faster
+                return
+            if jobs and not self._is_waking:
+                self._wake()
+            job.run(self.network)
+            self.post(job)
+
+    def _rest(self, bell: threading.Lock) -> bool:
+        """Wait for a job. Returns False if this thread is to end."""
+        with self._lock:
+            if self._jobs:
+                return True
+            if self._is_closed:
+                self._count -= 1
+                return False
+            self._idle.append(bell)
+        if bell.acquire(timeout=IDLE_S):
+            return True
+        with self._lock:
+            if bell not in self._idle:  # it was rung just now
+                return bell.acquire()
+            self._idle.remove(bell)
+            self._count -= 1
+            return False
+
+
+class Lane:
+    """One thread for all steps of a generator, which may rely on its thread as a database cursor does."""
+
+    def __init__(self, threads: Threads, ended: Callable[[], None] | None) -> None:
+        """``ended`` is called in the loop when the thread is free again."""
+        self._threads, self._ended = threads, ended
+        self._context = contextvars.copy_context()
+        self._steps: SimpleQueue[ThreadCall | None] = SimpleQueue()
+        self._thread = None if threads.is_simulated else threads.run(self._work, ended)
+
+    def run(self, work: Callable[[], object]) -> asyncio.Future[tuple[Any, BaseException | None]]:
+        """Call ``work`` after all earlier steps."""
+        job = ThreadCall(work, self._context, self._threads.loop.create_future(), None)
+        if self._threads.is_simulated:
+            job.run(self._threads.network)
+            self._threads.loop.call_soon(job)
+        else:
+            self._steps.put(job)
+        return job.future
+
+    def close(self) -> None:
+        """Free the thread after the steps that it has."""
+        self._steps.put(None)
+        if self._thread is not None:
+            self._threads.expect_end(self._thread)
+        elif self._ended is not None:
+            self._threads.loop.call_soon(self._ended)
+
+    def _work(self) -> None:
+        while (job := self._steps.get()) is not None:
+            job.run(self._threads.network)
+            self._threads.post(job)

@@ -1,0 +1,314 @@
+"""The requests and errors of A2A 1.0 in JSON-RPC, and how the parts of its messages become a function's values."""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import contextlib
+import enum
+import re
+from collections.abc import Sequence
+from typing import Annotated, Any, Final, Literal, TypeVar
+
+import msgspec
+
+from zmesh import FunctionInfo, InvalidArguments
+from zmesh.gateway.coercion import choices_of, json_in, takes_text, value_in
+from zmesh.gateway.json_input import TOO_DEEP, decode_json, outline
+
+T = TypeVar("T")
+Json = dict[str, Any]
+Name = Annotated[str, msgspec.Meta(max_length=256)]  # an id that the client chooses; that of a context is stored
+
+MOST_PARTS: Final = 1000  # of one message
+MOST_SCHEMA_CHARS: Final = 4000  # in the text of an error
+EXACT: Final = 2**53  # up to here a double holds each whole number
+_FILE_FIELDS: Final = {"raw": "raw", "url": "url", "filename": "filename", "media_type": "mediaType"}
+
+
+class Reason(enum.IntEnum):
+    """The errors of A2A. Clients know them by both name and number."""
+
+    TASK_NOT_FOUND = -32001
+    TASK_NOT_CANCELABLE = -32002
+    PUSH_NOTIFICATION_NOT_SUPPORTED = -32003
+    UNSUPPORTED_OPERATION = -32004
+    CONTENT_TYPE_NOT_SUPPORTED = -32005
+    VERSION_NOT_SUPPORTED = -32009
+    INVALID_REQUEST = -32600
+    METHOD_NOT_FOUND = -32601
+    INVALID_PARAMS = -32602
+    INTERNAL_ERROR = -32603
+    JSON_PARSE = -32700
+
+
+class A2AError(Exception):
+    """The error response to a request. ``details`` become its metadata."""
+
+    def __init__(self, reason: Reason, text: str, **details: str) -> None:
+        super().__init__(text)
+        info = {"@type": "type.googleapis.com/google.rpc.ErrorInfo", "domain": "a2a-protocol.org"}
+        self.error = {"code": reason, "message": text, "data": [info | {"reason": reason.name, "metadata": details}]}
+
+
+# -- requests ----------------------------------------------------------------------------------------------------------
+
+
+class Params(msgspec.Struct, frozen=True, rename="camel"):
+    """Unknown fields are ignored, as the protocol demands."""
+
+
+class Part(Params, frozen=True):
+    text: str | None = None
+    data: Any = msgspec.UNSET
+    raw: str | None = None
+    url: str | None = None
+    filename: str = ""
+    media_type: str = ""
+
+    def __post_init__(self) -> None:
+        if (self.data is not msgspec.UNSET) + sum(each is not None for each in (self.text, self.raw, self.url)) != 1:
+            raise ValueError("a part has one of text, data, raw and url")
+
+
+class ClientMessage(Params, frozen=True):
+    message_id: Annotated[str, msgspec.Meta(min_length=1)]
+    role: Literal["ROLE_USER", "ROLE_AGENT", 1, 2]
+    parts: Annotated[list[Part], msgspec.Meta(min_length=1, max_length=MOST_PARTS)]
+    context_id: Name = ""
+    task_id: Name = ""
+
+
+class SendOptions(Params, frozen=True):
+    return_immediately: bool = False
+    task_push_notification_config: Json | None = None
+
+
+class SendParams(Params, frozen=True):
+    message: ClientMessage
+    configuration: SendOptions = SendOptions()
+
+
+def _number(text: str) -> float:
+    """Protocol Buffers have only doubles in their data, so clients write 3.0 for 3."""
+    number = float(text)
+    return int(number) if number.is_integer() and abs(number) <= EXACT else number
+
+
+_DECODER: Final = msgspec.json.Decoder(float_hook=_number)
+
+
+class RpcRequest:
+    """One request of JSON-RPC. It has its ``id`` even if it is invalid, so that the error reaches its sender."""
+
+    def __init__(self, body: bytes) -> None:
+        self._unreadable = ""
+        try:
+            content = decode_json(_DECODER.decode, body.removeprefix(b"\xef\xbb\xbf"))
+        except msgspec.DecodeError as error:
+            content, self._unreadable = outline(body), str(error)
+        self._fields: Json = content if isinstance(content, dict) else {}
+        self._id = self._fields.get("id") if type(self._fields.get("id")) in (str, int, float) else None
+
+    def method(self) -> str:
+        """Raises ``A2AError`` if this is no valid request."""
+        if self._unreadable:
+            raise A2AError(Reason.JSON_PARSE, self._unreadable)
+        method = self._fields.get("method")
+        if self._fields.get("jsonrpc") != "2.0" or not isinstance(method, str) or self._id is None:
+            raise A2AError(Reason.INVALID_REQUEST, 'a request is one object with "jsonrpc": "2.0", an id and a method')
+        return method
+
+    def params(self, kind: type[T]) -> T:
+        """Raises ``A2AError``."""
+        try:
+            return msgspec.convert(_in_camel_case(self._fields.get("params") or {}), kind, strict=False)
+        except msgspec.ValidationError as error:
+            raise A2AError(Reason.INVALID_PARAMS, f"the params are wrong: {error}") from None
+
+    def response(self, **outcome: object) -> Json:
+        """The response with this ``result`` or ``error``."""
+        return {"jsonrpc": "2.0", "id": self._id, **outcome}
+
+
+def _in_camel_case(fields: object, inner: Sequence[str] = ("message", "configuration")) -> object:
+    """The JSON of Protocol Buffers also allows ``task_id`` for ``taskId``, and null for a field that is left out."""
+    if not isinstance(fields, dict):
+        return fields
+    found: Json = {}
+    for key, value in fields.items():
+        if key == "parts" and "parts" in inner and isinstance(value, list):
+            found[key] = [_in_camel_case(part, ()) for part in value[: MOST_PARTS + 1]]
+        elif value is not None or key == "data":
+            name = re.sub(r"_([a-z])", lambda match: match[1].upper(), key)
+            found[name] = _in_camel_case(value, ("parts",)) if key in inner else value
+    return found
+
+
+# -- from parts to values ----------------------------------------------------------------------------------------------
+
+
+def text_parameter(info: FunctionInfo) -> str | None:
+    """The parameter that gets the text of a message without other parts; None if that text must be JSON."""
+    name = _text_goes_to(info, {})
+    return name if name is not None and not _is_object(info.arguments["properties"][name]) else None
+
+
+def file_parameters(info: FunctionInfo) -> list[str]:
+    """The parameters that take files."""
+    return [name for name, schema in info.arguments.get("properties", {}).items() if _takes_file(schema)]
+
+
+def arguments_in(parts: Sequence[Part], info: FunctionInfo) -> bytes:
+    """The arguments that a message means, in JSON. The function checks them. Raises ``A2AError``, ``UsageError``."""
+    parameters: Json = info.arguments.get("properties", {})
+    arguments: Json = {}
+    data = [part.data for part in parts if part.data is not msgspec.UNSET]
+    for each in data:
+        arguments |= _by_name(each, info, arguments)
+    for part in _files(parts):
+        name = next((name for name in file_parameters(info) if name not in arguments), None)
+        if name is None:
+            more = "no further file" if file_parameters(info) else "no file"
+            raise A2AError(Reason.CONTENT_TYPE_NOT_SUPPORTED, f"{info.name} takes {more}: send text or data")
+        arguments[name] = _file_value(part, parameters[name])
+    text = _text(parts)
+    if text is None or not parameters or (data and not _missing(info, arguments)):  # it only accompanies the data
+        return _encoded(arguments)
+    name = _text_goes_to(info, arguments)
+    if name is not None and takes_text(parameters[name]):
+        return _encoded(arguments | {name: text})
+    value: object = text if name is None else value_in(text, parameters[name])
+    if name is None:
+        with contextlib.suppress(msgspec.DecodeError):
+            value = json_in(text)
+    if isinstance(value, dict) or name is not None or _missing(info, arguments):
+        arguments = _by_name(value, info, arguments) | arguments
+    return _encoded(arguments)
+
+
+def answer_in(parts: Sequence[Part], schema: object) -> bytes:
+    """The answer to a question that a message means, in JSON. Raises ``A2AError``, ``UsageError``."""
+    for part in _files(parts):
+        if not _takes_file(schema):
+            raise A2AError(Reason.CONTENT_TYPE_NOT_SUPPORTED, "the question takes no file: send text or data")
+        return _encoded(_file_value(part, schema))
+    for part in parts:
+        if part.data is not msgspec.UNSET:
+            return _encoded(part.data)
+    return _encoded(value_in(_text(parts) or "", schema))
+
+
+def with_schema(error: InvalidArguments, schema: object) -> InvalidArguments:
+    """The error with all that a model needs to correct its message."""
+    wanted = f"{msgspec.json.encode(schema).decode():.{MOST_SCHEMA_CHARS}}"
+    return InvalidArguments(f"{error}\nSend a data part that fits {wanted}")
+
+
+def _text(parts: Sequence[Part]) -> str | None:
+    texts = [part.text for part in parts if part.text is not None]
+    return "\n".join(texts) if texts else None
+
+
+def _files(parts: Sequence[Part]) -> list[Part]:
+    return [part for part in parts if part.raw is not None or part.url is not None]
+
+
+def _missing(info: FunctionInfo, given: Json) -> list[str]:
+    parameters = info.arguments.get("properties", {})
+    return [name for name in info.arguments.get("required", ()) if name not in given and name in parameters]
+
+
+def _text_goes_to(info: FunctionInfo, given: Json) -> str | None:
+    """The only parameter that is missing. If none is, the first one that is open, provided that it takes any text."""
+    if missing := _missing(info, given):
+        return missing[0] if len(missing) == 1 else None
+    for name, schema in info.arguments.get("properties", {}).items():
+        if name not in given:
+            return name if takes_text(schema) else None
+    return None
+
+
+def _by_name(value: object, info: FunctionInfo, given: Json) -> Json:
+    """Data is the arguments by name, or else the value of the only parameter that is missing."""
+    parameters, name = info.arguments.get("properties", {}), _text_goes_to(info, given)
+    if isinstance(value, dict) and (name is None or name in value or not _is_object(parameters[name])):
+        return value
+    if name is None:
+        raise InvalidArguments(f"{info.name} takes its arguments by name, in one JSON object")
+    return {name: value}
+
+
+def _is_object(schema: object) -> bool:
+    return any(each.get("type") == "object" for each in choices_of(schema))
+
+
+def _file_fields(choice: Json) -> set[str]:
+    """The fields of a class that stands for a file; none for other schemas."""
+    fields = set(choice["properties"]) if isinstance(choice.get("properties"), dict) else set[str]()
+    return fields if "media_type" in fields and fields & {"raw", "url"} and fields <= set(_FILE_FIELDS) else set()
+
+
+def _takes_file(schema: object) -> bool:
+    return any(each.get("contentEncoding") == "base64" or _file_fields(each) for each in choices_of(schema))
+
+
+def _file_value(part: Part, schema: object) -> object:
+    content = {"url": part.url} if part.raw is None else {"raw": _standard_base64(part.raw)}
+    for each in choices_of(schema):
+        if content.keys() <= _file_fields(each):
+            return content | {"filename": part.filename, "media_type": part.media_type}
+        if "raw" in content and each.get("contentEncoding") == "base64":
+            return content["raw"]
+    advice = "the gateway fetches no address: send the file as raw" if part.raw is None else "send the file as a url"
+    raise A2AError(Reason.CONTENT_TYPE_NOT_SUPPORTED, advice)
+
+
+def _standard_base64(raw: str) -> str:
+    """Clients may use the alphabet for addresses, and leave out the padding."""
+    standard = raw.replace("-", "+").replace("_", "/") + "=" * (-len(raw) % 4)
+    try:
+        base64.b64decode(standard, validate=True)
+    except (binascii.Error, ValueError):
+        raise A2AError(Reason.INVALID_PARAMS, "the raw content of a part must be base64") from None
+    return standard
+
+
+def _encoded(value: object) -> bytes:
+    try:
+        return msgspec.json.encode(value)
+    except RecursionError:
+        raise InvalidArguments(f"the data is {TOO_DEEP}") from None
+
+
+# -- from values to parts ----------------------------------------------------------------------------------------------
+
+_FileFields = dict[Literal["raw", "url", "filename", "media_type"], str | None]
+
+
+def returns_bytes(info: FunctionInfo) -> bool:
+    """Whether a text in the JSON of a function's result stands for bytes."""
+    choices = choices_of(info.result)
+    return any(each.get("contentEncoding") == "base64" for each in choices) and not takes_text(info.result)
+
+
+def may_return_file(info: FunctionInfo) -> bool:
+    """Whether a result can be bytes, or an object that stands for a file."""
+    return _takes_file(info.result)
+
+
+def part_of(value: bytes, *, is_bytes: bool = False) -> Json:
+    """A function's result, which is valid JSON, as a part."""
+    if value.startswith(b'"'):
+        text = decode_json(msgspec.json.Decoder(str).decode, value)
+        return {"raw": text, "mediaType": "application/octet-stream"} if is_bytes else {"text": text}
+    with contextlib.suppress(msgspec.DecodeError):
+        fields = msgspec.json.decode(value, type=_FileFields)
+        if fields.get("media_type") and (fields.get("raw") is None) != (fields.get("url") is None):
+            return {_FILE_FIELDS[name]: each for name, each in fields.items() if each is not None}
+    return {"data": msgspec.Raw(value), "mediaType": "application/json"}
+
+
+def agent_message(message_id: str, context_id: str, parts: list[Json], **more: object) -> Json:
+    """A message of the function to its client."""
+    return {"messageId": message_id, "contextId": context_id, "role": "ROLE_AGENT", "parts": parts, **more}

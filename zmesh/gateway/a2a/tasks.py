@@ -1,0 +1,237 @@
+"""Jobs as tasks of A2A. All that a task has is in its job, so any gateway can continue it."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import uuid
+from collections.abc import AsyncGenerator
+from datetime import UTC, datetime
+from typing import Annotated, Final
+
+import msgspec
+
+from zmesh import FunctionInfo, InvalidArguments, JobState, JobStatus
+from zmesh.gateway.a2a.messages import (
+    A2AError,
+    ClientMessage,
+    Json,
+    Name,
+    Params,
+    Reason,
+    agent_message,
+    answer_in,
+    arguments_in,
+    part_of,
+    returns_bytes,
+    with_schema,
+)
+from zmesh.gateway.http.sse import Events
+from zmesh.gateway.limits import MIB
+from zmesh.gateway.mcp.job_tools import is_answered, status_text, timestamp
+from zmesh.gateway.services.authorization import Rights
+from zmesh.gateway.services.functions import in_one_line
+from zmesh.gateway.services.jobs import OutsiderJob, OutsiderJobs
+
+CONTEXT: Final = "a2a.context"  # the tag of a job with the id of its conversation
+BYTES: Final = "a2a.bytes"  # the tag of a job whose result is bytes: no worker may be there to say so
+MOST_SEARCHED: Final = 1000  # the newest jobs of a token and a function, among which ListTasks filters and sorts
+MOST_REUSES: Final = 20  # of one message for new tasks, after which a repetition is not recognised
+PAGE_BYTES: Final = 4 * MIB  # of results, after which a page of ListTasks ends
+
+STATES: Final = {
+    JobState.QUEUED: "TASK_STATE_SUBMITTED",
+    JobState.RUNNING: "TASK_STATE_WORKING",
+    JobState.ASKING: "TASK_STATE_INPUT_REQUIRED",
+    JobState.DONE: "TASK_STATE_COMPLETED",
+    JobState.FAILED: "TASK_STATE_FAILED",
+    JobState.CANCELLED: "TASK_STATE_CANCELED",
+}
+ANY_STATE: Final = "TASK_STATE_UNSPECIFIED"
+OTHER_STATES: Final = ("TASK_STATE_REJECTED", "TASK_STATE_AUTH_REQUIRED")  # which no job has
+
+
+class TaskParams(Params, frozen=True):
+    id: Annotated[str, msgspec.Meta(min_length=1)]
+    history_length: Annotated[int, msgspec.Meta(ge=0)] = 0  # a job keeps no messages
+
+
+class TaskFilter(Params, frozen=True):
+    context_id: Name = ""
+    status: str = ANY_STATE
+    status_timestamp_after: Annotated[datetime, msgspec.Meta(tz=True)] = datetime.fromtimestamp(0, UTC)
+    page_size: Annotated[int, msgspec.Meta(ge=1, le=100)] = 50
+    page_token: Annotated[str, msgspec.Meta(pattern=r"^([0-9]{16}:.+)?$")] = ""  # the ``_place`` of the last task
+    history_length: Annotated[int, msgspec.Meta(ge=0)] = 0
+    include_artifacts: bool = False
+
+    def __post_init__(self) -> None:
+        if self.status not in (ANY_STATE, *STATES.values(), *OTHER_STATES):
+            raise ValueError(f"the status is one of {', '.join(STATES.values())}")
+
+    def admits(self, status: JobStatus) -> bool:
+        return (
+            self.context_id in ("", _context_of(status))
+            and self.status in (ANY_STATE, _state_of(status))
+            and status.changed_ms >= round(self.status_timestamp_after.timestamp() * 1000)
+        )
+
+
+class FunctionTasks:
+    """The tasks of one token at one function. Its methods raise ``A2AError`` and ``NetworkError``."""
+
+    def __init__(self, rights: Rights, function: str) -> None:
+        self.function = function
+        self._jobs = OutsiderJobs(rights, own_only=True)
+
+    async def start(self, message: ClientMessage, info: FunctionInfo) -> JobTask:
+        """A client that has lost the response sends its message again, and gets the task of the first one."""
+        tags = {CONTEXT: message.context_id or uuid.uuid4().hex} | ({BYTES: ""} if returns_bytes(info) else {})
+        try:
+            arguments = arguments_in(message.parts, info)
+            about = msgspec.json.encode([self.function, message.message_id, message.context_id])
+            ids = (hashlib.sha256(b"%d%b%b" % (use, about, arguments)).hexdigest()[:32] for use in range(MOST_REUSES))
+            while not (
+                job := await self._jobs.spawn(self.function, arguments, job_id=next(ids, None), tags=tags)
+            ).is_new:
+                if not await _was_received(job):
+                    return JobTask(job, job.found, is_repeated=True)
+        except InvalidArguments as error:
+            raise with_schema(error, info.arguments) from None
+        # However quick the job is, its stream has the same events.
+        return JobTask(job, JobStatus(id=job.id, tags=tags, changed_ms=job.found.created_ms))
+
+    async def answer(self, message: ClientMessage) -> JobTask:
+        job = await self._jobs.job(message.task_id, self.function)
+        status = job.found
+        if message.context_id not in ("", _context_of(status)):
+            raise A2AError(Reason.INVALID_PARAMS, "the task belongs to another context: send its own, or none")
+        if status.state is not JobState.ASKING:
+            advice = "send a message without a taskId" if status.has_ended else "wait until it requires input"
+            raise A2AError(Reason.UNSUPPORTED_OPERATION, f"the task is {status.state}, and has no question: {advice}")
+        try:
+            await job.answer_json(answer_in(message.parts, status.schema), question_id=status.question_id)
+        except InvalidArguments as error:
+            raise with_schema(error, status.schema) from None
+        return JobTask(job, _working(status), status.question_id)
+
+    async def get(self, task_id: str) -> Json:
+        job = await self._jobs.job(task_id, self.function)
+        return await JobTask(job, job.found).described()
+
+    async def cancel(self, task_id: str) -> Json:
+        job = await self._jobs.job(task_id, self.function)
+        if not await job.cancel():
+            raise A2AError(Reason.TASK_NOT_CANCELABLE, "the task has ended: GetTask shows how")
+        return _task(await job.status())
+
+    async def subscribe(self, task_id: str) -> Events:
+        job = await self._jobs.job(task_id, self.function)
+        if job.found.has_ended:
+            raise A2AError(Reason.UNSUPPORTED_OPERATION, "the task has ended: GetTask shows how")
+        return JobTask(job, job.found).events()
+
+    async def page(self, wanted: TaskFilter) -> Json:
+        """The tasks that have changed last come first."""
+        found = sorted(filter(wanted.admits, await self._jobs.list(self.function, limit=MOST_SEARCHED)), key=_place)
+        left = [status for status in found if not wanted.page_token or _place(status) < wanted.page_token]
+        tasks, size, last = list[Json](), 0, ""
+        while left and len(tasks) < wanted.page_size and size < PAGE_BYTES:
+            status = left.pop()
+            tasks.append(_task(status))
+            last = _place(status)
+            if wanted.include_artifacts and status.state is JobState.DONE:
+                tasks[-1] = await self.get(status.id)
+                size += len(msgspec.json.encode(tasks[-1]))
+        more = last if left else ""
+        return {"tasks": tasks, "nextPageToken": more, "pageSize": wanted.page_size, "totalSize": len(found)}
+
+
+class JobTask:
+    """One task, while a request follows it."""
+
+    def __init__(self, job: OutsiderJob, status: JobStatus, answered: str = "", *, is_repeated: bool = False) -> None:
+        """``status`` is the first that the client gets. ``answered`` is the question that this request has answered."""
+        self._job, self._status, self._answered = job, status, answered
+        self._has_arrived = is_repeated and (status.has_ended or status.state is JobState.ASKING)
+
+    async def described(self) -> Json:
+        is_done = self._status.state is JobState.DONE
+        return _task(self._status) | ({"artifacts": [await self._artifact()]} if is_done else {})
+
+    async def _artifact(self) -> Json:
+        result = bytes(in_one_line(await self._job.result_json()))
+        return {"artifactId": "result", "parts": [part_of(result, is_bytes=BYTES in self._status.tags)]}
+
+    async def wait(self) -> None:
+        """Wait until the task has ended, or asks a question."""
+        async with contextlib.aclosing(self._changes()) as changes:
+            async for _ in changes:
+                pass
+
+    async def events(self) -> Events:
+        """The task, and then its changes until it has ended or asks a new question."""
+        yield "result", {"task": await self.described()}
+        ids = {"taskId": self._status.id, "contextId": _context_of(self._status)}
+        async with contextlib.aclosing(self._changes()) as changes:
+            async for status in changes:
+                if status.state is JobState.DONE:
+                    yield "result", {"artifactUpdate": ids | {"artifact": await self._artifact(), "lastChunk": True}}
+                yield "result", {"statusUpdate": ids | {"status": _task_status(status)}}
+
+    async def _changes(self) -> AsyncGenerator[JobStatus]:
+        """Those that a client can see: a step, or a move to another node, is none."""
+        if self._has_arrived:
+            return
+        async with contextlib.aclosing(self._job.watch()) as statuses:
+            async for found in statuses:
+                before, self._status = self._status, _working(found) if is_answered(found, self._answered) else found
+                if _visible(before) == _visible(self._status):
+                    continue
+                yield self._status
+                if self._status.state is JobState.ASKING and self._status.question_id != before.question_id:
+                    return
+
+
+async def _was_received(job: OutsiderJob) -> bool:
+    """A client that has answered or cancelled a task had its id. So it uses the message again, for a new task."""
+    return job.found.state is JobState.CANCELLED or any(step.kind == "input" for step in await job.steps())
+
+
+def _working(status: JobStatus) -> JobStatus:
+    return msgspec.structs.replace(status, state=JobState.RUNNING, question_id="")
+
+
+def _visible(status: JobStatus) -> object:
+    return _state_of(status), status_text(status), status.question_id, status.fraction
+
+
+def _place(status: JobStatus) -> str:
+    return f"{status.changed_ms:016}:{status.id}"
+
+
+def _context_of(status: JobStatus) -> str:
+    """A job that came through another door is a conversation of its own."""
+    return status.tags.get(CONTEXT, status.id)
+
+
+def _state_of(status: JobStatus) -> str:
+    """A job that waits for its next worker, or for a retry, does not go back to the beginning."""
+    return STATES[JobState.RUNNING if status.state is JobState.QUEUED and status.starts else status.state]
+
+
+def _task(status: JobStatus) -> Json:
+    return {"id": status.id, "contextId": _context_of(status), "status": _task_status(status)}
+
+
+def _task_status(status: JobStatus) -> Json:
+    told: Json = {"state": _state_of(status), "timestamp": timestamp(status.changed_ms)}
+    if text := status_text(status):
+        is_asking = status.state is JobState.ASKING
+        about = {"schema": status.schema} if is_asking else {"fraction": status.fraction}
+        name = uuid.uuid5(uuid.NAMESPACE_URL, f"{status.id} {_visible(status)}").hex  # the same at each gateway
+        metadata = {key: value for key, value in about.items() if value is not None}
+        told["message"] = agent_message(
+            name, _context_of(status), [{"text": text}], taskId=status.id, metadata=metadata
+        )
+    return told

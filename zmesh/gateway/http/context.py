@@ -1,0 +1,167 @@
+"""The gateway, as the handlers of routes use it: who is calling, and which agent sends for them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import Callable
+from functools import cached_property
+from typing import Final
+
+from starlette.requests import HTTPConnection
+
+from zmesh import Agent, AgentMessage, AgentNetwork, NetworkError, UsageError
+from zmesh.base.incidents import IncidentLog
+from zmesh.base.process.tasks import Tasks
+from zmesh.gateway.limits import Limits, Load
+from zmesh.gateway.services.authorization import Caller, Door, Permit, ValidTokens
+from zmesh.gateway.services.mesh_view import Observer
+from zmesh.security import Tokens
+
+MAX_SPEAKERS: Final = 1000  # callers with an agent of their own; all others share one
+VALID_S: Final = 10.0  # between checks whether the tokens of agents are still valid
+
+
+class NoSuchKey(NetworkError):
+    """A key of the shared state has no value."""
+
+
+def _refuse(_: AgentMessage) -> None:
+    raise UsageError("this agent only sends for clients of the HTTP gateway, and cannot receive messages")
+
+
+class Gateway:
+    """The state that all handlers of routes share."""
+
+    def __init__(self, network: AgentNetwork, limits: Limits) -> None:
+        self.network = network
+        self.tasks = Tasks(IncidentLog(lambda told: network.report_incident(told.kind, told.reason, told.source)))
+        self.load = Load(limits)
+        self.observer = Observer(network)
+        self.held: Counter[int] = Counter()  # the number of sessions that use an agent, by its id
+        self._speakers: dict[str, tuple[Caller, Agent]] = {}  # by the names of their tokens
+        self._entering = asyncio.Lock()
+        self._callers: dict[Agent, tuple[Caller, Callable[[], None]]] = {}  # to close when the tokens end
+        self._checking: asyncio.TimerHandle | None = None
+        self._leaving: set[asyncio.Task[None]] = set()
+
+    @cached_property
+    def closing(self) -> asyncio.Future[None]:
+        """Done when streams must end."""
+        return asyncio.get_running_loop().create_future()
+
+    @cached_property
+    def _tokens(self) -> ValidTokens:
+        directory = self.network.config.home / self.network.info().mesh  # known after joining
+        return ValidTokens(self.network, Tokens(directory), self.tasks)
+
+    def close(self) -> None:
+        """End all streams and WebSockets."""
+        if not self.closing.done():
+            self.closing.set_result(None)
+
+    async def agent_of(self, caller: Caller) -> Agent:
+        """The agent that sends for a caller. Receivers see the token's name in its metadata. Raises ``NotJoined``."""
+        async with self._entering:  # simultaneous requests share the agent
+            name = caller.name if caller.name in self._speakers or len(self._speakers) < MAX_SPEAKERS else ""
+            known = self._speakers.get(name)
+            if known is not None and self.is_here(known[1]) and (not name or known[0].has_same_token(caller)):
+                return known[1]
+            about = {"kind": "gateway"} | ({"token": name} if name else {})
+            agent = await self.network.register_agent(handler=_refuse, metadata=about)
+            self._speakers[name] = caller, agent
+        if name:
+            self.leave_in_time(caller, agent)
+        return agent
+
+    def leave_in_time(self, caller: Caller, agent: Agent, on_close: Callable[[], None] = lambda: None) -> None:
+        """Close an agent once its caller's token is no longer valid and no session uses the agent."""
+        self._callers[agent] = caller, on_close
+        if self._checking is None:
+            self._check_later()
+
+    def _check_later(self) -> None:
+        self._checking = asyncio.get_running_loop().call_later(VALID_S, self._begin_check)
+
+    def _begin_check(self) -> None:
+        """The next check is planned first, so that a failure does not end the checks."""
+        self._checking = None
+        if not self.network.is_joined:
+            for _, on_close in self._callers.values():
+                on_close()
+            self._callers.clear()
+            self._speakers.clear()
+        if self._callers:
+            self._check_later()
+            self.tasks.spawn(self._check(), "checking the tokens of agents")
+
+    async def _check(self) -> None:
+        for agent, (caller, _) in list(self._callers.items()):
+            if not self.is_here(agent) or not (agent.agent_id in self.held or caller.is_valid()):
+                closing = self.tasks.spawn(self._close(agent, *self._callers.pop(agent)))
+                self._leaving.add(closing)
+                closing.add_done_callback(self._leaving.discard)
+
+    async def _close(self, agent: Agent, caller: Caller, on_close: Callable[[], None]) -> None:
+        on_close()
+        if self._speakers.get(caller.name) == (caller, agent):
+            del self._speakers[caller.name]
+        with contextlib.suppress(NetworkError):  # the network was left, or the agent is already closed
+            await agent.close()
+
+    def release(self, agent: Agent) -> None:
+        """Note that a session that used this agent has ended."""
+        self.held[agent.agent_id] -= 1
+        if not self.held[agent.agent_id]:
+            del self.held[agent.agent_id]
+
+    async def leave(self) -> None:
+        """Close the agents of all callers, because the gateway stops."""
+        if self._checking is not None:
+            self._checking.cancel()
+        if "_tokens" in vars(self):
+            self._tokens.close()
+        callers, self._callers = self._callers, {}
+        await asyncio.gather(*self._leaving, *(self._close(agent, *rest) for agent, rest in callers.items()))
+        await self.tasks.close()
+
+    def is_here(self, agent: Agent) -> bool:
+        """Whether an agent still exists: it was not closed, and its network was not left."""
+        found = self.network.registry.agent(agent.agent_id)
+        return found is not None and found.node_id == self.network.node_id
+
+    def caller(self, token: str, door: Door = Door.WEBSOCKET, address: str = "") -> Caller:
+        """The owner of a token. ``address`` is where it came from, for the audit log. Raises ``NotLetIn``."""
+        return self._tokens.caller(token, door, address)
+
+    def authenticate(self, connection: HTTPConnection) -> Caller:
+        """Identify the sender of a request by its header. Raises ``NotLetIn``."""
+        kind, _, token = connection.headers.get("authorization", "").partition(" ")
+        path = connection.scope["path"].removeprefix(connection.scope.get("root_path", ""))
+        door = Door.MCP if path == "/mcp" else Door.A2A if path.startswith("/a2a/") else Door.HTTP
+        return self.caller(token if kind.lower() == "bearer" else "", door, address_of(connection))
+
+
+def address_of(connection: HTTPConnection) -> str:
+    """The host that a connection comes from; "" if the server does not say."""
+    client = connection.scope.get("client")
+    return str(client[0]) if client else ""
+
+
+def gateway_of(connection: HTTPConnection) -> Gateway:
+    """The gateway that received a request."""
+    gateway: Gateway = connection.app.state.gateway
+    return gateway
+
+
+def caller_of(connection: HTTPConnection) -> Caller:
+    """The sender of a request that was let in."""
+    caller: Caller = connection.scope["state"]["caller"]
+    return caller
+
+
+def permit_of(connection: HTTPConnection) -> Permit:
+    """The permit of a request that was let in."""
+    permit: Permit = connection.scope["state"]["permit"]
+    return permit

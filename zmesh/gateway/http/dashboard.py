@@ -1,0 +1,144 @@
+"""The live page for people, the operations that provide its data, and the metrics for Prometheus."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+from starlette.requests import Request
+from starlette.responses import FileResponse, Response
+from starlette.routing import Route
+
+from zmesh import (
+    Explanation,
+    Holder,
+    Incident,
+    Loss,
+    StrongStatus,
+    UsageError,
+)
+from zmesh.gateway.http.context import caller_of, gateway_of
+from zmesh.gateway.http.operations import Terms, operation
+from zmesh.gateway.http.rest import NoTerms, answer
+from zmesh.gateway.http.sse import Events, streamed
+from zmesh.gateway.services.functions import is_hidden
+from zmesh.gateway.services.mesh_view import LiveMesh
+from zmesh.security import Act, AuditEntry, Keystore
+
+# -- the page ----------------------------------------------------------------------------------------------------------
+
+STATIC: Final = Path(__file__).parents[1] / "static"
+PAGE: Final = ("page.js", "elements.js", "tables.js", "functions.js", "fields.js", "jobs.js", "page.css", "icon.svg")
+FOR_OTHERS: Final = ("grafana.json", "alerts.yml")  # a dashboard for Grafana, and alerts for Prometheus
+FILES: Final[Mapping[str, str]] = {"/": "page.html"} | {f"/{name}": name for name in (*PAGE, *FOR_OTHERS)}
+# Nothing is loaded from other sites, and no text can become a script or a style.
+POLICY: Final = (
+    "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self'; "
+    "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+)
+
+
+async def page(request: Request) -> Response:
+    """Return a file of the page. It has no data, which requires a token."""
+    headers = {"Content-Security-Policy": POLICY, "Referrer-Policy": "no-referrer", "Cache-Control": "no-cache"}
+    return FileResponse(STATIC / FILES[str(request.scope["route"].path)], headers=headers)
+
+
+# -- data of the page --------------------------------------------------------------------------------------------------
+
+
+class CountTerms(Terms, frozen=True):
+    count: Annotated[int, Meta(ge=1, le=1000, description="how many at most")] = 100
+
+
+class Leaders(Struct, frozen=True):
+    """The leaders in the mesh.
+
+    Without a strong store there are none; ``strong`` is null if an etcd replaces the store.
+    """
+
+    strong: StrongStatus | None
+    holders: list[Holder]
+
+
+@operation("GET", "/v1/live", NoTerms, {"mesh": LiveMesh})
+async def live(request: Request, _: NoTerms) -> Response:
+    """The nodes and agents of the mesh with their rates, queues, problems and failures, once a second."""
+    caller = caller_of(request)
+
+    async def views() -> Events:
+        async for whole in gateway_of(request).observer.views():
+            shown = [agent for agent in whole.agents if not is_hidden(caller, agent.info)]
+            view = replace(whole, agents=shown, agent_count=whole.agent_count - len(whole.agents) + len(shown))
+            yield "mesh", view if caller.may(Act.ADMINISTER, "the mesh") else view.without_details()
+
+    return await streamed(request, views())
+
+
+@operation("GET", "/v1/losses", CountTerms, list[Loss])
+async def losses(request: Request, terms: CountTerms) -> Response:
+    """The last messages that the nodes of the mesh have lost, and why, newest first."""
+    _check_operator(request)
+    return answer((await gateway_of(request).network.all_losses())[: -terms.count - 1 : -1])
+
+
+@operation("GET", "/v1/incidents", CountTerms, list[Incident])
+async def incidents(request: Request, terms: CountTerms) -> Response:
+    """The last refusals and faults on this node, newest first."""
+    _check_operator(request)
+    return answer(gateway_of(request).network.past_incidents()[: -terms.count - 1 : -1])
+
+
+@operation("GET", "/v1/audit", CountTerms, list[AuditEntry])
+async def audit(request: Request, terms: CountTerms) -> Response:
+    """The last entries of this machine's audit log, newest first."""
+    _check_operator(request)
+    network = gateway_of(request).network
+    files = Keystore(network.config.home, network.info().mesh).audit()  # the home directory may have other meshes
+    return answer((await asyncio.to_thread(files.last, terms.count))[::-1])
+
+
+@operation("GET", "/v1/leaders", NoTerms, Leaders)
+async def leaders(request: Request, _: NoTerms) -> Response:
+    """The leaders of the strong store, of groups of agents and of singletons, and the holders of locks."""
+    _check_operator(request)
+    network = gateway_of(request).network
+    try:
+        strong = await network.state.strong_status()
+    except UsageError:
+        strong = None
+    has_store = strong is None or bool(strong.voters)  # asking for holders would create a store
+    return answer(Leaders(strong, await network.coordinator.holders() if has_store else []))
+
+
+@operation("GET", "/v1/why/{message_id:path}", NoTerms, Explanation)
+async def why(request: Request, _: NoTerms) -> Response:
+    """Find out what happened to a message."""
+    _check_operator(request)
+    return answer(await gateway_of(request).network.why(request.path_params["message_id"]))
+
+
+def _check_operator(request: Request) -> None:
+    """Raise ``Refused`` unless the caller may see faults and the acts of others, which are for the mesh's operators."""
+    caller_of(request).check(Act.ADMINISTER, "the mesh")
+
+
+# -- metrics -----------------------------------------------------------------------------------------------------------
+
+
+async def metrics(request: Request) -> Response:
+    """The metrics for Prometheus."""
+    caller_of(request).check(Act.READ, "metrics")
+    from zmesh.gateway.metrics import counted_jobs, exposition  # needs an extra
+
+    network = gateway_of(request).network
+    data, media_type = exposition(network, request.headers.get("accept", ""), await counted_jobs(network))
+    return Response(data, headers={"Content-Type": media_type})
+
+
+routes: Final = [Route("/metrics", metrics)]
+open_routes: Final = [Route(path, page) for path in FILES]

@@ -1,0 +1,194 @@
+"""Defines the operations of the HTTP API, with their routes and parameters, and describes them in OpenAPI."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import re
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import Any, Final, TypeVar
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from zmesh import UsageError
+from zmesh.base.config import nearest
+from zmesh.base.version import __version__
+from zmesh.gateway.services.functions import Problem
+
+Handler = Callable[[Request, Any], Awaitable[Response]]
+HandlerT = TypeVar("HandlerT", bound=Handler)
+TermsT = TypeVar("TermsT", bound="Terms")
+
+
+class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The query parameters of an operation. The ``Meta`` of each field describes it."""
+
+
+def terms_of(request: Request, kind: type[TermsT]) -> TermsT:
+    """Parse the query parameters of a request. Raises ``UsageError``."""
+    given = dict(request.query_params)
+    try:
+        return msgspec.convert(given, kind, strict=False)
+    except msgspec.ValidationError:
+        _, components = msgspec.json.schema_components((kind,), ref_template=_COMPONENTS)
+        schemas = components[kind.__name__]["properties"]
+        for name, value in given.items():
+            if name not in schemas:
+                advice = nearest(name, schemas) if schemas else " here"
+                raise UsageError(f"there is no parameter {name!r:.80}{advice}") from None
+            with contextlib.suppress(msgspec.ValidationError):
+                msgspec.convert({name: value}, kind, strict=False)
+                continue
+            raise UsageError(f"{name} is {_wanted(schemas[name], components)}, not {value!r:.80}") from None
+        raise
+
+
+def _wanted(schema: Mapping[str, Any], components: Mapping[str, Any]) -> str:
+    """The valid values of a parameter, in words."""
+    if "anyOf" in schema:  # an optional type
+        schema = next(each for each in schema["anyOf"] if each.get("type") != "null")
+    if "$ref" in schema:
+        schema = components[schema["$ref"].rpartition("/")[2]]
+    if "enum" in schema:
+        return f"one of {', '.join(schema['enum'])}"
+    words = {"number": "a number", "integer": "a whole number", "boolean": "true or false"}
+    limits = {"exclusiveMinimum": "above", "minimum": "from", "maximum": "to"}
+    return " ".join(
+        [
+            words.get(schema["type"], "a text"),
+            *(f"{word} {schema[limit]:g}" for limit, word in limits.items() if limit in schema),
+        ]
+    )
+
+
+class Payload(msgspec.Struct, frozen=True):
+    """Marks a response that is not JSON, but the bytes of an agent's answer or a value."""
+
+
+class Operation(msgspec.Struct, frozen=True):
+    """One operation.
+
+    ``answer`` is the type of its JSON, ``Payload``, or a mapping of a stream's events to their types.
+    """
+
+    method: str
+    path: str
+    terms: type[Terms]
+    answer: Any
+    handler: Handler
+    status: int = 200
+    has_body: bool = False  # whether the request has a payload
+    takes_json: bool = False  # whether it has one JSON value instead
+
+    def route(self) -> Route:
+        """The Starlette route."""
+
+        async def endpoint(request: Request) -> Response:
+            return await self.handler(request, terms_of(request, self.terms))
+
+        return Route(self.path, endpoint, methods=[self.method], name=self.handler.__name__)
+
+
+OPERATIONS: Final[list[Operation]] = []
+
+
+def operation(
+    method: str, path: str, terms: type[Terms], answer: Any, *, status: int = 200, **body: bool
+) -> Callable[[HandlerT], HandlerT]:
+    """Register the decorated function as an operation. Its docstring is the description in OpenAPI.
+
+    ``body`` is ``has_body`` or ``takes_json`` of ``Operation``.
+    """
+
+    def add(handler: HandlerT) -> HandlerT:
+        OPERATIONS.append(Operation(method, path, terms, answer, handler, status, **body))
+        return handler
+
+    return add
+
+
+# -- OpenAPI -----------------------------------------------------------------------------------------------------------
+
+# Generators of clients skip the media type */*, and take the first one that they know.
+_BYTES: Final[Mapping[str, object]] = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
+_PAYLOAD: Final = {**_BYTES, "text/plain": {"schema": {"type": "string"}}, "application/json": {"schema": {}}}
+_COMPONENTS: Final = "#/components/schemas/{name}"
+
+
+def description(operations: Iterable[Operation]) -> dict[str, Any]:
+    """Describe the operations in OpenAPI 3.1."""
+    operations = list(operations)
+    types = dict.fromkeys([Problem, *(each.terms for each in operations)])
+    for each in operations:
+        types |= dict.fromkeys(each.answer.values() if isinstance(each.answer, Mapping) else [each.answer])
+    schemas, components = msgspec.json.schema_components(tuple(types), ref_template=_COMPONENTS)
+    _loosen_tuples([schemas, components])
+    schema_of = dict(zip(types, schemas, strict=True))
+    paths: dict[str, dict[str, object]] = {}
+    for each in operations:
+        path = re.sub(r"\{(\w+):path\}", r"{\1}", each.path)
+        paths.setdefault(path, {})[each.method.lower()] = _described(each, path, schema_of, components)
+    for kind in types:
+        if isinstance(kind, type) and issubclass(kind, Terms | Payload):
+            components.pop(kind.__name__, None)  # already included in the operations
+    return {
+        "openapi": "3.1.0",
+        "info": {"title": "zmesh", "version": __version__},
+        "paths": paths,
+        "components": {"schemas": components, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
+        "security": [{"token": []}],
+    }
+
+
+def _loosen_tuples(part: object) -> None:
+    """Remove ``items: false``, which generators of clients cannot read. ``maxItems`` says the same."""
+    if isinstance(part, dict):
+        if part.get("items") is False:
+            del part["items"]
+        part = list(part.values())
+    if isinstance(part, list | tuple):
+        for each in part:
+            _loosen_tuples(each)
+
+
+def _described(each: Operation, path: str, schema_of: Mapping[Any, Any], components: Mapping[str, Any]) -> object:
+    text = inspect.getdoc(each.handler) or ""
+    summary, _, more = text.partition("\n\n")
+    terms = components[each.terms.__name__]
+    parameters: list[object] = [
+        {"name": name, "in": "path", "required": True, "schema": {"type": "string"}}
+        for name in re.findall(r"\{(\w+)\}", path)
+    ]
+    parameters += [
+        {"name": name, "in": "query", "description": schema.pop("description", ""), "schema": schema}
+        for name, schema in ((name, dict(schema)) for name, schema in terms["properties"].items())
+    ]
+    answers = {
+        str(each.status): {"description": "done", "content": _content(each.answer, schema_of)},
+        "default": {
+            "description": "it failed",
+            "content": {"application/json": {"schema": schema_of[Problem]}},
+        },
+    }
+    described = {
+        "operationId": each.handler.__name__,
+        "summary": " ".join(summary.split()),
+        "description": " ".join(more.split()),
+        "parameters": parameters,
+        "responses": answers,
+    }
+    if each.takes_json:
+        return described | {"requestBody": {"required": True, "content": {"application/json": {"schema": {}}}}}
+    return described | ({"requestBody": {"content": _BYTES}} if each.has_body else {})
+
+
+def _content(answer: Any, schema_of: Mapping[Any, Any]) -> object:
+    if answer is Payload:
+        return _PAYLOAD
+    if isinstance(answer, Mapping):  # OpenAPI 3.1 cannot describe events, so an extension has the types of their data
+        events = {name: schema_of[each] for name, each in answer.items()}
+        return {"text/event-stream": {"schema": {"type": "string"}, "x-events": events}}
+    return {"application/json": {"schema": schema_of[answer]}}

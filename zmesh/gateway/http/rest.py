@@ -1,0 +1,604 @@
+"""The HTTP API, below ``/v1/``. Its operations match the commands of ``zmesh`` with the same names."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import Awaitable
+from functools import partial
+from http import HTTPStatus
+from typing import Annotated, Any, Final, Literal
+
+import msgspec
+from msgspec import Meta
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from zmesh import (
+    Agent,
+    AgentMessage,
+    AgentNode,
+    Capability,
+    Choice,
+    FunctionInfo,
+    MessagePriority,
+    MessageTooLarge,
+    MissedMessages,
+    NetworkError,
+    NodeInfo,
+    Progress,
+    RegistryEvent,
+    RequestOptions,
+    UsageError,
+)
+from zmesh.base.model import destination, payload_fields
+from zmesh.functions.encoding import is_json
+from zmesh.gateway.http.context import NoSuchKey, caller_of, gateway_of
+from zmesh.gateway.http.openapi import add_functions
+from zmesh.gateway.http.operations import OPERATIONS, Payload, Terms, description, operation
+from zmesh.gateway.http.sse import EVENTS, Events, streamed, streamed_lines, while_wanted
+from zmesh.gateway.json_input import for_json
+from zmesh.gateway.limits import MIB, Body
+from zmesh.gateway.services.authorization import NotLetIn
+from zmesh.gateway.services.functions import (
+    chosen,
+    function_at,
+    functions_for,
+    is_hidden,
+    values_of,
+    visible_events,
+    with_nearest,
+    with_progress,
+)
+from zmesh.gateway.services.state import STRONG, OutsiderState
+from zmesh.security import Act
+
+Seconds = Annotated[float, Meta(gt=0)]
+PART_S: Final = 30.0  # the longest pause between two parts of a payload
+AHEAD: Final = 1000  # messages that may wait for a slow listener before some are dropped
+AHEAD_BYTES: Final = 8 * MIB  # the same in bytes
+
+
+class NoTerms(Terms, frozen=True):
+    """No parameters."""
+
+
+def answer(value: object, status: int = 200) -> Response:
+    """Respond with a value as JSON."""
+    return Response(msgspec.json.encode(value), status, media_type="application/json")
+
+
+def payload_answer(request: Request, payload: bytes, headers: dict[str, str] | None = None) -> Response:
+    """Respond with bytes, and the media type that fits them: a JSON object or list, a text, or bytes.
+
+    Raises ``TooMuch``, because the caller may read them slowly, and ``NotLetIn`` if its token has ended meanwhile.
+    """
+    caller_of(request).check_valid()
+    body: Body = request.scope["state"]["body"]
+    body.grow(len(payload))
+    media_type = "text/plain; charset=utf-8"
+    try:
+        payload.decode()
+        if payload[:1] in (b"{", b"["):
+            msgspec.json.decode(payload, type=msgspec.Raw)
+            media_type = "application/json"
+    except UnicodeDecodeError:
+        media_type = "application/octet-stream"
+    except (msgspec.DecodeError, RecursionError):
+        pass
+    return Response(payload, headers=headers, media_type=media_type)
+
+
+async def body_of(request: Request) -> bytes:
+    """Read the payload of a request. Raises ``MessageTooLarge``, ``TooMuch``, ``UsageError``."""
+    most = gateway_of(request).network.config.max_message_bytes
+    body: Body = request.scope["state"]["body"]
+    parts = bytearray()
+    declared = request.headers.get("content-length", "0")
+    if declared.isdecimal() and int(declared) > most:  # refused before it is sent
+        raise MessageTooLarge(f"a payload has {most:,} bytes at most here")
+    try:
+        async with asyncio.timeout(PART_S) as limit:
+            async for part in request.stream():
+                body.grow(len(part))
+                parts += part
+                if len(parts) > most:
+                    raise MessageTooLarge(f"a payload has {most:,} bytes at most here")
+                limit.reschedule(asyncio.get_running_loop().time() + PART_S)
+    except TimeoutError:
+        raise UsageError(f"the rest of the payload did not arrive: nothing came for {PART_S:g} s") from None
+    caller_of(request).check_valid()  # the payload may have taken long
+    return bytes(parts)
+
+
+# -- nodes and agents --------------------------------------------------------------------------------------------------
+
+
+class AgentsTerms(Terms, frozen=True):
+    capability: Annotated[str | None, Meta(description="only those with this capability")] = None
+
+
+class Change(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A change of a node or an agent."""
+
+    kind: str
+    node: NodeInfo
+    agent: AgentNode | None = None
+    reason: str = ""
+
+
+@operation("GET", "/v1/nodes", NoTerms, list[NodeInfo])
+async def nodes(request: Request, _: NoTerms) -> Response:
+    """The nodes of the mesh."""
+    return answer(gateway_of(request).network.registry.nodes())
+
+
+@operation("GET", "/v1/agents", AgentsTerms, list[AgentNode])
+async def agents(request: Request, terms: AgentsTerms) -> Response:
+    """The agents of the mesh."""
+    found = gateway_of(request).network.registry.agents(capability=terms.capability)
+    return answer([agent for agent in found if not is_hidden(caller_of(request), agent)])
+
+
+@operation("GET", "/v1/functions", NoTerms, list[FunctionInfo])
+async def functions(request: Request, _: NoTerms) -> Response:
+    """The functions that you may call, with the JSON schemas of their arguments and results."""
+    return answer(await functions_for(caller_of(request)))
+
+
+@operation("GET", "/v1/events", NoTerms, {"change": Change})
+async def events(request: Request, _: NoTerms) -> Response:
+    """List the nodes and agents, then report each change."""
+
+    async def changes() -> Events:
+        async with contextlib.aclosing(visible_events(caller_of(request))) as found:
+            async for event in found:
+                yield "change", _change(event)
+
+    return await streamed(request, changes())
+
+
+def _change(event: RegistryEvent) -> Change:
+    return Change(event.kind.name.lower(), event.node, event.agent, event.reason)
+
+
+# -- messages ----------------------------------------------------------------------------------------------------------
+
+
+class ChoiceTerms(Terms, frozen=True):
+    """The parameters for choosing an agent by capability."""
+
+    choice: Annotated[Choice, Meta(description="how an agent with the capability is chosen")] = Choice.ROUND_ROBIN
+    key: Annotated[str, Meta(description="for the choices rendezvous and sticky: the same agent for the same key")] = ""
+
+
+class RequestTerms(ChoiceTerms, frozen=True):
+    timeout_s: Annotated[Seconds | None, Meta(description="how long to wait for the answer")] = None
+    idempotent: Annotated[bool, Meta(description="another agent may be asked if the first is lost")] = False
+
+
+class StreamTerms(RequestTerms, frozen=True):
+    idle_timeout_s: Annotated[Seconds | None, Meta(description="the longest silence of the agent")] = None
+
+
+Priority = Annotated[Literal["low", "normal", "high", "critical"], Meta(description="urgent ones overtake others")]
+
+
+class SendTerms(ChoiceTerms, frozen=True):
+    durable: Annotated[bool, Meta(description="store it first: it arrives even after restarts")] = False
+    until: Annotated[
+        Literal["sent", "delivered", "handled"],
+        Meta(description="when to answer: at once, when its node has it, or when its handler has returned"),
+    ] = "sent"
+    timeout_s: Annotated[Seconds, Meta(description="how long to wait for that")] = 10.0
+    priority: Priority = "normal"
+    ttl_ms: Annotated[int, Meta(ge=0, description="drop it if it has waited for this time; 0: never")] = 0
+
+
+class Sent(msgspec.Struct, frozen=True):
+    """A message that was sent."""
+
+    message_id: str  # for ``zmesh why``
+
+
+class Item(msgspec.Struct, frozen=True):
+    """One item of a stream."""
+
+    payload: str
+    encoding: Literal["utf-8", "base64"]
+
+
+def destination_of(request: Request, terms: ChoiceTerms) -> int | Capability:
+    """The destination of a message, if the caller may send there. Raises ``Refused``, ``UsageError``."""
+    to = destination(request.path_params["to"])
+    if isinstance(to, int):
+        caller_of(request).check(Act.SEND, to)
+        return to
+    caller_of(request).check(Act.ASK, to.name)
+    choice = terms.choice if "choice" in request.query_params else None
+    return chosen(gateway_of(request).network, to.name, choice, terms.key)
+
+
+@operation("POST", "/v1/request/{to:path}", RequestTerms, Payload, has_body=True)
+async def request(request: Request, terms: RequestTerms) -> Response:
+    """Send a request to an agent, and return its answer.
+
+    ``to`` is the id of an agent, a capability, or the name of a function. If you disconnect, the handler is cancelled.
+    """
+    to, payload = destination_of(request, terms), await body_of(request)
+    network, caller = gateway_of(request).network, caller_of(request)
+    agent, name = await gateway_of(request).agent_of(caller), function_at(network, to)
+    if name is not None and is_json(payload):
+        wants_events = EVENTS in request.headers.get("accept", "")
+        for info in await network.functions(name):
+            if info.stream or wants_events:
+                events = _call(request, agent, to, info, payload, terms)
+                return await (streamed if wants_events else streamed_lines)(request, events)
+    timeout_s = terms.timeout_s or network.config.request_timeout_s
+    options: RequestOptions = {"idempotent": True} if terms.idempotent else {}
+    with with_nearest(caller, to):
+        reply = await while_wanted(request, agent.request(to, payload, timeout_s=timeout_s, **options))
+    headers = {"Zmesh-Agent": str(reply.from_agent)}
+    if name is not None:
+        headers["Content-Type"] = "application/json" if is_json(payload) else "application/vnd.msgpack"
+    return payload_answer(request, reply.payload, headers)
+
+
+async def _call(
+    request: Request, agent: Agent, to: int | Capability, info: FunctionInfo, arguments: bytes, terms: RequestTerms
+) -> Events:
+    """A function's call as events. Without ``timeout_s`` it lasts as long as the function shows signs of work."""
+    idle_s = None if terms.timeout_s else gateway_of(request).network.config.request_timeout_s
+    call = partial(
+        values_of,
+        agent,
+        to,
+        info,
+        arguments,
+        timeout_s=terms.timeout_s,
+        idle_timeout_s=idle_s,
+        idempotent=terms.idempotent,
+    )
+    has_progress = EVENTS in request.headers.get("accept", "")
+    with with_nearest(caller_of(request), to):
+        async with contextlib.aclosing(with_progress(call) if has_progress else call()) as values:
+            async for value in values:
+                if isinstance(value, Progress):
+                    yield "progress", msgspec.structs.asdict(value)
+                else:
+                    yield "item" if info.stream else "result", value
+
+
+@operation("POST", "/v1/stream/{to:path}", StreamTerms, {"item": Item}, has_body=True)
+async def stream(request: Request, terms: StreamTerms) -> Response:
+    """Send a request to an agent, and return its answer as a stream of items."""
+    to, payload = destination_of(request, terms), await body_of(request)
+    agent = await gateway_of(request).agent_of(caller_of(request))
+
+    async def items() -> Events:
+        with with_nearest(caller_of(request), to):
+            async with agent.stream(
+                to,
+                payload,
+                timeout_s=terms.timeout_s,
+                idle_timeout_s=terms.idle_timeout_s,
+                idempotent=terms.idempotent,
+            ) as found:
+                async for item in found:
+                    yield "item", payload_fields(item)
+
+    return await streamed(request, items())
+
+
+@operation("POST", "/v1/send/{to:path}", SendTerms, Sent, status=202, has_body=True)
+async def send(request: Request, terms: SendTerms) -> Response:
+    """Send a message to an agent."""
+    to, payload = destination_of(request, terms), await body_of(request)
+    agent = await gateway_of(request).agent_of(caller_of(request))
+    priority = MessagePriority[terms.priority.upper()]
+    with with_nearest(caller_of(request), to):
+        receipt = await agent.send(to, payload, priority=priority, ttl_ms=terms.ttl_ms, durable=terms.durable)
+    if terms.until == "delivered":
+        await while_wanted(request, receipt.delivered(terms.timeout_s))
+    elif terms.until == "handled":
+        await while_wanted(request, receipt.handled(terms.timeout_s))
+    return answer(Sent(receipt.message_id), 202)
+
+
+# -- groups ------------------------------------------------------------------------------------------------------------
+
+
+class PublishTerms(Terms, frozen=True):
+    key: Annotated[str, Meta(description="what it is about: publishers keep the last message of each key")] = ""
+    durable: Annotated[bool, Meta(description="store copies for all members: they arrive even after restarts")] = False
+    priority: Priority = "normal"
+
+
+class ListenTerms(Terms, frozen=True):
+    last: Annotated[int, Meta(ge=0, description="begin with this many of the messages that publishers keep")] = 0
+    last_values: Annotated[bool, Meta(description="begin with the last message of each key that they keep")] = False
+    newest: Annotated[bool, Meta(description="when one event is sent, go on with the newest message")] = False
+
+
+class Message(msgspec.Struct, frozen=True, kw_only=True):
+    """A message published to a group."""
+
+    message_id: str
+    from_agent: int
+    from_node: str | None
+    group: str | None
+    key: str
+    retained: bool  # whether it was published before the listener joined
+    payload: str
+    encoding: Literal["utf-8", "base64"]
+
+
+class Missed(msgspec.Struct, frozen=True):
+    """The number of messages lost because this listener was too slow."""
+
+    count: int
+
+
+@operation("POST", "/v1/publish/{group:path}", PublishTerms, Sent, status=202, has_body=True)
+async def publish(request: Request, terms: PublishTerms) -> Response:
+    """Publish a message to a group."""
+    group = request.path_params["group"]
+    caller_of(request).check(Act.PUBLISH, group)
+    payload, agent = await body_of(request), await gateway_of(request).agent_of(caller_of(request))
+    priority = MessagePriority[terms.priority.upper()]
+    receipt = await agent.publish(group, payload, key=terms.key, priority=priority, durable=terms.durable)
+    return answer(Sent(receipt.message_id), 202)
+
+
+@operation("GET", "/v1/listen/{group:path}", ListenTerms, {"message": Message, "missed": Missed})
+async def listen(request: Request, terms: ListenTerms) -> Response:
+    """Receive the messages that are published to a group, or to all groups that match a pattern: ``sensors.>``."""
+    group = request.path_params["group"]
+    caller_of(request).check(Act.SUBSCRIBE, group)
+    return await streamed(request, _heard(request, group, terms))
+
+
+class _Backlog:
+    """The messages that wait for a listener, urgent ones first. The oldest are dropped: nobody waits for a browser."""
+
+    def __init__(self, *, is_newest: bool) -> None:
+        self.missed = 0
+        self.news = asyncio.Event()
+        self._is_newest = is_newest
+        self._lanes: tuple[deque[AgentMessage], ...] = deque(), deque()  # ordinary, and urgent
+        self._size = 0
+        self._is_idle = asyncio.Event()
+
+    def add(self, message: AgentMessage) -> Awaitable[None] | None:
+        """The handler. It is done with a newest message when all are sent, so that the next one is new."""
+        self._size += len(message.payload)
+        while (count := sum(map(len, self._lanes))) >= AHEAD or (self._size > AHEAD_BYTES and count):
+            self._size -= len((self._lanes[0] or self._lanes[1]).popleft().payload)
+            self.missed += 1
+        self._lanes[message.priority >= MessagePriority.HIGH].append(message)
+        self.news.set()
+        self._is_idle.clear()
+        return self._until_idle() if self._is_newest and message.group and not message.is_durable else None
+
+    async def _until_idle(self) -> None:
+        await self._is_idle.wait()
+
+    def miss(self, gap: MissedMessages) -> None:
+        self.missed += gap.count
+        self.news.set()
+
+    def take(self) -> AgentMessage | None:
+        """The next message; None if the listener has all."""
+        if lane := self._lanes[1] or self._lanes[0]:
+            self._size -= len(lane[0].payload)
+            return lane.popleft()
+        self.rest()
+        return None
+
+    def rest(self) -> None:
+        self.news.clear()
+        self._is_idle.set()
+
+
+async def _heard(request: Request, group: str, terms: ListenTerms) -> Events:
+    backlog = _Backlog(is_newest=terms.newest)
+    agent = await gateway_of(request).network.register_agent(handler=backlog.add, metadata={"kind": "gateway"})
+    try:
+        agent.on_missed(backlog.miss)
+        await agent.join_group(group, last=terms.last, last_values=terms.last_values, newest=terms.newest)
+        while True:
+            await backlog.news.wait()
+            if backlog.missed:
+                count, backlog.missed = backlog.missed, 0
+                yield "missed", Missed(count)
+            elif (message := backlog.take()) is not None:
+                yield "message", _told(message)
+    finally:
+        backlog.rest()
+        with contextlib.suppress(NetworkError):  # the network may have been left
+            await agent.close()
+
+
+def _told(message: AgentMessage) -> dict[str, object]:
+    return {
+        "message_id": message.message_id,
+        "from_agent": message.from_agent,
+        "from_node": message.sender_node,
+        "group": message.group,
+        "key": message.key,
+        "retained": message.retained,
+        **payload_fields(message.payload),
+    }
+
+
+# -- shared state ------------------------------------------------------------------------------------------------------
+
+
+class StrongTerms(Terms, frozen=True):
+    strong: Annotated[bool, Meta(description="use the strong store, which all nodes agree on")] = False
+
+
+class ListTerms(StrongTerms, frozen=True):
+    prefix: Annotated[str, Meta(description="only keys that begin with this")] = ""
+
+
+class PutTerms(StrongTerms, frozen=True):
+    ttl_s: Annotated[Seconds | None, Meta(description="remove the key after this time")] = None
+
+
+class AddTerms(Terms, frozen=True):
+    add: Annotated[int, Meta(description="what to add; less than 0 takes away")] = 1
+
+
+class Value(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The value of a key: ``payload`` for bytes, ``value`` for everything else.
+
+    Without a ``kind``, the key has no value.
+    """
+
+    key: str
+    kind: str = ""
+    value: Any = None
+    payload: str | None = None
+    encoding: Literal["utf-8", "base64"] | None = None
+
+
+class Written(msgspec.Struct, frozen=True):
+    """A key was written. Versions grow with each write to the key, or to any key of the strong store.
+
+    The version is 0 if you may not read the key.
+    """
+
+    key: str
+    version: int
+
+
+class Deleted(msgspec.Struct, frozen=True):
+    """A key was removed. ``was_there`` is always true if you may not read it."""
+
+    key: str
+    was_there: bool
+
+
+def _value(key: str, kind: str, value: object) -> Value:
+    if isinstance(value, bytes):
+        return msgspec.convert({"key": key, "kind": kind, **payload_fields(value)}, Value)
+    return Value(key, kind, for_json(value))
+
+
+def _shared(request: Request) -> OutsiderState:
+    return OutsiderState(caller_of(request))
+
+
+@operation("GET", "/v1/state", ListTerms, list[Value])
+async def state(request: Request, terms: ListTerms) -> Response:
+    """The keys of shared state that you may read, with their values."""
+    return answer([_value(*item) for item in await _shared(request).items(terms.prefix, is_strong=terms.strong)])
+
+
+@operation("GET", "/v1/state/{key:path}", StrongTerms, Payload)
+async def value(request: Request, terms: StrongTerms) -> Response:
+    """The value of a key: bytes unchanged, everything else as JSON."""
+    key, headers, found = request.path_params["key"], dict[str, str](), list[Any]()
+    if terms.strong:
+        if (item := await _shared(request).get_strong(key)) is not None:
+            found, headers = [item[0]], {"ETag": f'"{item[1]}"'}
+    else:
+        kinds = await _shared(request).contents(key)
+        found = [kinds["versioned"]] if "versioned" in kinds else list(kinds.values())  # the value that ``put`` wrote
+    if not found:
+        raise NoSuchKey(f"there is nothing under {key!r}" + ("" if terms.strong else ", unless it is a strong key"))
+    return payload_answer(request, found[0], headers) if isinstance(found[0], bytes) else answer(for_json(found[0]))
+
+
+def _condition(request: Request, terms: StrongTerms) -> int | None:
+    """The revision that a strong key must still have; 0 means that it must not exist. Raises ``UsageError``."""
+    unwanted, wanted = request.headers.get("if-none-match"), request.headers.get("if-match")
+    if wanted is None and unwanted is None:
+        return None
+    if not terms.strong:
+        raise UsageError("only strong keys can be written on a condition: add ?strong=true")
+    if unwanted == "*":
+        return 0
+    if wanted is None:
+        raise UsageError(f"If-None-Match must be *, for a key that must be new, not {unwanted!r:.80}")
+    revision = wanted.strip().removeprefix("W/").strip('"')  # proxies that compress responses add the W/
+    if not (revision.isascii() and revision.isdecimal() and len(revision) < 20):
+        raise UsageError(f"If-Match must be the ETag that the key was read with, not {wanted!r:.80}")
+    return int(revision)
+
+
+@operation("PUT", "/v1/state/{key:path}", PutTerms, Written, has_body=True)
+async def put(request: Request, terms: PutTerms) -> Response:
+    """Write bytes under a key.
+
+    A strong key can be written only if nobody has changed it: send the ``ETag`` that it was read with as ``If-Match``,
+    or ``If-None-Match: *`` for a key that must be new. Else the status is 412. For this you must be allowed to read it.
+    """
+    key, shared = request.path_params["key"], _shared(request)
+    shared.check_write(key)
+    payload = await body_of(request)
+    revision = _condition(request, terms)
+    if terms.strong:
+        written = await shared.put_strong(key, payload, ttl_s=terms.ttl_s, revision=revision)
+    else:
+        written = await shared.replace(key, payload, ttl_s=terms.ttl_s)
+    return answer(Written(key, written.version))
+
+
+@operation("DELETE", "/v1/state/{key:path}", StrongTerms, Deleted)
+async def delete(request: Request, terms: StrongTerms) -> Response:
+    """Remove a key. With ``If-Match``, a strong key is only removed if it has not changed."""
+    key, shared, revision = request.path_params["key"], _shared(request), _condition(request, terms)
+    was_there = await (shared.delete_strong(key, revision=revision) if terms.strong else shared.delete(key))
+    return answer(Deleted(key, was_there))
+
+
+@operation("POST", "/v1/counter/{key:path}", AddTerms, int | None)
+async def counter(request: Request, terms: AddTerms) -> Response:
+    """Add to a counter, and return its value: null if you may write but not read it."""
+    return answer(await _shared(request).add(request.path_params["key"], terms.add))
+
+
+@operation("GET", "/v1/watch", ListTerms, {"value": Value})
+async def watch(request: Request, terms: ListTerms) -> Response:
+    """List the keys with this prefix and their values, then report each change. A strong key must be named in full."""
+    return await streamed(request, (_strong_changes if terms.strong else _changes)(_shared(request), terms.prefix))
+
+
+async def _changes(shared: OutsiderState, prefix: str) -> Events:
+    async with contextlib.aclosing(shared.watch(prefix)) as changes:
+        async for key, contents in changes:
+            for kind, found in contents.items() or [("", None)]:
+                yield "value", _value(key, kind, found)
+
+
+async def _strong_changes(shared: OutsiderState, key: str) -> Events:
+    async with contextlib.aclosing(shared.watch_strong(key)) as values:
+        async for found in values:
+            yield "value", _value(key, "" if found is None else STRONG, found)
+
+
+async def openapi(request: Request) -> Response:
+    """It needs no token. With a valid one, it also has the functions that the token may ask."""
+    gateway = gateway_of(request)
+    described = {**description(OPERATIONS), "servers": [{"url": request.scope.get("root_path") or "/"}]}
+    described["info"]["description"] = "Get this document with a valid token, and it has each function of the mesh too."
+    if request.headers.get("authorization", "").partition(" ")[2].strip() and gateway.network.is_joined:
+        with contextlib.suppress(NotLetIn):
+            caller = gateway.authenticate(request)
+            gateway.load.count(caller.name)
+            add_functions(described, await functions_for(caller))
+            del described["info"]["description"]
+    return answer(described)
+
+
+async def health(request: Request) -> Response:
+    """For health probes, which have no token: 200 while this node is in the mesh, else 503."""
+    is_ready = gateway_of(request).network.is_joined
+    return answer({"ready": is_ready}, HTTPStatus.OK if is_ready else HTTPStatus.SERVICE_UNAVAILABLE)
+
+
+open_routes: Final = [Route("/openapi.json", openapi), Route("/health", health)]

@@ -1,0 +1,148 @@
+"""Functions as tools of an AI assistant: their names and schemas in MCP, and what a call gives to the assistant."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import re
+import zlib
+from collections.abc import Callable, Collection, Iterable, Sequence
+from fnmatch import fnmatchcase
+from math import inf
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from zmesh.errors import InvalidArguments, NetworkError, Refused, UsageError
+from zmesh.gateway.json_input import TOO_DEEP
+from zmesh.gateway.mcp.jsonrpc import ToolRequest
+from zmesh.gateway.services.authorization import Rights
+from zmesh.gateway.services.functions import chosen, problem_of, values_of, with_nearest
+
+if TYPE_CHECKING:
+    from zmesh import Agent, FunctionInfo, Progress
+
+MOST_PATTERNS: Final = 200
+MOST_NAME_CHARS: Final = 64  # MCP allows 128, but the makers of models do not
+MOST_COLLECTED_BYTES: Final = 1024 * 1024  # of a stream, whose items an assistant gets at once
+MOST_SHOWN_CHARS: Final = 4000  # of the items that came before a failure
+MOST_SUMMARY_CHARS: Final = 300
+ITEMS_TOLD_S: Final = 0.25  # between two notifications about the items of a stream
+STARTS_JOB: Final = (
+    "Each call starts a job. If you get its id, follow it with the tool 'job', and do not call this again."
+)
+
+
+def patterns_in(text: str) -> list[str]:
+    """Parse names and patterns of functions, with commas between them. Raises ``UsageError``."""
+    patterns = [each.strip() for each in text.split(",") if each.strip()]
+    if not 0 < len(patterns) <= MOST_PATTERNS:
+        raise UsageError(f"name 1 to {MOST_PATTERNS} functions, as in 'summarize,shop.*', or all with '*'")
+    return patterns
+
+
+def as_tools(
+    functions: Iterable[FunctionInfo], patterns: Sequence[str], taken: Collection[str]
+) -> dict[str, FunctionInfo]:
+    """The functions that match a pattern, by their names as tools. ``taken`` has the names of the built-in tools."""
+    wanted = [re.sub(r">$", "*", each) for each in patterns]  # as in a policy
+    found = [info for info in functions if info.name in patterns or any(fnmatchcase(info.name, p) for p in wanted)]
+    return {_tool_name(info.name, taken): info for info in found}
+
+
+def _tool_name(name: str, taken: Collection[str]) -> str:
+    """It depends on no other function, so that a name never comes to mean another one during a conversation."""
+    allowed = re.sub(r"[^A-Za-z0-9_.-]", "_", name)
+    if allowed == name and len(name) <= MOST_NAME_CHARS and name not in taken:
+        return name
+    return f"{allowed[: MOST_NAME_CHARS - 9]}_{zlib.crc32(name.encode()):08x}"
+
+
+def _is_wrapped(info: FunctionInfo) -> bool:
+    """Before 2026, structured content had to be an object."""
+    return info.stream or info.result.get("type") != "object"
+
+
+def described_tool(name: str, info: FunctionInfo) -> dict[str, object]:
+    """A function in the format of ``tools/list``."""
+    result: dict[str, Any] = {"type": "array", "items": info.result} if info.stream else info.result
+    text = info.description or f"Call the function {info.name}."
+    if info.durable:  # a task ends with the result, and a client without tasks gets the id
+        result = {"type": "object", "properties": {"result": result, "job": {"type": "string"}}}
+        text = f"{text}\n\n{STARTS_JOB}"
+    elif _is_wrapped(info):
+        result = {"type": "object", "properties": {"result": result}, "required": ["result"]}
+    return {
+        "name": name,
+        "title": info.name,
+        "description": text,
+        "inputSchema": {**info.arguments, "type": "object"},
+        "outputSchema": result,
+    }
+
+
+def summary_of(info: FunctionInfo) -> dict[str, object]:
+    """A function in a list, which must leave room in a model's context."""
+    text = " ".join(info.description.partition("\n\n")[0].split())
+    return {
+        "name": info.name,
+        "takes": list(info.arguments.get("properties", ())),
+        "description": text[:MOST_SUMMARY_CHARS],
+    } | ({"starts_job": True} if info.durable else {})
+
+
+def structured(info: FunctionInfo, result: object) -> object:
+    """A result as the ``outputSchema`` of its tool describes it."""
+    return {"result": result} if _is_wrapped(info) else result
+
+
+async def result_of(
+    rights: Rights, agent: Agent, info: FunctionInfo, arguments: object, call: ToolRequest, timeout_s: float
+) -> object:
+    """Call a function for an assistant. Returns its result, or the list of its items. Raises ``NetworkError``."""
+    steps, to = itertools.count(1), chosen(rights.network, info.name)
+    loop, told_at, size = asyncio.get_running_loop(), -inf, 0
+    found: list[msgspec.Raw] = []
+    hear = progress_to(call, steps)
+    values = values_of(agent, to, info, encoded_arguments(info, arguments), hear, timeout_s=timeout_s)
+    try:
+        with with_nearest(rights, to):
+            async with contextlib.aclosing(values):
+                async for value in values:
+                    if info.stream and (size := size + len(value) + 1) > MOST_COLLECTED_BYTES:
+                        raise UsageError(f"the stream was stopped at {MOST_COLLECTED_BYTES:,} bytes: ask for less")
+                    found.append(value)
+                    if info.stream and loop.time() >= told_at + ITEMS_TOLD_S:
+                        told_at = loop.time()
+                        call.progress(next(steps), f"item {len(found)}: {bytes(value).decode():.200}")
+    except Refused:
+        raise
+    except NetworkError as error:
+        raise NetworkError(explained_call(info, error, found)) from None
+    return found if info.stream else found[0]
+
+
+def progress_to(call: ToolRequest, steps: Iterable[int]) -> Callable[[Progress], None]:
+    """Pass progress on to the assistant. MCP wants a number that grows, which a fraction need not."""
+    numbers = iter(steps)
+    return lambda progress: call.progress(next(numbers), progress.text or f"{progress.fraction or 0:.0%}")
+
+
+def encoded_arguments(info: FunctionInfo, arguments: object) -> bytes:
+    try:
+        return msgspec.json.encode(arguments)
+    except RecursionError:
+        raise InvalidArguments(f"{info.name}: the arguments are {TOO_DEEP}") from None
+
+
+def explained_call(info: FunctionInfo, error: NetworkError, items: Sequence[msgspec.Raw] = ()) -> str:
+    """What a model needs to decide whether to call again, and how."""
+    text = problem_of(error).text
+    if isinstance(error, InvalidArguments):
+        schema = msgspec.json.encode(info.arguments).decode()
+        return f"{text}\nThe function has not run. Call it again with arguments that fit {schema:.{MOST_SHOWN_CHARS}}"
+    if items:
+        shown = msgspec.json.encode(items[:MOST_SHOWN_CHARS]).decode()
+        return f"{text}\nBefore that, {len(items)} items came. They begin with {shown:.{MOST_SHOWN_CHARS}}"
+    return text

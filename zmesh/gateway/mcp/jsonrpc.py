@@ -1,0 +1,306 @@
+"""A server of the Model Context Protocol, with which AI assistants use tools.
+
+It supports the current version, and earlier ones that begin with ``initialize``. The transports are in other modules:
+``zmesh.tools.commands.mcp`` uses standard input and output, and ``mcp_http.py`` HTTP. ``assistant.py`` has the tools.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from codecs import BOM_UTF8
+from collections.abc import AsyncGenerator, Callable, Sequence
+from math import inf
+from typing import Any, Final, Protocol
+
+import msgspec
+
+from zmesh.base.process.tasks import Tasks, is_cancelled
+from zmesh.base.version import __version__
+from zmesh.errors import NetworkError
+from zmesh.gateway.json_input import decode_json, outline
+
+CURRENT: Final = "2026-07-28"
+WITH_INITIALIZE: Final = ("2025-11-25", "2025-06-18", "2025-03-26", "2024-11-05")
+SUPPORTED: Final = (CURRENT, *WITH_INITIALIZE)
+WITH_BATCHES: Final = ("2025-03-26", "2024-11-05")
+MOST_BATCHED: Final = 100  # messages in one batch
+VERSION: Final = "io.modelcontextprotocol/protocolVersion"
+CAPABILITIES: Final = "io.modelcontextprotocol/clientCapabilities"
+TRACE_FIELDS: Final = ("traceparent", "tracestate", "baggage")  # of ``_meta``
+SERVER: Final = "io.modelcontextprotocol/serverInfo"
+SUBSCRIPTION: Final = "io.modelcontextprotocol/subscriptionId"
+TASKS: Final = "io.modelcontextprotocol/tasks"  # the extension by which a client follows a job
+TASK_METHODS: Final = ("tasks/get", "tasks/update", "tasks/cancel")
+LISTEN: Final = "subscriptions/listen"
+LIST_CHANGED: Final[dict[str, object]] = {"jsonrpc": "2.0", "method": "notifications/tools/list_changed"}
+LOOK_AGAIN_S: Final = 1.0  # at the tools of a client that wants to hear of changes; its rights can change them too
+ABOUT: Final = {"name": "zmesh", "version": __version__}
+INSTRUCTIONS: Final = (
+    "You are an agent of a mesh, with other agents: programs, services and assistants on several machines. See who is "
+    "there with 'who', and read your messages now and then: others may wait for your answer."
+)
+NOT_JSON, INVALID_REQUEST, UNKNOWN_METHOD, INVALID_PARAMS, INTERNAL_ERROR = -32700, -32600, -32601, -32602, -32603
+MISSING_CAPABILITY, UNSUPPORTED_VERSION = -32021, -32022
+
+Id = str | int | float
+Message = dict[str, Any]  # a request or a notification of the assistant
+Notify = Callable[[dict[str, object]], None]  # sends a notification to the assistant
+Progress = Callable[[float, str], None]  # reports progress, as a growing number and as text
+
+
+class ToolRequest(msgspec.Struct, frozen=True, eq=False):
+    """One call of a tool."""
+
+    name: str
+    arguments: dict[str, Any]
+    message: Message  # that has asked for it
+    progress: Progress
+    trace_headers: dict[str, str]
+    began: float  # by the loop's clock; minus infinity in a batch, whose answers wait for each other
+    functions: Sequence[str] = ()  # the names and patterns of those that this client has as tools
+    takes_tasks: bool = False  # whether the answer may be a task
+
+
+class ToolResult(msgspec.Struct, frozen=True):
+    """What a tool gives to the assistant."""
+
+    texts: list[str]
+    structured: object = None  # of a tool with an ``outputSchema``
+    task: dict[str, object] | None = None  # in place of a result
+    is_error: bool = False
+
+
+class Toolbox(Protocol):
+    """The tools of an assistant."""
+
+    tasks: Tasks
+
+    async def described(self, functions: Sequence[str]) -> Sequence[dict[str, object]]:
+        """The tools, with the functions that match, in the format of ``tools/list``. Raises ``NetworkError``."""
+
+    async def run(self, call: ToolRequest) -> ToolResult:
+        """Run a tool. Raises ``NetworkError``, ``RpcError``."""
+
+    async def serve_task(self, call: ToolRequest) -> dict[str, object]:
+        """Serve one of ``TASK_METHODS``, which is the name of the call. Raises ``NetworkError``, ``RpcError``."""
+
+
+class RpcError(Exception):
+    """The error response to a request that cannot be served."""
+
+    def __init__(self, code: int, message: str, data: object = None, *, request: Id | None = None) -> None:
+        super().__init__(message)
+        self.error = {"code": code, "message": message} | ({} if data is None else {"data": data})
+        self._request = request
+
+    def response(self, request: Id | None = None) -> dict[str, object]:
+        """It has no id if that of the request is unknown: the protocol does not allow null."""
+        request = self._request if request is None else request
+        return {"jsonrpc": "2.0", **({} if request is None else {"id": request}), "error": self.error}
+
+
+class Received(msgspec.Struct, frozen=True):
+    """One message of a client, or a batch. Responses are left out, because this server sends no requests."""
+
+    is_batch: bool
+    requests: list[Message] = []
+    cancelled: list[Id] = []  # the requests that the assistant has given up
+    errors: list[dict[str, object]] = []  # the responses to the invalid parts of a batch
+
+
+def read(data: bytes, version: str = "") -> Received:
+    """Parse what a client has sent. ``version`` is the one that the transport names, if any. Raises ``RpcError``."""
+    data = data.removeprefix(BOM_UTF8)  # some shells put it before piped text
+    try:
+        content = decode_json(msgspec.json.decode, data)
+    except msgspec.DecodeError as error:
+        raise RpcError(NOT_JSON, str(error), request=_id_in(outline(data), "id")) from None
+    received = Received(isinstance(content, list))
+    if not received.is_batch:
+        _add(received, content)
+        return received
+    if version and version not in WITH_BATCHES:
+        raise RpcError(INVALID_REQUEST, f"the version {version!r:.80} has no batches: send one message at a time")
+    if not 0 < len(content) <= MOST_BATCHED:
+        raise RpcError(INVALID_REQUEST, f"a batch has 1 to {MOST_BATCHED} messages, not {len(content)}")
+    for part in content:
+        try:
+            _add(received, part)
+        except RpcError as error:
+            received.errors.append(error.response())
+    return received
+
+
+def _add(received: Received, message: object) -> None:
+    if not isinstance(message, dict):
+        raise RpcError(INVALID_REQUEST, "a message is one JSON object")
+    method, request, params = message.get("method"), _id_in(message, "id"), _object_in(message, "params")
+    if not isinstance(method, str):
+        if "result" not in message and "error" not in message:
+            raise RpcError(INVALID_REQUEST, "a request has a method, which is a text", request=request)
+    elif request is not None:
+        received.requests.append({"id": request, "method": method, "params": params, "is_batched": received.is_batch})
+    elif "id" in message:
+        raise RpcError(INVALID_REQUEST, "the id of a request is a text or a number")
+    elif method == "notifications/cancelled" and (given_up := _id_in(params, "requestId")) is not None:
+        received.cancelled.append(given_up)
+
+
+def _id_in(fields: dict[str, Any], name: str) -> Id | None:
+    found = fields.get(name)
+    return found if type(found) in (str, int, float) else None
+
+
+def _object_in(fields: dict[str, Any], name: str) -> dict[str, Any]:
+    found = fields.get(name)
+    return found if isinstance(found, dict) else {}
+
+
+def meta_of(message: Message) -> dict[str, Any]:
+    """What a request says about itself and its client."""
+    return _object_in(message["params"], "_meta")
+
+
+def check(message: Message, version: str = "") -> bool:
+    """Check a request against its version, and return whether that is the current one. Raises ``RpcError``.
+
+    ``version`` is the one that the transport names, if any.
+    """
+    method, meta = message["method"], meta_of(message)
+    is_implied = version == CURRENT or (not version and (CAPABILITIES in meta or method == "server/discover"))
+    spoken = meta.get(VERSION, CURRENT if is_implied else version or WITH_INITIALIZE[0])
+    if not isinstance(spoken, str):
+        raise RpcError(INVALID_PARAMS, f"{VERSION} in _meta is a text, such as {CURRENT}")
+    if spoken not in SUPPORTED:
+        versions = {"supported": SUPPORTED, "requested": spoken}
+        raise RpcError(UNSUPPORTED_VERSION, f"this server speaks {CURRENT}, not {spoken!r:.80}", versions)
+    if spoken != CURRENT:
+        return False
+    if method in ("initialize", "ping"):
+        raise RpcError(UNKNOWN_METHOD, f"the version {CURRENT} has no method {method!r}: call server/discover")
+    if version in ("", CURRENT) and not (VERSION in meta and isinstance(meta.get(CAPABILITIES), dict)):
+        raise RpcError(INVALID_PARAMS, f"a request of {CURRENT} has {VERSION} and {CAPABILITIES} in its _meta")
+    is_for_tasks = method == LISTEN and "taskIds" in _object_in(message["params"], "notifications")
+    if (is_for_tasks or method in TASK_METHODS) and not _has_tasks(message):
+        text = f"{method} needs the extension {TASKS} among the client's capabilities: or use the tool 'job'"
+        raise RpcError(MISSING_CAPABILITY, text, {"requiredCapabilities": {"extensions": {TASKS: {}}}})
+    return True
+
+
+def _has_tasks(message: Message) -> bool:
+    return TASKS in _object_in(_object_in(meta_of(message), CAPABILITIES), "extensions")
+
+
+async def respond(
+    toolbox: Toolbox, message: Message, notify: Notify, version: str = "", functions: Sequence[str] = ()
+) -> dict[str, object]:
+    """Serve a request, and return its response. ``notify`` gets the notifications before it.
+
+    ``functions`` has the names and patterns of the functions that this client has as tools.
+    """
+    try:
+        is_current = check(message, version)
+        result = await _result(toolbox, message, notify, functions, is_current=is_current)
+    except NetworkError as error:
+        return RpcError(INTERNAL_ERROR, str(error)).response(message["id"])
+    except RpcError as error:
+        return error.response(message["id"])
+    except (Exception, asyncio.CancelledError) as error:
+        if is_cancelled():
+            raise
+        toolbox.tasks.failed("a request of an assistant", error)
+        return RpcError(INTERNAL_ERROR, f"{type(error).__name__}: the server's log has more").response(message["id"])
+    if is_current:
+        result = {"resultType": "complete", **result, "_meta": {**_object_in(result, "_meta"), SERVER: ABOUT}}
+    return {"jsonrpc": "2.0", "id": message["id"], "result": result}
+
+
+async def _result(
+    toolbox: Toolbox, message: Message, notify: Notify, functions: Sequence[str], *, is_current: bool
+) -> dict[str, object]:
+    method = message["method"]
+    tools = {"tools": {"listChanged": True} if functions else {}}
+    able = {"capabilities": tools | ({"extensions": {TASKS: {}}} if is_current else {}), "instructions": INSTRUCTIONS}
+    lasting = {"ttlMs": 0, "cacheScope": "private"}
+    if method == "server/discover":
+        return {"resultType": "complete", "supportedVersions": SUPPORTED, **able, **lasting, "_meta": {SERVER: ABOUT}}
+    if method == "initialize":
+        asked = message["params"].get("protocolVersion")
+        version = asked if asked in WITH_INITIALIZE else WITH_INITIALIZE[0]
+        return {"protocolVersion": version, "serverInfo": ABOUT, **able}
+    if method == "ping":
+        return {}
+    if method == "tools/list":
+        return {"tools": list(await toolbox.described(functions)), **(lasting if is_current else {})}
+    if method == "tools/call":
+        return await _call(toolbox, message, notify, functions, takes_tasks=is_current and _has_tasks(message))
+    if method in TASK_METHODS and is_current:
+        call = ToolRequest(method, message["params"], message, lambda *_: None, _trace_headers(message), -inf)
+        return await toolbox.serve_task(call)
+    if method == LISTEN and is_current and functions:
+        return await _listen(toolbox, message, notify, functions)
+    raise RpcError(UNKNOWN_METHOD, f"there is no method {method!r:.80} here")
+
+
+async def changes(toolbox: Toolbox, functions: Sequence[str]) -> AsyncGenerator[dict[str, object]]:
+    """Yield a notification whenever the tools have changed. It ends when the mesh or the token is gone."""
+    with contextlib.suppress(NetworkError):
+        before = await toolbox.described(functions)
+        while True:
+            await asyncio.sleep(LOOK_AGAIN_S)
+            if (now := await toolbox.described(functions)) != before:
+                before = now
+                yield LIST_CHANGED
+
+
+async def _listen(toolbox: Toolbox, message: Message, notify: Notify, functions: Sequence[str]) -> dict[str, object]:
+    """In the current version, a client hears of changes for as long as this request is open."""
+    tagged: dict[str, object] = {"_meta": {SUBSCRIPTION: message["id"]}}
+    is_wanted = _object_in(message["params"], "notifications").get("toolsListChanged") is True
+    granted = {"notifications": {"toolsListChanged": True} if is_wanted else {}}
+    notify({"jsonrpc": "2.0", "method": "notifications/subscriptions/acknowledged", "params": tagged | granted})
+    async for change in changes(toolbox, functions):
+        if is_wanted:
+            notify(change | {"params": tagged})
+    return tagged
+
+
+async def _call(
+    toolbox: Toolbox, message: Message, notify: Notify, functions: Sequence[str], *, takes_tasks: bool
+) -> dict[str, object]:
+    """Run a tool, and return its text. Its error is returned as text too, so that the assistant can react to it."""
+    params, meta = message["params"], meta_of(message)
+    token = _id_in(meta, "progressToken")
+
+    def report(progress: float, text: str) -> None:
+        if token is not None:
+            told = {"progressToken": token, "progress": progress, "message": text}
+            notify({"jsonrpc": "2.0", "method": "notifications/progress", "params": told})
+
+    name, arguments = params.get("name"), params.get("arguments") or {}
+    if not isinstance(name, str) or not isinstance(arguments, dict):
+        raise RpcError(INVALID_PARAMS, "a call has the name of a tool, and an object of arguments")
+    began = -inf if message.get("is_batched") else asyncio.get_running_loop().time()
+    call = ToolRequest(name, arguments, message, report, _trace_headers(message), began, functions, takes_tasks)
+    try:
+        result = await toolbox.run(call)
+    except NetworkError as error:
+        result = ToolResult([str(error)], is_error=True)
+    return tool_outcome(result) if result.task is None else {"resultType": "task", **result.task}
+
+
+def _trace_headers(message: Message) -> dict[str, str]:
+    meta = meta_of(message)
+    return {field: meta[field] for field in TRACE_FIELDS if isinstance(meta.get(field), str)}
+
+
+def as_text(told: object) -> str:
+    """A value as JSON for a model to read."""
+    return msgspec.json.format(msgspec.json.encode(told), indent=0).decode()
+
+
+def tool_outcome(result: ToolResult) -> dict[str, object]:
+    """A result in the format of ``tools/call``."""
+    told = {"content": [{"type": "text", "text": text} for text in result.texts], "isError": result.is_error}
+    return told if result.structured is None else told | {"structuredContent": result.structured}

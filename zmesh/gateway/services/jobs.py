@@ -1,0 +1,179 @@
+"""Jobs for outsiders: the one place through which every door starts, sees, answers, cancels and retries them.
+
+The right to ``ask`` a function is the right to its jobs. A token has it only for the jobs that it has started: those of
+others do not exist for it. With the right to ``administer`` it sees how all jobs stand, and has the jobs of every
+function that it may ask like its own.
+
+``zmesh mcp`` imports this module before the library is loaded.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+from zmesh.errors import NotJoined, UnknownFunction, UnknownJob, UsageError
+from zmesh.gateway.services.authorization import Rights
+from zmesh.gateway.services.functions import ASK, unknown_function
+
+if TYPE_CHECKING:
+    from zmesh import Job, JobCounts, JobState, JobStatus, JobStep
+
+OPERATE: Final = ("administer", "the mesh")  # the act and the target of an operator's right
+
+
+class OutsiderJobs:
+    """The jobs of the mesh, as one caller has them. With ``own_only``, an operator too has only its own."""
+
+    def __init__(self, rights: Rights, *, own_only: bool = False) -> None:
+        self.rights = rights
+        self.owner = rights.owner
+        self._own_only = own_only
+
+    async def spawn(
+        self, function: str, arguments: bytes, *, job_id: str | None = None, tags: Mapping[str, str] | None = None
+    ) -> OutsiderJob:
+        """Start a job; with ``job_id`` only once. A token's id gets its owner in front, so that no other has it."""
+        self.rights.check(ASK, function)
+        self.rights.check_valid()
+        try:
+            job = await self.rights.network.jobs.spawn(
+                function, arguments or b"{}", job_id=job_id and self._own_id(job_id), owner=self.owner, tags=tags
+            )
+        except UnknownFunction:  # the node's own text has names that the caller may not see
+            raise unknown_function(self.rights, function) from None
+        status = await job.status()
+        if not self._has(status):
+            raise UsageError(f"a program of the mesh has taken the id {job.id!r}: choose another one")
+        return OutsiderJob(self, job, status)
+
+    async def job(self, job_id: str, function: str | None = None) -> OutsiderJob:
+        """Find a job by its id, or by the id that this caller gave to ``spawn``. Raises ``UnknownJob``, ``Refused``."""
+        jobs = self.rights.network.jobs
+        if function is not None and not self._is_operator():
+            self.rights.check(ASK, function)
+        for each in dict.fromkeys((job_id, self._own_id(job_id))):
+            try:
+                job = await jobs.find(each) if function is None else jobs.get(function, each)
+                status = await job.status()
+            except UnknownJob:
+                if not self.owner:  # nothing is hidden from this machine's user, and the node knows more
+                    raise
+                continue
+            except UsageError as error:
+                # That several functions have this id would tell of the jobs of others.
+                if isinstance(error, NotJoined) or (each == job_id and (self._is_operator() or self._is_own_id(each))):
+                    raise
+                continue
+            if self._has(status):
+                self.check(status)
+                return OutsiderJob(self, job, status)
+        raise self._unknown(job_id, function)
+
+    async def list(
+        self, function: str | None = None, *, state: JobState | None = None, limit: int = 100, before: str = ""
+    ) -> Sequence[JobStatus]:
+        """The caller's jobs, or all for an operator, newest first. The ``cursor`` of the last continues the list."""
+        jobs = self.rights.network.jobs
+        if self._is_operator():
+            self.rights.check(*OPERATE)
+            return await jobs.list(function, state=state, limit=limit, before=before)
+        if function is not None:
+            self.rights.check(ASK, function)
+        found: list[JobStatus] = []
+        while len(found) < limit:
+            page = await jobs.list(function, state=state, owner=self.owner, limit=limit, before=before)
+            found += page
+            found = [status for status in found if self.rights.may(ASK, status.function)]
+            if len(page) < limit:
+                break
+            before = page[-1].cursor
+        return found[:limit]
+
+    async def counts(self) -> Sequence[JobCounts]:
+        """The numbers of all jobs, which are for operators."""
+        self.rights.check(*OPERATE)
+        return await self.rights.network.jobs.counts()
+
+    def check(self, status: JobStatus, *, is_use: bool = False) -> None:
+        """Check the right to see how a job stands. ``is_use`` means to change it, or to read arguments or result."""
+        if not self._has(status):
+            raise self._unknown(status.id, status.function)
+        is_own = status.owner == self.owner
+        needs_ask = is_use or not self._is_operator() or (is_own and self.rights.may(ASK, status.function))
+        if needs_ask:
+            self.rights.check(ASK, status.function)
+        if not (needs_ask and is_own):
+            self.rights.check(*OPERATE)
+        self.rights.check_valid()
+
+    def _is_operator(self) -> bool:
+        return not self._own_only and self.rights.may(*OPERATE)
+
+    def _has(self, status: JobStatus) -> bool:
+        return status.owner == self.owner or self._is_operator()
+
+    def _is_own_id(self, job_id: str) -> bool:
+        return not self.owner or job_id.startswith(f"{self.owner}:")  # no owner has a colon in it
+
+    def _own_id(self, job_id: str) -> str:
+        return job_id if self._is_own_id(job_id) else f"{self.owner}:{job_id}"
+
+    def _unknown(self, job_id: str, function: str | None) -> UnknownJob:
+        """The same words for a job that does not exist, and for that of somebody else."""
+        of = "" if function is None else f" of {function!r:.200}"
+        who = (
+            "there is no job" if self._is_operator() or not self.owner else f"the token {self.rights.name!r} has no job"
+        )
+        return UnknownJob(f"{who} {job_id!r:.200}{of}: check the id; ended jobs are kept for a limited time")
+
+
+class OutsiderJob:
+    """A job that a caller has found or started. Each method checks the caller's rights again."""
+
+    def __init__(self, jobs: OutsiderJobs, job: Job[object], found: JobStatus) -> None:
+        self._jobs, self._job = jobs, job
+        self.function, self.id, self.is_new = job.function, job.id, job.is_new
+        self.found = found  # its status when it was found or started
+
+    async def status(self) -> JobStatus:
+        status = await self._job.status()
+        self._jobs.check(status)
+        return status
+
+    async def watch(self) -> AsyncGenerator[JobStatus]:
+        """Yield the status, and then each change, until the job has ended."""
+        async with contextlib.aclosing(self._job.watch()) as changes:
+            async for status in changes:
+                self._jobs.check(status)
+                yield status
+
+    async def steps(self) -> Sequence[JobStep]:
+        steps = await self._job.steps()
+        self._jobs.check(self.found)
+        return steps
+
+    async def arguments_json(self) -> bytes | None:
+        """None once the job is done."""
+        return await self._used().arguments_json()
+
+    async def result_json(self, timeout_s: float | None = None) -> bytes:
+        """Wait for the result. Raises what has ended the job otherwise."""
+        result = await self._used().result_json(timeout_s)
+        self._used()
+        return result
+
+    async def answer_json(self, data: bytes, question_id: str | None = None) -> None:
+        await self._used().answer_json(data, question_id=question_id)
+
+    async def cancel(self) -> bool:
+        """Returns whether the job was still open."""
+        return await self._used().cancel()
+
+    async def retry(self) -> None:
+        await self._used().retry()
+
+    def _used(self) -> Job[object]:
+        self._jobs.check(self.found, is_use=True)
+        return self._job

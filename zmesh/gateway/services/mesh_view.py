@@ -1,0 +1,287 @@
+"""The present state of the mesh for the live page. ``Observer`` asks all nodes once a second while the page is open."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator, Mapping
+from time import monotonic
+from typing import Final, NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from zmesh import (
+    AgentNetwork,
+    AgentNode,
+    Durations,
+    Incident,
+    IncidentKind,
+    NetworkError,
+    NodeActivity,
+    NodeInfo,
+    NodeStatus,
+    UsageError,
+)
+from zmesh.base.incidents import IncidentLog
+from zmesh.base.model import MeshStatus, now_ms
+from zmesh.base.process.tasks import Tasks
+from zmesh.base.statistics import FAULTY_LOSSES
+from zmesh.base.version import __version__
+
+INTERVAL_S: Final = 1.0
+ANSWER_S: Final = 0.8  # for the answer of one node
+MAX_ASKED: Final = 100  # nodes; there are no rates for further ones
+MAX_AGENTS: Final = 1000  # in one view
+LONGEST_S: Final = 10.0  # shown for durations above the last class of ``Durations``
+UNANSWERED_S: Final = 2.0  # two questions in a row
+RECENT_S: Final = 5.0  # the longest time between two samples for a rate
+WITHHELD: Final = "only a token that may 'administer' shows the details"
+
+
+class NodeRates(Struct, frozen=True, kw_only=True):
+    """The rates and the present load of a node."""
+
+    sent: float  # messages, requests and answers a second
+    handled: float  # messages handed to its agents, a second
+    bytes_sent: float
+    bytes_received: float
+    lost: float  # messages
+    failed: float  # handlers that raised, and requests without an answer, a second
+    waiting: int  # messages in mailboxes, and running handlers
+    unacknowledged: int  # messages from here that have not arrived
+    request_ms: float  # the median duration of its requests; 0 if there were none
+    delay_ms: float  # the longest delay of its event loop
+
+
+class LiveNode(Struct, frozen=True):
+    """A node with its rates; None if it does not report them."""
+
+    info: NodeInfo
+    rates: NodeRates | None
+    problems: list[Incident] | None = None  # None if it was not asked, did not answer, or runs an earlier version
+    is_unanswered: bool = False  # it was asked, and has not answered for some seconds
+
+
+class LiveAgent(Struct, frozen=True):
+    """An agent with its load; None if its node does not report it."""
+
+    info: AgentNode
+    handled: float | None  # messages a second
+    waiting: int | None  # messages that wait for it or are being handled
+    breaker: str  # "open" while this node skips the agent because it fails too often
+    failures: int | None = None  # handlers that raised and requests that timed out in it, since it was registered
+    failed: float | None = None  # the same, in a second
+    errors: list[tuple[int, str]] = []  # the last different ones, newest first: the time in ms, and the text
+    is_failing: bool = False  # its node has the problem ``agent_failing`` for it
+
+
+class LiveMesh(Struct, frozen=True, kw_only=True):
+    """A snapshot of the mesh, as seen by the node ``node_id``."""
+
+    at_ms: int
+    node_id: str
+    mesh: str
+    version: str
+    status: MeshStatus  # whether nodes are cut off
+    nodes: list[LiveNode]
+    agents: list[LiveAgent]  # the first 1,000
+    agent_count: int
+    traffic: list[tuple[str, str, float]]  # sender, receiver, and messages a second
+    jobs_without_worker: list[Incident] | None = None  # one for each function; None if the store has not told
+
+    def without_details(self) -> LiveMesh:
+        """For callers that may not administer the mesh: they see what kind of thing is wrong, and no texts."""
+
+        def withheld(problem: Incident) -> Incident:
+            return replace(problem, source="", reason=f"{problem.kind.replace('_', ' ')}; {WITHHELD}")
+
+        nodes = [replace(node, problems=node.problems and list(map(withheld, node.problems))) for node in self.nodes]
+        agents = [replace(agent, errors=[]) for agent in self.agents]
+        jobs = self.jobs_without_worker and list(map(withheld, self.jobs_without_worker[:1]))
+        return replace(self, nodes=nodes, agents=agents, jobs_without_worker=jobs)
+
+
+class _Sample(NamedTuple):
+    at: float
+    activity: NodeActivity
+
+
+class Observer:
+    """Samples the mesh while there are watchers, once for all of them."""
+
+    def __init__(self, network: AgentNetwork) -> None:
+        self._network = network
+        self._tasks = Tasks(IncidentLog(lambda told: network.report_incident(told.kind, told.reason, told.source)))
+        self._samples: dict[str, _Sample] = {}
+        self._silent_since: dict[str, float] = {}  # nodes that have not answered the last question
+        self._looking: asyncio.Task[LiveMesh] | None = None
+        self._looked_at = 0.0
+        self._counting: asyncio.Task[None] | None = None
+        self._jobs: list[Incident] | None = None
+        self._counted_at = 0.0
+        self._watchers = 0
+
+    async def views(self) -> AsyncIterator[LiveMesh]:
+        """Yield a snapshot at once, then one each second. Rates are included from the second one on.
+
+        Raises ``NotJoined``.
+        """
+        self._watchers += 1
+        try:
+            while True:
+                yield await self._view()
+                await asyncio.sleep(INTERVAL_S)
+        finally:
+            self._watchers -= 1
+            if not self._watchers and self._looking is not None:
+                self._looking.cancel()
+                self._looking = None
+                self._silent_since.clear()
+            if not self._watchers and self._counting is not None:
+                self._counting.cancel()
+                self._counting = None
+
+    async def _view(self) -> LiveMesh:
+        now = monotonic()
+        if self._looking is None or now - self._looked_at > INTERVAL_S / 2:
+            # Each watcher awaits this task, and gets its failure.
+            self._looking, self._looked_at = asyncio.create_task(self._look()), now
+        looking = self._looking
+        await asyncio.wait((looking,))  # if one watcher leaves, this continues for the others
+        return looking.result()
+
+    async def _look(self) -> LiveMesh:
+        network, before = self._network, self._samples
+        nodes = [node for node in network.registry.nodes() if not node.is_client]
+        asked = [node.node_id for node in nodes if node.status is not NodeStatus.DISCONNECTED][:MAX_ASKED]
+        jobs, answers = await asyncio.gather(self._jobs_without_worker(), asyncio.gather(*map(self._ask, asked)))
+        now = {each.activity.node_id: each for each in answers if each is not None}
+        self._silent_since = {name: self._silent_since[name] for name in asked if name in self._silent_since}
+        # One late answer does not make the problems of a node vanish from the page.
+        self._samples = {name: before[name] for name in asked if name in before and _is_recent(before[name])} | now
+        pairs = {name: (before[name], now[name]) for name in now if name in before and _is_recent(before[name])}
+        agents, info = network.registry.agents(), network.info()
+        return LiveMesh(
+            at_ms=now_ms(),
+            node_id=info.node_id,
+            mesh=info.mesh,
+            version=__version__,
+            status=network.coordinator.status(),
+            nodes=[self._node(node, pairs.get(node.node_id)) for node in nodes],
+            agents=self._agents(agents[:MAX_AGENTS], pairs),
+            agent_count=len(agents),
+            traffic=[each for pair in pairs.values() for each in _traffic(*pair)],
+            jobs_without_worker=jobs,
+        )
+
+    async def _jobs_without_worker(self) -> list[Incident] | None:
+        """The first count of many jobs outlasts a look, and a store that is down must not hold up the page."""
+        if self._counting is None or self._counting.done():
+            self._counting = self._tasks.spawn(self._count_jobs(), "counting jobs for the live page")
+        await asyncio.wait((self._counting,), timeout=ANSWER_S)
+        return self._jobs if monotonic() - self._counted_at < RECENT_S else None
+
+    async def _count_jobs(self) -> None:
+        try:
+            counts = await self._network.jobs.counts()
+        except NetworkError:
+            self._jobs = None
+            return
+        self._counted_at = monotonic()
+        self._jobs = [
+            Incident(kind=IncidentKind.JOBS_WAITING, source=each.function, reason=each.obstacle, count=1)
+            for each in counts
+            if each.obstacle
+        ]
+
+    async def _ask(self, node_id: str) -> _Sample | None:
+        began = monotonic()
+        try:
+            activity = await self._network.activity(node_id, ANSWER_S)
+        except UsageError:  # the node runs an earlier version
+            return None
+        except NetworkError:
+            self._silent_since.setdefault(node_id, began)
+            return None
+        self._silent_since.pop(node_id, None)
+        return _Sample(monotonic(), activity)
+
+    def _node(self, info: NodeInfo, pair: tuple[_Sample, _Sample] | None) -> LiveNode:
+        sample, now = self._samples.get(info.node_id), monotonic()
+        is_unanswered = now - self._silent_since.get(info.node_id, now) > UNANSWERED_S
+        problems = None if sample is None else sample.activity.problems
+        return LiveNode(info, None if pair is None else _rates(*pair), problems, is_unanswered)
+
+    def _agents(self, agents: list[AgentNode], pairs: Mapping[str, tuple[_Sample, _Sample]]) -> list[LiveAgent]:
+        breakers = {(route.agent_id, route.node_id): route.breaker for route in self._network.routes()}
+        found = []
+        for agent in agents:
+            handled = waiting = failed = None
+            if (pair := pairs.get(agent.node_id)) is not None:
+                (came_before, _), (came, waiting) = (each.activity.agents.get(agent.agent_id, (0, 0)) for each in pair)
+                handled = _rate(came_before, came, *pair)
+                failed_before, failures = (each.activity.failures.get(agent.agent_id, 0) for each in pair)
+                failed = _rate(failed_before, failures, *pair)
+            live = LiveAgent(agent, handled, waiting, breakers.get((agent.agent_id, agent.node_id), "closed"))
+            sample = self._samples.get(agent.node_id)
+            found.append(live if sample is None else _with_failures(live, sample.activity, failed))
+        return found
+
+
+def _with_failures(agent: LiveAgent, activity: NodeActivity, failed: float | None) -> LiveAgent:
+    if activity.problems is None:
+        return agent
+    agent_id = agent.info.agent_id
+    if not (failures := activity.failures.get(agent_id, 0)):
+        return replace(agent, failures=0, failed=failed)
+    return replace(
+        agent,
+        failures=failures,
+        failed=failed,
+        errors=[(at_ms, text) for of, at_ms, text in activity.errors if of == agent_id],
+        is_failing=any(
+            (problem.kind, problem.source) == (IncidentKind.AGENT_FAILING, f"agent {agent_id}")
+            for problem in activity.problems
+        ),
+    )
+
+
+def _is_recent(sample: _Sample) -> bool:
+    return monotonic() - sample.at < RECENT_S
+
+
+def _rate(before: int, now: int, earlier: _Sample, later: _Sample) -> float:
+    """The rate in a second. A counter that has decreased was restarted."""
+    return round((now - before if now >= before else now) / (later.at - earlier.at), 1)
+
+
+def _rates(earlier: _Sample, later: _Sample) -> NodeRates:
+    before, now = earlier.activity.statistics, later.activity.statistics
+
+    def rate(*names: str) -> float:
+        return _rate(
+            sum(getattr(before, name) for name in names), sum(getattr(now, name) for name in names), earlier, later
+        )
+
+    def milliseconds(durations: Durations, share: float) -> float:
+        return 1000 * min(durations.percentile(share), LONGEST_S)
+
+    return NodeRates(
+        sent=rate("messages_sent"),
+        handled=rate("messages_delivered"),
+        bytes_sent=rate("bytes_sent"),
+        bytes_received=rate("bytes_received"),
+        lost=rate(*FAULTY_LOSSES),
+        failed=rate("handlers_failed", "requests_timed_out"),
+        waiting=now.messages_queued + now.handlers_running,
+        unacknowledged=now.unacknowledged,
+        request_ms=milliseconds(now.request_times - before.request_times, 0.5),
+        delay_ms=milliseconds(now.loop_delays - before.loop_delays, 1.0),
+    )
+
+
+def _traffic(earlier: _Sample, later: _Sample) -> Iterator[tuple[str, str, float]]:
+    before = earlier.activity.sent_to
+    for peer, count in later.activity.sent_to.items():
+        if rate := _rate(before.get(peer, 0), count, earlier, later):
+            yield later.activity.node_id, peer, rate

@@ -1,0 +1,252 @@
+"""Shared state for outsiders, with the check of their rights in it. Every door reads and writes through this module.
+
+Somebody who may write a key but not read it learns nothing about it from the answer: no sum, version or earlier value,
+and not whether it was there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import aclosing, contextmanager
+from typing import Any, Final, TypeVar, cast
+
+import msgspec
+
+import zmesh
+from zmesh.base.model import ConsistencyLevel, DistributedState
+from zmesh.errors import ConcurrentWrites, LockLost, NetworkError, Refused
+from zmesh.gateway.services.authorization import Rights, with_changes
+
+T = TypeVar("T")
+
+READ: Final = "read"
+WRITE: Final = "write"
+STRONG: Final = "strong"  # the kind of a value in the strong store
+EVENTUAL: Final = ConsistencyLevel.EVENTUAL
+
+
+class ValueChanged(NetworkError):
+    """A key of the shared state has changed since the caller read it."""
+
+
+class Write(msgspec.Struct, frozen=True):
+    """The result of a write. It is empty for a caller who may not read the key."""
+
+    version: int = 0  # the revision, for a strong key
+    seen: dict[str, int] = {}  # with which a later write replaces only this value
+    replicas: list[str] = []
+    replaced: list[bytes] = []
+
+
+class OutsiderState:
+    """``network.state`` with the rights of one outsider. All methods raise ``Refused``."""
+
+    def __init__(self, rights: Rights, timeout_s: float | None = None) -> None:
+        """``timeout_s`` limits the waits for the strong store. Raises ``NotJoined``."""
+        self._rights = rights
+        self._state = rights.network.state
+        self._limit = {} if timeout_s is None else {"timeout_s": timeout_s}
+
+    def may_read(self, key: str) -> bool:
+        """Whether both the caller and the node may read a key."""
+        return self._state.may_read(key) and self._rights.may(READ, key)
+
+    def _shows(self, key: str) -> bool:
+        """Whether a list or a watch has a key. It is counted if an observed policy would leave it out."""
+        if is_shown := self.may_read(key):
+            self._rights.decide(READ, key)
+        return is_shown
+
+    # -- reading -------------------------------------------------------------------------------------------------------
+
+    async def contents(self, key: str) -> dict[str, Any]:
+        """See ``State.contents``."""
+        self._rights.check(READ, key)
+        return await self._state.contents(key)
+
+    async def get(self, key: str, consistency: ConsistencyLevel = EVENTUAL) -> DistributedState | None:
+        """See ``State.get``."""
+        self._rights.check(READ, key)
+        return await self._state.get(key, consistency=consistency, **self._limit)
+
+    async def get_strong(self, key: str) -> tuple[bytes, int] | None:
+        """The value of a strong key and its revision, or None."""
+        self._rights.check(READ, key)
+        item = await self._state.strong(key, **self._limit).item()
+        return None if item is None else (item.value, item.mod_revision)
+
+    async def siblings(self, key: str) -> list[DistributedState]:
+        """See ``State.siblings``."""
+        self._rights.check(READ, key)
+        return await self._state.siblings(key)
+
+    async def count(self, key: str) -> int:
+        """The value of a counter."""
+        self._rights.check(READ, key)
+        return await self._state.counter(key).value()
+
+    async def keys(self, prefix: str) -> list[str]:
+        """The keys with a prefix that the caller may read."""
+        return [key for key in await self._state.keys(prefix) if self._shows(key)]
+
+    async def items(self, prefix: str, *, is_strong: bool = False) -> list[tuple[str, str, Any]]:
+        """The same keys, each with a kind and a value."""
+        if is_strong:
+            values = await self._state.strong_items(prefix, **self._limit)
+            found = [(key, STRONG, value) for key, value in values.items()]
+        else:
+            keys = filter(self.may_read, await self._state.keys(prefix))
+            found = [(key, kind, value) for key in keys for kind, value in (await self._state.contents(key)).items()]
+        return [item for item in found if self._shows(item[0])]
+
+    # -- watching ------------------------------------------------------------------------------------------------------
+
+    async def watch(
+        self, prefix: str, until_ready: Callable[[], Awaitable[None]] | None = None
+    ) -> AsyncGenerator[tuple[str, dict[str, Any]]]:
+        """Yield the keys with a prefix and their contents, and then each change. The contents of a removal are empty.
+
+        Keys are left out while the caller may not read them, and are yielded as soon as it may. Each is read after
+        ``until_ready()``.
+        """
+        shown: dict[str, bool] = {}  # the keys that the caller has a value of, and whether it has missed changes
+        stop = self._rights.listen(lambda: shown.update([(key, True) for key in shown if not self.may_read(key)]))
+        try:
+            async with aclosing(with_changes(self._rights, self._state.watch(prefix))) as changes:
+                async for changed in changes:
+                    for key in await self._withheld(prefix, shown) if changed is None else [changed]:
+                        if until_ready is not None and self.may_read(key):
+                            await until_ready()
+                        contents = await self._contents_if_readable(key)
+                        if contents:
+                            shown[key] = False
+                            yield key, contents
+                        elif contents is not None and shown.pop(key, None) is not None:
+                            yield key, contents
+        finally:
+            stop()
+
+    async def _withheld(self, prefix: str, shown: Mapping[str, bool]) -> list[str]:
+        """The keys that a watch has left out."""
+        unknown = [key for key in await self._state.keys(prefix) if key not in shown]
+        return unknown + [key for key, is_stale in shown.items() if is_stale]
+
+    async def _contents_if_readable(self, key: str) -> dict[str, Any] | None:
+        try:
+            contents = await self._state.contents(key) if self.may_read(key) else None
+        except Refused:  # the node has lost the right meanwhile
+            return None
+        return contents if self._shows(key) else None
+
+    async def versioned_if_readable(self, key: str) -> DistributedState | None:
+        """The versioned value of a key that ``watch`` has yielded. The watch goes on if this is refused."""
+        found = await self._state.get(key)
+        if not self.may_read(key):
+            raise Refused(f"{key!r} may not be read any more")
+        return found
+
+    async def watch_strong(self, key: str) -> AsyncGenerator[bytes | None]:
+        """Yield the value of a strong key, and then each new one; None while it has none."""
+        self._rights.check(READ, key)
+        async with _closing(self._state.strong(key, **self._limit).watch()) as values:
+            async for value in values:
+                yield value
+
+    # -- writing -------------------------------------------------------------------------------------------------------
+
+    def check_write(self, key: str) -> None:
+        """For a door that refuses before it receives the value."""
+        self._rights.check(WRITE, key)
+
+    async def replace(self, key: str, data: bytes, *, ttl_s: float | None = None) -> Write:
+        """Write bytes in place of all values that a key has now, also of concurrent ones."""
+        self._rights.check(WRITE, key)
+        try:
+            there = await self._state.siblings(key) if self._state.may_read(key) else None
+        except Refused:  # it is sealed for other nodes
+            if self.may_read(key):
+                raise
+            there = None
+        return await self._put(key, data, EVENTUAL, ttl_s, there)
+
+    async def put(
+        self,
+        key: str,
+        data: bytes,
+        consistency: ConsistencyLevel,
+        *,
+        ttl_s: float | None = None,
+        seen: Mapping[str, int] | None = None,
+    ) -> Write:
+        """See ``State.put``. With ``seen`` a strong key is written only if it is unchanged: raises ``ValueChanged``."""
+        if consistency is ConsistencyLevel.STRONG:
+            return await self.put_strong(key, data, ttl_s=ttl_s, revision=None if seen is None else seen.get(STRONG, 0))
+        self._rights.check(WRITE, key)
+        there = None if seen is None else [DistributedState(state_id=key, agent_id=0, vector_clock=dict(seen))]
+        return await self._put(key, data, consistency, ttl_s, there)
+
+    async def _put(
+        self,
+        key: str,
+        data: bytes,
+        consistency: ConsistencyLevel,
+        ttl_s: float | None,
+        there: list[DistributedState] | None,
+    ) -> Write:
+        try:
+            written = await self._state.put(key, data, consistency=consistency, ttl_s=ttl_s, seen=there)
+        except ConcurrentWrites:
+            if self.may_read(key):
+                raise
+            raise Refused(f"{key!r} takes no more values until somebody who may read it has written it") from None
+        await self._state.flushed()
+        if not self.may_read(key):
+            return Write()
+        return Write(written.version, written.vector_clock, written.replicas, [each.data for each in there or ()])
+
+    async def put_strong(
+        self, key: str, data: bytes, *, ttl_s: float | None = None, revision: int | None = None
+    ) -> Write:
+        """Write a strong key, if it still has ``revision``; 0 for a key that must be new. Raises ``ValueChanged``."""
+        with self._writing_strong(key, revision) as fence:
+            written = await self._state.strong(key, **self._limit).put(data, ttl_s=ttl_s, fence=fence)
+        return Write(written, {STRONG: written}) if self.may_read(key) else Write()
+
+    async def delete_strong(self, key: str, *, revision: int | None = None) -> bool:
+        """Remove a strong key, as ``put_strong`` writes it. Returns as ``delete`` does."""
+        with self._writing_strong(key, revision) as fence:
+            was_there = await self._state.strong(key, **self._limit).delete(fence=fence)
+        return was_there or not self.may_read(key)
+
+    @contextmanager
+    def _writing_strong(self, key: str, revision: int | None) -> Iterator[zmesh.Fence | None]:
+        self._rights.check(WRITE, key)
+        if revision is not None:  # the outcome tells whether the key exists, and when it was written
+            self._rights.check(READ, key)
+        try:
+            yield None if revision is None else zmesh.Fence(key, revision)
+        except LockLost:
+            raise ValueChanged(f"{key!r} was changed meanwhile: read it again") from None
+
+    async def delete(self, key: str, consistency: ConsistencyLevel = EVENTUAL) -> bool:
+        """Remove a key. Returns False only if the caller may read it, and it had no value in the weak store."""
+        self._rights.check(WRITE, key)
+        is_looked_at = consistency is EVENTUAL and self.may_read(key)
+        was_there = not is_looked_at or bool(await self._state.contents(key))
+        await self._state.delete(key, consistency=consistency)
+        await self._state.flushed()
+        return was_there or not self.may_read(key)
+
+    async def add(self, key: str, amount: int) -> int | None:
+        """Add to a counter. Returns its value; None if the caller may not read it."""
+        self._rights.check(WRITE, key)
+        counter = self._state.counter(key)
+        await counter.add(amount)
+        await self._state.flushed()
+        value = await counter.value() if self.may_read(key) else None
+        return value if self.may_read(key) else None
+
+
+def _closing(iterator: AsyncIterator[T]) -> aclosing[AsyncGenerator[T]]:
+    """End a watch with the block, not at its garbage collection."""
+    return aclosing(cast("AsyncGenerator[T]", iterator))

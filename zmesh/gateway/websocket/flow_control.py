@@ -1,0 +1,300 @@
+"""Flow control between the gateway and its WebSocket clients.
+
+A ``ResumeBuffer`` stores the ops for a client until it has acknowledged them, across several connections.
+``StreamWindow`` and ``ClientWork`` delay the items of streams until their readers have used the earlier ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator, Callable
+from itertools import chain
+from typing import Final
+
+from starlette.types import Send
+
+from zmesh import AgentMessage, UsageError
+from zmesh.base.process.tasks import Tasks
+from zmesh.errors import HandledElsewhere
+from zmesh.gateway.websocket.messages import Codec, Line, PublishedOp
+
+BUFFER_BYTES: Final = 1024 * 1024  # waiting for a client; above this, group messages are dropped, and others wait
+SENT_TOGETHER_BYTES: Final = 64 * 1024  # the ops in one WebSocket message fill about this much
+STREAM_AHEAD: Final = 256  # items of a client's stream that its reader has not used yet
+STREAM_BYTES: Final = 1024 * 1024  # the same in bytes, for any stream
+GONE: Final = "the client of the gateway has gone"
+
+
+class ClientGone(HandledElsewhere):
+    """The client closed its connection and did not return."""
+
+
+class ClientError(HandledElsewhere):
+    """An error that a handler of the client has raised."""
+
+
+class ResumeBuffer:
+    """The ops for a client that it has not acknowledged yet. A new connection continues after the last received one."""
+
+    def __init__(self, codec: Codec, tasks: Tasks) -> None:
+        self._tasks = tasks
+        self._message = codec.message
+        self._loop = asyncio.get_running_loop()
+        self._waiting: deque[Line] = deque()
+        self._sent: deque[Line] = deque()
+        self._uncounted: list[Line] = []
+        self._acknowledged = 0
+        self._room: list[asyncio.Future[None]] = []
+        self._outlet: _Outlet | None = None
+        self._is_closed = False
+        self.size = 0  # of all stored ops
+
+    # -- connections ---------------------------------------------------------------------------------------------------
+
+    def resume(self, received: int) -> None:
+        """Prepare for a new connection.
+
+        ``received`` is the number of ops that the client has; the others are sent again.
+
+        Raises ``UsageError``.
+        """
+        self.acknowledge(received)
+        self._outlet = None  # the old connection must not take any more ops
+        self._waiting.extendleft(reversed(self._sent))
+        self._sent.clear()
+        self._uncounted.clear()
+
+    def connect(self, send: Send, may_send: Callable[[], bool] = lambda: True) -> None:
+        """Send over this connection from now on, as long as ``may_send()``."""
+        self._outlet = _Outlet(send, may_send)
+        self._flush_soon()
+
+    def disconnect(self, send: Send) -> None:
+        """Stop using a connection that has ended."""
+        if self._outlet is not None and self._outlet.send is send:
+            self._outlet = None
+
+    def _flush_soon(self) -> None:
+        outlet = self._outlet
+        if outlet is not None and not outlet.is_busy and outlet.flushing is None:
+            outlet.flushing = self._tasks.spawn(self.flush())
+
+    async def flush(self) -> None:
+        """Send the waiting ops, unless another task is sending them."""
+        outlet = self._outlet
+        if outlet is None or outlet.is_busy:
+            return
+        outlet.is_busy = True
+        try:
+            while outlet is self._outlet and (self._waiting or self._uncounted) and outlet.may_send():
+                if lines := self._take():
+                    await outlet.send(self._message(lines))
+        except (OSError, RuntimeError):
+            pass  # the connection broke or was closed; its reader will notice
+        finally:
+            outlet.is_busy, outlet.flushing = False, None
+
+    def _take(self) -> list[Line]:
+        """The next ops to send; empty if there are none."""
+        if self._uncounted:
+            uncounted, self._uncounted = self._uncounted, []
+            return uncounted
+        waiting, sent, lines, size = self._waiting, self._sent, [], 0
+        while waiting and size < SENT_TOGETHER_BYTES:
+            line = waiting.popleft()
+            sent.append(line)
+            lines.append(line)
+            size += len(line)
+        return lines
+
+    # -- ops -----------------------------------------------------------------------------------------------------------
+
+    def put(self, line: Line) -> None:
+        """Store an op. The caller must ``flush``."""
+        self.size += len(line)
+        self._waiting.append(line)
+
+    def add(self, line: Line) -> None:
+        """Store an op, and schedule its sending."""
+        self.size += len(line)
+        self._waiting.append(line)
+        if len(self._waiting) == 1:
+            self._flush_soon()
+
+    def add_uncounted(self, line: Line) -> None:
+        """Send an op that is not counted. It is only sent over the present connection."""
+        self._uncounted.append(line)
+        self._flush_soon()
+
+    def sift(self, keeps: Callable[[Line], bool]) -> None:
+        """Drop some of the ops that were not sent yet."""
+        waiting, self._waiting = self._waiting, deque(filter(keeps, self._waiting))
+        self.size -= sum(map(len, waiting)) - sum(map(len, self._waiting))
+        self._wake()
+
+    def acknowledge(self, count: int) -> None:
+        """Remove the ops that the client has, counted from the start of the session.
+
+        Raises ``UsageError`` if impossible.
+        """
+        new = count - self._acknowledged
+        if not 0 <= new <= len(self._sent):
+            most = self._acknowledged + len(self._sent)
+            raise UsageError(f"cannot acknowledge {count} messages: {self._acknowledged} were before, and {most} sent")
+        for _ in range(new):
+            self.size -= len(self._sent.popleft())
+        self._acknowledged = count
+        if self._room and (new or not self.is_full):
+            self._wake()
+
+    @property
+    def is_full(self) -> bool:
+        """Whether senders that can wait should wait."""
+        return self.size >= BUFFER_BYTES
+
+    async def room(self) -> None:
+        """Wait until there is room. Raises ``ClientGone`` if the client does not return."""
+        while self.is_full:
+            if self._is_closed:
+                raise ClientGone(GONE)
+            waiter: asyncio.Future[None] = self._loop.create_future()
+            self._room.append(waiter)
+            await waiter
+
+    async def acknowledged(self, line: Line) -> None:
+        """Wait until an op is no longer stored, or the client is given up."""
+        while not self._is_closed and any(line is stored for stored in chain(self._sent, self._waiting)):
+            waiter: asyncio.Future[None] = self._loop.create_future()
+            self._room.append(waiter)
+            await waiter
+
+    def close(self) -> None:
+        """Give up the client, and wake all waiting senders."""
+        self._is_closed = True
+        self._wake()
+
+    def _wake(self) -> None:
+        waiters, self._room = self._room, []
+        for waiter in waiters:
+            if not waiter.done():
+                waiter.set_result(None)
+
+
+class _Outlet:
+    """One connection. Only one task at a time sends over it."""
+
+    __slots__ = ("flushing", "is_busy", "may_send", "send")
+
+    def __init__(self, send: Send, may_send: Callable[[], bool]) -> None:
+        self.send = send
+        self.may_send = may_send
+        self.is_busy = False
+        self.flushing: asyncio.Task[None] | None = None  # scheduled, but not started
+
+
+class StreamWindow:
+    """Limits how far the writer of a stream may be ahead of its reader."""
+
+    def __init__(self, ahead: int) -> None:
+        self._ahead = ahead
+        self._sizes: deque[int] = deque()  # of the unused items
+        self._size = 0
+        self._taken = 0
+        self._changed = asyncio.Event()
+
+    async def add(self, size: int) -> None:
+        """Wait until one more item may be sent."""
+        while len(self._sizes) >= self._ahead or (self._sizes and self._size + size > STREAM_BYTES):
+            self._changed.clear()
+            await self._changed.wait()
+        self._sizes.append(size)
+        self._size += size
+
+    def taken(self, count: int) -> None:
+        """Record how many items the reader has used since the start. Raises ``UsageError`` if impossible."""
+        new = count - self._taken
+        if not 0 <= new <= len(self._sizes):
+            raise UsageError(f"cannot take {count} items of the stream: {self._taken + len(self._sizes)} were sent")
+        self._size -= sum(self._sizes.popleft() for _ in range(new))
+        self._taken = count
+        self._changed.set()
+
+
+class ClientWork:
+    """A client's work on one message to its agent. ``ended`` has the answer, ``items`` yields the items of a stream."""
+
+    def __init__(self, message: AgentMessage) -> None:
+        self.message = message
+        self.ended: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
+        self._items: deque[bytes] = deque()
+        self._size = 0
+        self._news = asyncio.Event()
+        self.ended.add_done_callback(lambda _: self._news.set())
+
+    def end(self, answer: bytes | None = None, error: Exception | None = None) -> None:
+        """Store the client's answer or error."""
+        if self.ended.done():
+            return
+        if error is None:
+            self.ended.set_result(answer)
+        else:
+            self.ended.set_exception(error)
+
+    def add(self, item: bytes) -> None:
+        """Store an item from the client. Raises ``UsageError`` if the client does not wait for the reader."""
+        if len(self._items) >= STREAM_AHEAD or (self._items and self._size + len(item) > STREAM_BYTES):
+            raise UsageError(f"this stream is more than {STREAM_AHEAD} items or 1 MiB ahead: wait for 'taken'")
+        self._items.append(item)
+        self._size += len(item)
+        self._news.set()
+
+    async def items(self, taken: Callable[[int], None]) -> AsyncGenerator[bytes]:
+        """Yield the items, and call ``taken`` with the number used. Raises the error that the client has reported."""
+        count = 0
+        while True:
+            while self._items:
+                item = self._items.popleft()
+                self._size -= len(item)
+                yield item
+                count += 1
+                taken(count)
+            if self.ended.done():
+                self.ended.result()
+                return
+            self._news.clear()
+            await self._news.wait()
+
+
+class PublishedLines:
+    """Encodes published messages once for all clients, which share the memory."""
+
+    def __init__(self) -> None:
+        self._lines: dict[tuple[str, str, bytes, bool, bool], Line] = {}
+        self._size = 0
+
+    def line(self, codec: Codec, message: AgentMessage, *, is_newest: bool = False) -> Line:
+        """The encoded form of a published message."""
+        key = codec.subprotocol, message.message_id, message.payload, message.retained, is_newest
+        line = self._lines.get(key)
+        if line is None:
+            text, data = content_of(message.payload)
+            line = codec.encode(
+                PublishedOp(
+                    str(message.from_agent), message.sender_node or "", text, data, message.group, message.key, *key[3:]
+                )
+            )
+            if self._size > BUFFER_BYTES:
+                self._lines.clear()
+                self._size = 0
+            self._lines[key] = line
+            self._size += len(line)
+        return line
+
+
+def content_of(payload: bytes) -> tuple[str | None, bytes | None]:
+    """The fields ``text`` and ``data`` for a payload: text if it is valid UTF-8."""
+    try:
+        return payload.decode(), None
+    except UnicodeDecodeError:
+        return None, payload

@@ -1,0 +1,538 @@
+"""The messages between a client and the gateway over a WebSocket (docs/websocket.md).
+
+Both sides start requests, streams and messages with an ``id`` of their choice, and answers refer to that ``id``.
+Therefore both sides use the same structures. A ``Codec`` encodes them as JSON, with one or more lines in a WebSocket
+message, or as MessagePack.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Annotated, Any, Final, Protocol, TypeAlias, cast
+
+import msgpack
+import msgspec
+from msgspec import Meta, Struct
+
+from zmesh import RegistryEventKind
+from zmesh.base.model import AgentNode, Choice, ConsistencyLevel, MessagePriority, NodeInfo
+from zmesh.errors import MessageTooLarge, UsageError
+from zmesh.gateway.json_input import TOO_DEEP, decode_json
+
+VERSION: Final = 1
+MAX_PAYLOAD_BYTES: Final = 1024 * 1024
+MAX_NEWEST_BYTES: Final = 4 * MAX_PAYLOAD_BYTES  # one at a time, and only for clients that ask: a raw picture in 720p
+Line: TypeAlias = str | bytes  # an encoded op
+JSON_PROTOCOL: Final = "zmesh-v1"
+MSGPACK_PROTOCOL: Final = "zmesh-v1-msgpack"
+
+
+def word_of(name: str) -> str:
+    """The name of an op, derived from its class."""
+    return name.removesuffix("Op").lower()
+
+
+class _Op(Struct, tag_field="op", tag=word_of, omit_defaults=True, gc=False, rename={"from_agent": "from"}):
+    """Base of all structures of the protocol. The field ``op`` has the class's name in lower case."""
+
+
+class _FromClient(_Op, forbid_unknown_fields=True):
+    """Rejects unknown fields, so that a misspelt argument is not silently ignored."""
+
+
+def check_size(what: str, payload: bytes) -> bytes:
+    """Raise ``MessageTooLarge`` if a payload is too large for the WebSocket."""
+    if len(payload) > MAX_PAYLOAD_BYTES:
+        raise MessageTooLarge(
+            f"{what} has {len(payload)} bytes, and a WebSocket of the gateway carries up to {MAX_PAYLOAD_BYTES}: send "
+            "it in parts, as a stream, or over HTTP"
+        )
+    return payload
+
+
+def check_content(text: str | None, data: bytes | None) -> bytes:
+    """The payload of a message, from its text or its data.
+
+    Raises ``UsageError`` if it has both, ``MessageTooLarge``.
+    """
+    if text is not None and data is not None:
+        raise UsageError("a payload is a 'text' or 'data' (in JSON as base64), and not both")
+    return check_size("this payload", data if data is not None else (text or "").encode())
+
+
+# -- start of a connection ---------------------------------------------------------------------------------------------
+
+
+class HelloOp(_FromClient):
+    """The first message of every connection."""
+
+    token: str = ""  # may be omitted if the HTTP request had one
+    session: str = ""  # the previous session, to be continued
+    received: int = 0  # the number of messages received in that session
+    agent: bool = False  # whether the client receives messages, and needs an agent of its own
+    capabilities: tuple[str, ...] = ()  # of that agent
+    metadata: dict[str, str] = {}
+
+
+class Limits(Struct):
+    """The limits of a session."""
+
+    open: int  # requests, streams, subscriptions and writes that may be open
+    payload_bytes: int  # of one message
+    unacknowledged: int  # messages after which the other side must acknowledge
+    window_s: float  # how long a session waits for a new connection
+    buffer_bytes: int  # for waiting messages; above it, group messages are dropped and counted
+
+
+class WelcomeOp(_Op):
+    """The answer to ``hello``."""
+
+    version: int
+    session: str  # a secret
+    resumed: bool  # whether a previous session continues
+    received: int  # the number of messages received from the client in this session
+    node: str  # the name of the gateway's node
+    agent: str  # the id of the client's agent; empty if it has none
+    limits: Limits
+    expires_in_s: float  # the remaining lifetime of the token
+
+
+class ByeOp(_Op):
+    """The last op before the gateway closes a connection."""
+
+    error: str  # for programs, such as NotLetIn
+    text: str  # for people
+
+
+class TokenOp(_FromClient):
+    """Replaces the token before it expires."""
+
+    id: int
+    token: str
+
+
+class AckOp(_FromClient):
+    """The number of messages received in this session."""
+
+    count: int
+
+
+class PingOp(_FromClient):
+    """Requests an ``ack``."""
+
+
+# -- messages in both directions ---------------------------------------------------------------------------------------
+
+
+class AnswerOp(_Op):
+    """The answer to a request."""
+
+    id: int
+    from_agent: str = ""  # empty if sent by a client
+    text: str | None = None
+    data: bytes | None = None
+
+
+class ItemOp(_Op):
+    """One item of a stream."""
+
+    id: int
+    text: str | None = None
+    data: bytes | None = None
+
+
+class EndOp(_Op):
+    """The end of a stream."""
+
+    id: int
+
+
+class TakenOp(_Op):
+    """How many items of a stream its reader has used. The writer may be ``ahead`` items, or 1 MiB, ahead of this."""
+
+    id: int
+    count: int
+
+
+class ProgressOp(_Op):
+    """The progress of a request."""
+
+    id: int
+    fraction: float | None = None
+    text: str = ""
+
+
+class DoneOp(_Op):
+    """A message was handled, or an operation is complete."""
+
+    id: int
+    message_id: str = ""  # of the sent message, for ``zmesh why``
+    expires_in_s: float | None = None  # after ``token``: the lifetime of the new one
+
+
+class ErrorOp(_Op):
+    """The operation ``id`` has failed. Without an ``id``, it is about the connection or an unreadable message."""
+
+    error: str  # for programs, such as RequestTimeout
+    text: str  # for people
+    id: int | None = None
+
+
+class CancelOp(_Op):
+    """Cancels an operation whose result is no longer needed, or a subscription."""
+
+    id: int
+
+
+OF_HANDLERS: Final = (AnswerOp, ItemOp, EndOp, ProgressOp, DoneOp, ErrorOp)  # ops that handlers send
+
+
+# -- requests of a client ----------------------------------------------------------------------------------------------
+
+
+class ToAgentOp(_FromClient):
+    """Base of the messages to an agent."""
+
+    id: int
+    to: str | int  # an agent's id, or a capability
+    text: str | None = None
+    data: bytes | None = None
+    choice: Choice | None = None  # by default round robin, and for a function whoever is free
+    key: str = ""
+    priority: MessagePriority = MessagePriority.NORMAL
+
+
+class RequestOp(ToAgentOp):
+    """Answered by ``answer`` or ``error``."""
+
+    timeout_s: float | None = None
+    idle_timeout_s: float | None = None
+    idempotent: bool = False
+    progress: bool = False
+
+
+class StreamOp(ToAgentOp):
+    """Answered by one ``item`` for each item, then ``end`` or ``error``."""
+
+    ahead: int = 256
+    timeout_s: float | None = None
+    idle_timeout_s: float | None = None
+    resume: bool = False
+    idempotent: bool = False
+
+
+class SendOp(ToAgentOp):
+    """Answered by ``done`` when the message is sent, or, if it is durable, stored on the disk of the gateway's node."""
+
+    ttl_ms: int = 0
+    durable: bool = False
+
+
+class PublishOp(_FromClient):
+    """Answered like ``send``."""
+
+    id: int
+    group: str
+    text: str | None = None
+    data: bytes | None = None
+    key: str = ""
+    durable: bool = False
+    priority: MessagePriority = MessagePriority.NORMAL
+
+
+class JoinOp(_FromClient):
+    """Receive the messages of a group, or of all groups that match a pattern, as ``published``."""
+
+    id: int
+    group: str
+    last: int = 0
+    last_values: bool = False
+    queue: str | None = None
+    newest: bool = False
+
+
+class LeaveOp(_FromClient):
+    """Leave a group."""
+
+    id: int
+    group: str
+
+
+class WatchOp(_FromClient):
+    """Receive the shared values whose keys begin with ``prefix``, and each change, as ``value``, until ``cancel``.
+
+    For strong consistency, this watches only the key ``prefix``.
+    """
+
+    id: int
+    prefix: str = ""
+    consistency: ConsistencyLevel = ConsistencyLevel.EVENTUAL
+
+
+class PresenceOp(_FromClient):
+    """Receive all nodes and agents, and each change, as ``change``, until ``cancel``."""
+
+    id: int
+
+
+class GetOp(_FromClient):
+    """Answered by ``value``."""
+
+    id: int
+    key: str
+    consistency: ConsistencyLevel = ConsistencyLevel.EVENTUAL
+
+
+class PutOp(_FromClient):
+    """Write a shared value. With ``seen``, it only replaces the version that the client has read."""
+
+    id: int
+    key: str
+    text: str | None = None
+    data: bytes | None = None
+    consistency: ConsistencyLevel = ConsistencyLevel.EVENTUAL
+    ttl_s: float | None = None
+    seen: dict[str, Annotated[int, Meta(ge=0, le=2**63 - 1)]] | None = None
+
+
+class AddOp(_FromClient):
+    """Add to a shared counter. Answered by ``value``."""
+
+    id: int
+    key: str
+    amount: int = 1
+
+
+class DeleteOp(_FromClient):
+    """Remove a shared value."""
+
+    id: int
+    key: str
+    consistency: ConsistencyLevel = ConsistencyLevel.EVENTUAL
+
+
+class KeysOp(_FromClient):
+    """Answered by ``keys``."""
+
+    id: int
+    prefix: str = ""
+
+
+# -- messages to a client ----------------------------------------------------------------------------------------------
+
+
+class MessageOp(_Op):
+    """A message to the client's agent, which responds with ``done``.
+
+    It responds to a request with ``answer``, or with ``item``s and ``end``.
+    """
+
+    id: int
+    from_agent: str
+    node: str
+    kind: str  # "message", "request" or "stream"
+    text: str | None = None
+    data: bytes | None = None
+    group: str | None = None  # set if it was published to a queue of this group
+    key: str = ""
+    timeout_s: float | None = None  # how long the requester will wait
+    offset: int = 0  # of a stream: the number of items that the requester has
+
+
+class PublishedOp(_Op):
+    """A message to a group that the client has joined, or without a group, to every agent."""
+
+    from_agent: str
+    node: str
+    text: str | None = None
+    data: bytes | None = None
+    group: str | None = None
+    key: str = ""
+    retained: bool = False
+    newest: bool = False  # the client acknowledges it at once: only then does it get the next one
+
+
+class MissedOp(_Op):
+    """The number of a group's messages that were dropped because the client or the gateway was too slow."""
+
+    count: int
+    group: str | None = None
+
+
+class ValueOp(_Op):
+    """A shared value. To replace it, the client sends ``seen`` back with ``put``.
+
+    A key without a value has no content.
+    """
+
+    id: int
+    key: str
+    text: str | None = None
+    data: bytes | None = None
+    seen: dict[str, int] | None = None
+    other: dict[str, Any] | None = None  # the key's other contents, by kind: {"counter": 3}
+
+
+class KeyListOp(_Op, tag="keys"):
+    """The answer to ``keys``."""
+
+    id: int
+    keys: list[str]
+
+
+class AgentRow(Struct, omit_defaults=True):
+    """An agent, as shown to clients. Ids are strings, because JavaScript's numbers cannot hold them."""
+
+    agent: str
+    node: str
+    capabilities: list[str]
+    status: str
+    metadata: dict[str, str]
+
+
+class NodeRow(Struct, omit_defaults=True):
+    """A node, as shown to clients."""
+
+    node: str
+    status: str
+    address: str = ""
+    zone: str = ""
+    relays: tuple[str, ...] = ()
+
+
+class ChangeOp(_Op):
+    """A change of a node, or of an agent on it."""
+
+    id: int
+    kind: RegistryEventKind
+    node: NodeRow
+    agent: AgentRow | None = None
+    reason: str = ""
+
+
+def agent_row(agent: AgentNode) -> AgentRow:
+    return AgentRow(str(agent.agent_id), agent.node_id, agent.capabilities, agent.status.value, dict(agent.metadata))
+
+
+def node_row(node: NodeInfo) -> NodeRow:
+    return NodeRow(node.node_id, node.status.value, node.address, node.zone, node.relays)
+
+
+# -- encodings ---------------------------------------------------------------------------------------------------------
+
+FromClient: TypeAlias = (
+    HelloOp
+    | TokenOp
+    | AckOp
+    | PingOp
+    | AnswerOp
+    | ItemOp
+    | EndOp
+    | TakenOp
+    | ProgressOp
+    | DoneOp
+    | ErrorOp
+    | CancelOp
+    | RequestOp
+    | StreamOp
+    | SendOp
+    | PublishOp
+    | JoinOp
+    | LeaveOp
+    | WatchOp
+    | PresenceOp
+    | GetOp
+    | PutOp
+    | AddOp
+    | DeleteOp
+    | KeysOp
+)
+
+
+class Codec(Protocol):
+    """Encodes and decodes ops. A WebSocket message has one or more ``lines``, which are encoded ops."""
+
+    subprotocol: str
+
+    def encode(self, op: Struct) -> Line:
+        """Encode one op."""
+
+    def split(self, received: Line) -> Sequence[Line]:
+        """Split a WebSocket message into its ops. Raises ``msgspec.DecodeError`` if the last one is incomplete."""
+
+    def decode(self, line: Line) -> FromClient:
+        """Decode one op of a client. Raises ``msgspec.DecodeError``, ``msgspec.ValidationError``."""
+
+    def message(self, lines: Sequence[Line]) -> dict[str, object]:
+        """The event with which an ASGI server sends one WebSocket message."""
+
+
+class JsonCodec:
+    """One line of JSON for each op."""
+
+    subprotocol = JSON_PROTOCOL
+
+    def __init__(self) -> None:
+        self._encode = msgspec.json.Encoder().encode
+        self._decode: Callable[[Line], FromClient] = msgspec.json.Decoder[FromClient](FromClient).decode
+
+    def decode(self, line: Line) -> FromClient:
+        return decode_json(self._decode, line)
+
+    def encode(self, op: Struct) -> Line:
+        return self._encode(op).decode()
+
+    def split(self, received: Line) -> Sequence[Line]:
+        try:
+            text = received if isinstance(received, str) else received.decode()
+        except UnicodeDecodeError as error:
+            raise msgspec.DecodeError(f"{error}: connect with the subprotocol {MSGPACK_PROTOCOL} for bytes") from None
+        return (text,) if "\n" not in text else [line for line in text.split("\n") if line]
+
+    def message(self, lines: Sequence[Line]) -> dict[str, object]:
+        text = lines[0] if len(lines) == 1 else "\n".join(cast("Sequence[str]", lines))
+        return {"type": "websocket.send", "text": text}
+
+
+class MsgpackCodec:
+    """One MessagePack object for each op."""
+
+    subprotocol = MSGPACK_PROTOCOL
+
+    def __init__(self) -> None:
+        self._encode = msgspec.msgpack.Encoder().encode
+        self._decode = msgspec.msgpack.Decoder[FromClient](FromClient).decode
+
+    def encode(self, op: Struct) -> Line:
+        return self._encode(op)
+
+    def decode(self, line: Line) -> FromClient:
+        try:
+            return self._decode(cast("bytes", line))  # ``split`` returns bytes
+        except RecursionError:
+            raise msgspec.DecodeError(f"the op is {TOO_DEEP}") from None
+        except UnicodeError as error:
+            raise msgspec.DecodeError(f"a text of the op is not in UTF-8: {error}") from None
+
+    def split(self, received: Line) -> Sequence[Line]:
+        data = received if isinstance(received, bytes) else received.encode()
+        unpacker = msgpack.Unpacker(max_buffer_size=len(data))
+        unpacker.feed(data)
+        lines, begin = [], 0
+        while begin < len(data):
+            try:
+                unpacker.skip()
+            except msgpack.StackError:
+                raise msgspec.DecodeError(f"the op at byte {begin} is {TOO_DEEP}") from None
+            except (msgpack.OutOfData, ValueError) as error:
+                raise msgspec.DecodeError(f"there is no complete MessagePack object at byte {begin}") from error
+            lines.append(data[begin : unpacker.tell()])
+            begin = unpacker.tell()
+        return lines
+
+    def message(self, lines: Sequence[Line]) -> dict[str, object]:
+        data = lines[0] if len(lines) == 1 else b"".join(cast("Sequence[bytes]", lines))
+        return {"type": "websocket.send", "bytes": data}
+
+
+CODECS: Final[Mapping[str, Codec]] = {JSON_PROTOCOL: JsonCodec(), MSGPACK_PROTOCOL: MsgpackCodec()}

@@ -1,0 +1,650 @@
+"""The sessions of the gateway's WebSocket clients. A client may be an agent, and its session outlives its connections.
+
+``Session`` carries out the ops of a client, and does not depend on WebSockets. It puts ops for the client into a
+``ResumeBuffer`` (``flow.py``), which sends them over the present connection (``websocket.py``).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import aclosing, suppress
+from functools import partial
+from typing import Any, Final, TypeAlias, cast
+
+import msgspec
+from msgspec import Struct
+
+from zmesh import (
+    Agent,
+    AgentMessage,
+    Capability,
+    ConcurrentWrites,
+    ConsistencyLevel,
+    DistributedState,
+    MessagePriority,
+    MessageType,
+    NetworkError,
+    Progress,
+    Refused,
+    RequestOptions,
+    UsageError,
+)
+from zmesh.base.model import destination, now_ms
+from zmesh.base.process.tasks import is_cancelled
+from zmesh.gateway.http.context import Gateway
+from zmesh.gateway.json_input import for_json, outline
+from zmesh.gateway.services.authorization import Caller, Permit
+from zmesh.gateway.services.functions import chosen, explained, problem_of, visible_events
+from zmesh.gateway.services.state import OutsiderState
+from zmesh.gateway.services.subscriptions import GroupPaused, Memberships
+from zmesh.gateway.websocket import messages as op
+from zmesh.gateway.websocket.flow_control import (
+    BUFFER_BYTES,
+    GONE,
+    ClientError,
+    ClientGone,
+    ClientWork,
+    PublishedLines,
+    ResumeBuffer,
+    StreamWindow,
+    content_of,
+)
+from zmesh.gateway.websocket.messages import Codec, Line, check_content, check_size
+from zmesh.security import Act
+
+MOST_BYTES: Final = 8 * BUFFER_BYTES  # an answer that would exceed this is replaced by an error
+UNACKNOWLEDGED: Final = 64  # the other side must acknowledge at least after so many ops
+KEYED: Final = "keyed"  # in metadata: policies take its value for a capability of the agent
+MAX_OPEN: Final = 256  # requests, streams, subscriptions and writes that one client may have open
+
+
+Reply: TypeAlias = Struct | None  # None: the operation has already sent its answer
+
+
+class Session:
+    """One client: its agent in the mesh, and its open operations. For the network's event loop."""
+
+    def __init__(
+        self, gateway: Gateway, caller: Caller, address: str, speaker: Agent, codec: Codec, published: PublishedLines
+    ) -> None:
+        """``speaker`` is the agent that sends for clients without an agent of their own."""
+        self._gateway = gateway
+        self._network = network = gateway.network
+        self._background = gateway.tasks
+        self._address = address
+        self.caller = caller = caller.copy()  # it changes with each new token
+        self._state = OutsiderState(caller)
+        self._memberships: Memberships | None = None  # of the client's own agent
+        self.codec = codec
+        self._published = published
+        self._encode = codec.encode
+        self._request_timeout_s = network.config.request_timeout_s
+        self.buffer = ResumeBuffer(codec, gateway.tasks)
+        self.received = 0  # the number of the client's ops
+        self._acknowledged = 0  # of those, the acknowledged ones
+        self._speaker = speaker
+        self._is_speaker_outdated = False  # it has the name of an earlier token
+        self._agent: Agent | None = None  # the client's own agent, if it has one
+        self._tasks: dict[int, asyncio.Task[None]] = {}  # by the client's id
+        self._watches: set[int] = set()  # those of them that only report changes
+        self._windows: dict[int, StreamWindow] = {}  # of streams to the client, by the same id
+        self._works: dict[int, ClientWork] = {}  # by the gateway's id
+        self._last_work = 0
+        self._missed: Counter[str | None] = Counter()  # by group
+        self._needs_sifting = False  # whether rights have changed since the client last resumed
+        self._stop_listening = caller.listen(self._rights_changed)
+        gateway.held[speaker.agent_id] += 1
+
+    async def be_agent(self, capabilities: Sequence[str] = (), metadata: Mapping[str, str] | None = None) -> Agent:
+        """Create the client's own agent, which receives messages. Raises ``NetworkError``."""
+        if self._agent is not None:
+            return self._agent
+        claimed = [metadata[KEYED]] if metadata and KEYED in metadata else []
+        for capability in (*capabilities, *claimed):
+            self.caller.decide(Act.OFFER, capability)
+        agent = await self._network.register_agent(
+            capabilities=capabilities, metadata={**(metadata or {}), "token": self.caller.name}, handler=self._handle
+        )
+        self._change_speaker(agent)
+        self._agent = agent
+        self._memberships = Memberships(self.caller, agent, self._background, self._tell_paused)
+        agent.on_missed(lambda missed: self._miss(missed.group, missed.count))
+        return agent
+
+    def _tell_paused(self, reason: str) -> None:
+        self._tell(op.ErrorOp("Refused", reason))
+
+    async def _sender(self) -> Agent:
+        """The agent that sends for the client. It always has the name of the client's present token."""
+        while self._is_speaker_outdated:
+            caller = self.caller.copy()
+            speaker = await self._gateway.agent_of(caller)
+            if self._agent is None and caller.has_same_token(self.caller):
+                self._gateway.held[speaker.agent_id] += 1
+                self._change_speaker(speaker)
+        return self._speaker
+
+    def _change_speaker(self, speaker: Agent) -> None:
+        """The earlier one stays for the ops that it has begun."""
+        earlier, self._speaker, self._is_speaker_outdated = self._speaker, speaker, False
+        begun = asyncio.gather(
+            *(task for number, task in self._tasks.items() if number not in self._watches), return_exceptions=True
+        )
+        begun.add_done_callback(lambda _: self._gateway.release(earlier))
+
+    @property
+    def agent_id(self) -> str:
+        """The id of the client's agent, or "" if it has none."""
+        return str(self._agent.agent_id) if self._agent is not None else ""
+
+    def show(self, token: str, address: str) -> None:
+        """Go on with this token. All open ops are checked again.
+
+        Raises ``Refused`` if it does not allow the client's capabilities and groups, and then changes nothing.
+        """
+        caller = self._gateway.caller(token, self.caller.door, address)
+        if self._memberships is not None and not caller.has_same_token(self.caller):
+            self._memberships.check_for(caller)
+        if self._agent is not None and caller.name != self.caller.name:
+            self._agent.metadata = {**self._agent.metadata, "token": caller.name}
+        self._is_speaker_outdated |= self._agent is None and not caller.has_same_token(self.caller)
+        self._address = address
+        self.caller.renew(caller)
+
+    def _rights_changed(self) -> None:
+        self._needs_sifting = True
+        self.buffer.sift(self._may_be_sent)
+
+    def _may_be_sent(self, line: Line) -> bool:
+        """Whether the client may still get an op that has waited. Answers stay: their requests were allowed."""
+        told = msgspec.msgpack.decode(line, type=_Waiting) if isinstance(line, bytes) else _decode_waiting(line)
+        if told.op == "published":
+            return told.group is None or self.caller.may(Act.SUBSCRIBE, told.group)
+        is_watched = told.op == "value" and told.id in self._watches and bool(told.seen or told.other)
+        return not is_watched or self._state.may_read(told.key)
+
+    def withdraw(self) -> None:
+        """Stop choosing the client's agent by capability, and in queues, while the client is disconnected."""
+        if self._memberships is not None:
+            self._memberships.set_away(is_away=True)
+
+    def resume(self, received: int) -> None:
+        """Continue after a reconnection. ``received`` is the number of ops that the client has.
+
+        Raises ``UsageError``.
+        """
+        self.buffer.resume(received)
+        if self._needs_sifting:  # of the ops that were sent, and have not arrived
+            self._needs_sifting = False
+            self.buffer.sift(self._may_be_sent)
+        self._tell_missed()
+        if self._memberships is not None:
+            self._memberships.set_away(is_away=False)
+
+    @property
+    def expires_in_s(self) -> float:
+        """The remaining lifetime of the token."""
+        return (self.caller.expires_ms - now_ms()) / 1000
+
+    async def close(self) -> None:
+        """Close the agent, and cancel all open operations."""
+        self._stop_listening()
+        if self._memberships is not None:
+            self._memberships.close()
+        self.buffer.close()
+        for work in list(self._works.values()):
+            work.end(error=ClientGone(GONE))
+        tasks = list(self._tasks.values())
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        if self._agent is None:
+            self._gateway.release(self._speaker)
+        else:
+            await self._agent.close()
+
+    # -- ops of the client ---------------------------------------------------------------------------------------------
+
+    def receive(self, received: Line) -> None:
+        """Carry out the ops in a message from the client.
+
+        Raises ``NotLetIn`` or ``UsageError`` if the connection must be closed.
+        """
+        self.caller.check_valid()
+        try:
+            lines = self.codec.split(received)
+        except msgspec.DecodeError as error:
+            raise UsageError(str(error)) from None
+        for line in lines:
+            self._receive(line)
+        if self.received - self._acknowledged >= UNACKNOWLEDGED:
+            self._tell_received()
+
+    def _receive(self, line: Line) -> None:
+        try:
+            request = self.codec.decode(line)
+        except msgspec.DecodeError as error:  # includes ValidationError
+            self.received += 1
+            self._tell(op.ErrorOp("UsageError", f"{error}: {line[:80]!r}", _id_of(line)))
+            return
+        kind = type(request)
+        if kind is not op.AckOp and kind is not op.PingOp:
+            self.received += 1
+        perform = _PERFORM.get(kind)
+        if perform is not None:
+            self._begin(request, perform)
+            return
+        carry_out = _CARRY_OUT.get(kind)
+        if carry_out is None:
+            raise UsageError(f"{op.word_of(kind.__name__)!r} comes first, and once for each connection")
+        try:
+            carry_out(self, request)
+        except UsageError as error:  # without an id, because it would be one of the gateway's ids
+            if isinstance(request, op.OF_HANDLERS) and (work := self._works.get(request.id or 0)) is not None:
+                work.end(error=ClientError(str(error)))
+            self._tell(op.ErrorOp("UsageError", f"{op.word_of(kind.__name__)}: {error}"))
+
+    def _begin(self, request: Any, perform: Callable[[Session, Any], Awaitable[Reply]]) -> None:
+        if request.id in self._tasks:
+            text = f"id {request.id} is in use: count up, and use no id again"
+            self._tell(op.ErrorOp("UsageError", text, request.id))
+        elif len(self._tasks) >= MAX_OPEN:
+            text = f"{MAX_OPEN} requests and subscriptions of this connection are open: wait until one has ended"
+            self._tell(op.ErrorOp("TooManyOpen", text, request.id))
+        else:
+            self._tasks[request.id] = self._background.spawn(self._run(request, perform), "an op of a client")
+
+    async def _run(self, request: Any, perform: Callable[[Session, Any], Awaitable[Reply]]) -> None:
+        number = request.id
+        if is_watch := type(request) in _WATCHES:
+            self._watches.add(number)
+        try:
+            with Permit(self.caller, needs_token=not is_watch):  # a watch waits with the session for a new token
+                reply = await perform(self, request)
+        except NetworkError as error:
+            is_named = isinstance(request, op.ToAgentOp) and isinstance(request.to, str) and not request.to.isdigit()
+            problem = problem_of(explained(self.caller, request.to, error) if is_named else error)
+            reply = op.ErrorOp(problem.error, problem.text, number)
+        except (Exception, asyncio.CancelledError) as error:
+            if is_cancelled():
+                raise
+            self._background.failed(f"a client's {op.word_of(type(request).__name__)}", error)
+            reply = op.ErrorOp("InternalError", f"{type(error).__name__}: the gateway's log has more", number)
+        finally:
+            self._tasks.pop(number, None)
+            self._watches.discard(number)
+        if reply is not None:
+            self._reply(number, reply)
+            await self.buffer.flush()
+
+    def _reply(self, number: int, reply: Struct) -> None:
+        """Queue an answer without waiting for room, because the client's open operations limit the answers."""
+        line = self._encode(reply)
+        if self.buffer.size + len(line) > MOST_BYTES and not isinstance(reply, op.ErrorOp):
+            text = f"{self.buffer.size} bytes wait for this client, with no room for {len(line)} more: read faster"
+            line = self._encode(op.ErrorOp("BufferFull", text, number))
+        self.buffer.put(line)
+
+    def _tell(self, told: Struct) -> None:
+        self.buffer.add(self._encode(told))
+
+    def _tell_received(self, _: op.PingOp | None = None) -> None:
+        self._acknowledged = self.received
+        self.buffer.add_uncounted(self._encode(op.AckOp(self.received)))
+
+    def _acknowledge(self, ack: op.AckOp) -> None:
+        self.buffer.acknowledge(ack.count)
+        self._tell_missed()
+
+    def _cancel(self, cancel: op.CancelOp) -> None:
+        task = self._tasks.pop(cancel.id, None)  # a task that has not started cannot remove itself
+        if task is not None:
+            task.cancel()
+
+    async def _renew(self, request: op.TokenOp) -> Reply:
+        self.show(request.token, self._address)
+        return op.DoneOp(request.id, expires_in_s=self.expires_in_s)
+
+    # -- messages of the client ----------------------------------------------------------------------------------------
+
+    async def _request(self, request: op.RequestOp) -> Reply:
+        to, payload = self._destination(request), check_content(request.text, request.data)
+        timeout_s, options = request.timeout_s, RequestOptions()
+        if request.idle_timeout_s is not None:
+            options["idle_timeout_s"] = request.idle_timeout_s
+        elif timeout_s is None:
+            timeout_s = self._request_timeout_s
+        if request.idempotent:
+            options["idempotent"] = True
+        if request.progress:
+            options["on_progress"] = partial(self._tell_progress, request.id)
+        sender = await self._sender()
+        answer = await sender.request(to, payload, timeout_s=timeout_s, priority=request.priority, **options)
+        check_size("the answer", answer.payload)
+        text, data = content_of(answer.payload)
+        return op.AnswerOp(request.id, str(answer.from_agent), text, data)
+
+    def _tell_progress(self, number: int, progress: Progress) -> None:
+        if not self.buffer.is_full:
+            self._tell(op.ProgressOp(number, progress.fraction, progress.text))
+
+    async def _stream(self, request: op.StreamOp) -> Reply:
+        to = self._destination(request)
+        stream = (await self._sender()).stream(
+            to,
+            check_content(request.text, request.data),
+            timeout_s=request.timeout_s,
+            idle_timeout_s=request.idle_timeout_s,
+            resume=request.resume,
+            idempotent=request.idempotent,
+            ahead=request.ahead,
+            priority=request.priority,
+        )
+        window = self._windows[request.id] = StreamWindow(request.ahead)
+        try:
+            async with stream as items:
+                async for item in items:
+                    check_size("an item", item)
+                    await window.add(len(item))
+                    await self.buffer.room()
+                    self._tell(op.ItemOp(request.id, *content_of(item)))
+        finally:
+            self._windows.pop(request.id, None)
+        return op.EndOp(request.id)
+
+    def _taken(self, taken: op.TakenOp) -> None:
+        window = self._windows.get(taken.id)
+        if window is not None:  # the stream may have ended meanwhile
+            window.taken(taken.count)
+
+    def _destination(self, request: op.ToAgentOp) -> int | Capability:
+        """The destination of a message, if the client may send there. Raises ``Refused``."""
+        to = request.to if isinstance(request.to, int) else destination(request.to)
+        if isinstance(to, int):
+            self.caller.check(Act.SEND, to)
+            return to
+        self.caller.check(Act.ASK, to.name)
+        return chosen(self._network, to.name, request.choice, request.key)
+
+    async def _send(self, request: op.SendOp) -> Reply:
+        to = self._destination(request)
+        receipt = await (await self._sender()).send(
+            to,
+            check_content(request.text, request.data),
+            priority=request.priority,
+            ttl_ms=request.ttl_ms,
+            durable=request.durable,
+        )
+        return op.DoneOp(request.id, receipt.message_id)
+
+    async def _publish(self, request: op.PublishOp) -> Reply:
+        self.caller.check(Act.PUBLISH, request.group)
+        payload, sender = check_content(request.text, request.data), await self._sender()
+        receipt = await sender.publish(
+            request.group, payload, key=request.key, priority=request.priority, durable=request.durable
+        )
+        return op.DoneOp(request.id, receipt.message_id)
+
+    async def _join(self, request: op.JoinOp) -> Reply:
+        if not self.caller.may(Act.SUBSCRIBE, request.group):  # a client that is refused needs no agent
+            self.caller.decide(Act.SUBSCRIBE, request.group)
+        await self.be_agent()
+        memberships = cast("Memberships", self._memberships)
+        await memberships.join(
+            request.group,
+            last=request.last,
+            last_values=request.last_values,
+            queue=request.queue,
+            newest=request.newest,
+        )
+        return op.DoneOp(request.id)
+
+    async def _leave(self, request: op.LeaveOp) -> Reply:
+        if self._memberships is not None:
+            await self._memberships.leave(request.group)
+        return op.DoneOp(request.id)
+
+    # -- messages to the client ----------------------------------------------------------------------------------------
+
+    def _handle(self, message: AgentMessage) -> Awaitable[bytes | None] | AsyncIterator[bytes] | None:
+        if message.to_agent is None:
+            return self._hand_published(message) if self._hears(message) else None
+        return self._items_of_client(message) if message.is_stream else self._hand_over(message)
+
+    def _hears(self, message: AgentMessage) -> bool:
+        return self._memberships is None or self._memberships.hears(message.group)
+
+    def _wants_newest(self, message: AgentMessage) -> bool:
+        return self._memberships is not None and self._memberships.wants_newest(message.group)
+
+    def _hand_published(self, message: AgentMessage) -> Awaitable[None] | None:
+        """Queue a published message. If there is no room, only count it, so that a slow client delays no publisher.
+
+        A newest message is handled when the client has it, so that the next one is new.
+        """
+        size, is_newest = len(message.payload), self._wants_newest(message)
+        may_overdraw = (is_newest or message.priority >= MessagePriority.HIGH) and self.buffer.size < MOST_BYTES // 2
+        if size > (op.MAX_NEWEST_BYTES if is_newest else op.MAX_PAYLOAD_BYTES):
+            self._miss(message.group, 1)
+        elif is_newest and not may_overdraw:
+            return self._hand_later(message)
+        elif self.buffer.is_full and not may_overdraw:
+            self._missed[message.group] += 1
+        else:
+            self.buffer.add(line := self._published.line(self.codec, message, is_newest=is_newest))
+            return self.buffer.acknowledged(line) if is_newest else None
+        return None
+
+    async def _hand_later(self, message: AgentMessage) -> None:
+        with suppress(ClientGone):
+            await self.buffer.room()
+            if self._hears(message) and (handing := self._hand_published(message)) is not None:
+                await handing
+
+    def _miss(self, group: str | None, count: int) -> None:
+        self._missed[group] += count
+        self._tell_missed()
+
+    def _tell_missed(self) -> None:
+        """Report dropped messages as soon as there is room, before any newer message."""
+        if not self._missed or self.buffer.is_full:
+            return
+        missed, self._missed = self._missed, Counter()
+        for group, count in missed.items():
+            self._tell(op.MissedOp(count, group))
+
+    async def _hand_over(self, message: AgentMessage) -> bytes | None:
+        kind = "request" if message.message_type is MessageType.QUERY else "message"
+        number, work = await self._begin_work(message, kind)
+        try:
+            return await work.ended
+        finally:
+            self._leave_work(number)
+
+    async def _items_of_client(self, message: AgentMessage) -> AsyncIterator[bytes]:
+        number, work = await self._begin_work(message, "stream")
+        try:
+            async with aclosing(work.items(lambda count: self._tell(op.TakenOp(number, count)))) as items:
+                async for item in items:
+                    yield item
+        finally:
+            self._leave_work(number)
+
+    async def _begin_work(self, message: AgentMessage, kind: str) -> tuple[int, ClientWork]:
+        check_size("a message", message.payload)
+        await self.buffer.room()
+        if not self._hears(message):
+            raise GroupPaused(message.group)
+        self._last_work = number = self._last_work + 1
+        work = self._works[number] = ClientWork(message)
+        text, data = content_of(message.payload)
+        left_s = message.remaining_s
+        self._tell(
+            op.MessageOp(
+                number,
+                str(message.from_agent),
+                message.sender_node or self._network.node_id,
+                kind,
+                text,
+                data,
+                message.group,
+                message.key,
+                left_s,
+                message.offset,
+            )
+        )
+        return number, work
+
+    def _leave_work(self, number: int) -> None:
+        work = self._works.pop(number)
+        work.ended.cancel()  # a handler that was cancelled while it awaited the answer has done so already
+        if work.ended.cancelled():  # the requester has given up
+            self._tell(op.CancelOp(number))
+
+    def _end_work(self, ended: op.AnswerOp | op.DoneOp | op.EndOp) -> None:
+        work = self._works.get(ended.id)
+        if work is not None:  # the requester may have given up
+            work.end(check_content(ended.text, ended.data) if isinstance(ended, op.AnswerOp) else None)
+
+    def _take_item(self, item: op.ItemOp) -> None:
+        work = self._works.get(item.id)
+        if work is not None:
+            work.add(check_content(item.text, item.data))
+
+    def _fail_work(self, failed: op.ErrorOp) -> None:
+        work = self._works.get(failed.id or 0)
+        if work is not None:
+            work.end(error=ClientError(f"{failed.error}: {failed.text}" if failed.text else failed.error))
+
+    def _progress(self, progress: op.ProgressOp) -> None:
+        work = self._works.get(progress.id)
+        if work is not None:
+            self._background.spawn(self._pass_on(work.message, progress))
+
+    async def _pass_on(self, message: AgentMessage, progress: op.ProgressOp) -> None:
+        try:
+            await message.progress(progress.fraction, progress.text)
+        except UsageError as error:
+            self._tell(op.ErrorOp("UsageError", f"progress: {error}"))
+
+    # -- nodes, agents and shared state --------------------------------------------------------------------------------
+
+    async def _presence(self, request: op.PresenceOp) -> Reply:
+        async with aclosing(visible_events(self.caller)) as events:
+            async for event in events:
+                await self.buffer.room()
+                agent = None if event.agent is None else op.agent_row(event.agent)
+                self._tell(op.ChangeOp(request.id, event.kind, op.node_row(event.node), agent, event.reason))
+        return op.EndOp(request.id)
+
+    async def _watch(self, request: op.WatchOp) -> Reply:
+        if request.consistency is ConsistencyLevel.STRONG:
+            return await self._watch_strong(request)
+        async with aclosing(self._state.watch(request.prefix, self.buffer.room)) as changes:
+            async for key, contents in changes:
+                with suppress(Refused, ConcurrentWrites):  # an unreadable key must not hide the others
+                    self._tell(_value_op(request.id, key, await self._state.versioned_if_readable(key), contents))
+        return op.EndOp(request.id)
+
+    async def _watch_strong(self, request: op.WatchOp) -> Reply:
+        key = request.prefix
+        async with aclosing(self._state.watch_strong(key)) as values:
+            async for _ in values:
+                await self.buffer.room()
+                self._tell(_value_op(request.id, key, await self._state.get(key, ConsistencyLevel.STRONG), {}))
+        return op.EndOp(request.id)
+
+    async def _get(self, request: op.GetOp) -> Reply:
+        found = await self._state.get(request.key, request.consistency)
+        is_eventual = request.consistency is ConsistencyLevel.EVENTUAL
+        return _value_op(request.id, request.key, found, await self._state.contents(request.key) if is_eventual else {})
+
+    async def _put(self, request: op.PutOp) -> Reply:
+        data = check_content(request.text, request.data)
+        written = await self._state.put(request.key, data, request.consistency, ttl_s=request.ttl_s, seen=request.seen)
+        return op.ValueOp(request.id, request.key, seen=written.seen)
+
+    async def _add(self, request: op.AddOp) -> Reply:
+        value = await self._state.add(request.key, request.amount)
+        return op.ValueOp(request.id, request.key, other={"counter": value})
+
+    async def _delete(self, request: op.DeleteOp) -> Reply:
+        await self._state.delete(request.key, request.consistency)
+        return op.DoneOp(request.id)
+
+    async def _keys(self, request: op.KeysOp) -> Reply:
+        return op.KeyListOp(request.id, await self._state.keys(request.prefix))
+
+
+_WATCHES: Final = (op.PresenceOp, op.WatchOp)
+_PERFORM: Final[Mapping[type, Callable[[Session, Any], Awaitable[Reply]]]] = {  # operations with an answer
+    op.TokenOp: Session._renew,
+    op.RequestOp: Session._request,
+    op.StreamOp: Session._stream,
+    op.SendOp: Session._send,
+    op.PublishOp: Session._publish,
+    op.JoinOp: Session._join,
+    op.LeaveOp: Session._leave,
+    op.PresenceOp: Session._presence,
+    op.WatchOp: Session._watch,
+    op.GetOp: Session._get,
+    op.PutOp: Session._put,
+    op.AddOp: Session._add,
+    op.DeleteOp: Session._delete,
+    op.KeysOp: Session._keys,
+}
+_CARRY_OUT: Final[Mapping[type, Callable[[Session, Any], None]]] = {  # ops that are carried out at once
+    op.AckOp: Session._acknowledge,
+    op.PingOp: Session._tell_received,
+    op.CancelOp: Session._cancel,
+    op.AnswerOp: Session._end_work,
+    op.DoneOp: Session._end_work,
+    op.EndOp: Session._end_work,
+    op.ItemOp: Session._take_item,
+    op.ErrorOp: Session._fail_work,
+    op.TakenOp: Session._taken,
+    op.ProgressOp: Session._progress,
+}
+
+
+def _value_op(number: int, key: str, found: DistributedState | None, contents: Mapping[str, Any]) -> op.ValueOp:
+    """``found`` is the key's versioned value, and ``contents`` has its other kinds."""
+    others = {kind: for_json(each) for kind, each in contents.items() if kind != "versioned"} or None
+    if found is None:
+        return op.ValueOp(number, key, other=others)
+    return op.ValueOp(number, key, *content_of(found.data), found.vector_clock, others)
+
+
+def _id_of(line: Line) -> int | None:
+    """The client's id of an op that is otherwise invalid. None for an op of a handler, whose id is the gateway's."""
+    try:
+        if isinstance(line, bytes):
+            found = msgspec.msgpack.decode(line, type=_Numbered)
+        elif fields := outline(line):
+            found = msgspec.convert(fields, _Numbered)
+        else:  # it is too long for an outline
+            found = msgspec.json.decode(line, type=_Numbered)
+    except (msgspec.DecodeError, RecursionError, UnicodeError):
+        return None
+    return None if found.op in {op.word_of(each.__name__) for each in op.OF_HANDLERS} else found.id
+
+
+class _Numbered(Struct):
+    id: int | None = None
+    op: str = ""
+
+
+class _Waiting(Struct):
+    """What decides whether an op for the client may be sent."""
+
+    op: str
+    id: int | None = None
+    group: str | None = None
+    key: str = ""
+    seen: msgspec.Raw = msgspec.Raw()
+    other: msgspec.Raw = msgspec.Raw()
+
+
+_decode_waiting: Final = msgspec.json.Decoder(_Waiting).decode

@@ -1,0 +1,137 @@
+"""``NodeRuntime``: the name, loop, clocks, limits, access rules, counters and losses that all message code shares."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable, Sequence
+from math import inf
+from typing import Final
+
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.process.tasks import Tasks
+from zmesh.base.process.timers import PULSE_S, Alarms
+from zmesh.base.statistics import Counters, DurationCounter
+from zmesh.errors import ProtocolViolation, Refused
+from zmesh.messaging.losses import Losses
+from zmesh.messaging.tracing import Tracing
+from zmesh.security.crypto.sealing import Sealer
+from zmesh.security.policy.enforcer import AccessControl, EmptyDirectory
+from zmesh.transport.interfaces import Carrier
+
+SDK: Final = "opentelemetry.sdk.trace"
+PROVIDER_S: Final = 10.0  # after its import, until a provider is looked for only at each pulse
+
+
+class NodeRuntime:
+    """The state that all message code of a node shares. Used on the loop's thread."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        carrier: Carrier,
+        node_id: str,
+        incarnation: int,
+        window_bytes: int,
+        max_message_bytes: int,
+        incidents: IncidentLog,
+        access: AccessControl | None = None,
+        sealer: Sealer | None = None,
+        least_wait_s: float = 0.0,
+        pulse_s: float = PULSE_S,
+    ) -> None:
+        """Without ``access`` everything is allowed.
+
+        Without a ``sealer`` no sealed message can be sent or opened. ``least_wait_s`` is that of ``Timings``.
+        """
+        self.loop = loop
+        self.carrier = carrier
+        self.clock, self.wall_ns = carrier.clock, carrier.wall_ns
+        self.node_id = node_id
+        self.incarnation = incarnation
+        self.window_bytes = window_bytes  # how far a sender, or a publisher, may be ahead of its receivers
+        self.max_message_bytes = max_message_bytes
+        self.access = access or AccessControl(node_id, EmptyDirectory(), lambda name, certificate: ())
+        self.sealer = sealer
+        self.least_wait_s = least_wait_s
+        self.statistics = Counters()
+        self.ended_jobs = {"done": 0, "failed": 0}  # by the workers of this node
+        self.loop_delays = DurationCounter()
+        self.losses = Losses(node_id, self.statistics, self.wall_ms)
+        self.tracing = Tracing(node_id)
+        self._sdk_since = inf
+        self.incidents = incidents
+        self.tasks = Tasks(incidents)  # they run until the node leaves at the latest
+        self.on_close: list[Callable[[], None]] = []  # called when the tasks have ended, before the links do
+        self.alarms = Alarms(
+            loop, self.clock, lambda name, error: self.tasks.failed(name, error, ", and starts again"), pulse_s
+        )
+        self.alarms.on_ring.append(lambda _now, late_s: self.loop_delays.add(late_s))
+
+    def wall_ms(self) -> int:
+        """The wall clock, in ms since the epoch."""
+        return self.wall_ns() // 1_000_000
+
+    def patient(self, wait_s: float) -> float:
+        """How long to wait for an answer that usually gets ``wait_s``: longer if the timings ask for patience."""
+        return max(wait_s, self.least_wait_s)
+
+    def renumber(self, incarnation: int) -> None:
+        """Continue under a new incarnation, as if the node had been restarted."""
+        self.incarnation = incarnation
+
+    # -- background work -----------------------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Start the alarms."""
+        self.tracing.review()
+        self.alarms.add(self._look_for_tracer)
+        self.alarms.start()
+
+    def _look_for_tracer(self, now: float) -> float:
+        """OpenTelemetry announces no new provider. A program that has just imported its SDK is about to set one.
+
+        That says nothing of a simulated program, which shares its process: there an import must not move any timer.
+        """
+        self.tracing.review()
+        if SDK in sys.modules and not self.tracing.has_spans and not getattr(self.loop, "is_simulated", False):
+            self._sdk_since = min(self._sdk_since, now)
+            if now < self._sdk_since + PROVIDER_S:
+                return now
+        return self.alarms.next_pulse(now)
+
+    async def close(self) -> None:
+        """Cancel the background work."""
+        await self.tasks.close()
+        self.alarms.close()
+        for callback in self.on_close:
+            callback()
+
+    # -- reports to the operator ---------------------------------------------------------------------------------------
+
+    def cannot_connect(self, node_id: str, error: Exception) -> None:
+        """Report that no connection to a node can be made now."""
+        reason = f"no connection to node {node_id} can be made now: {error}"
+        self.incidents.report(IncidentKind.CANNOT_CONNECT, source=node_id, reason=reason)
+
+    def refuse(self, node_id: str, violation: ProtocolViolation) -> None:
+        """Count a forbidden frame, and report it once."""
+        if violation.reason == IncidentKind.WRONG_VERSION:
+            self.statistics.dropped_wrong_version += 1
+        else:
+            self.statistics.dropped_malformed += 1
+        self.incidents.report(IncidentKind(violation.reason), source=node_id, reason=str(violation))
+
+
+def unsealed(runtime: NodeRuntime, sender: str, payloads: Sequence[bytes], purpose: str) -> list[bytes]:
+    """Open the payloads of sealed messages from a node. Raises ``Refused``.
+
+    A payload is accepted only from the node that has sealed it. So nobody can resend a payload that he found on a disk.
+    """
+    if runtime.sealer is None:
+        raise Refused("this node has no keys to open it with")
+    opened = [runtime.sealer.open(payload, purpose) for payload in payloads]
+    for each in opened:
+        if each.node_id != sender:
+            raise Refused(f"{each.node_id} has sealed it, but {sender} has sent it")
+    return [each.data for each in opened]

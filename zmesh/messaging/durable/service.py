@@ -1,0 +1,811 @@
+"""Durable messages: they survive the restart of either node (docs/design/04-durable-messages.md).
+
+``DurableMessages`` opens the node's journal, and makes its two halves: ``outbox.py`` sends,
+``inbox.py`` receives. Further below are ``once``, and the functions for the journal of a stopped node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
+from math import inf
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Final, NamedTuple, Self
+
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.model import AgentMessage, Capability, MessagePriority, MessageState, MessageType, message_sources
+from zmesh.base.process.threads import in_thread
+from zmesh.base.sqlite.files import JournalLoss, holds_messages
+from zmesh.base.sqlite.journal import Done, Journal, wait_for
+from zmesh.errors import JournalError, NetworkError, NotJoined, UnknownAgent, UsageError
+from zmesh.messaging.durable.receiver import DurableInbox, size_of
+from zmesh.messaging.durable.sender import DurableOutbox, MeshView, new_epoch, resent_run, text_of, withheld_run
+from zmesh.messaging.durable.shipping import PostNotes
+from zmesh.messaging.durable.tables import (
+    MESSAGES_FILE,
+    DeadLetter,
+    InboxTable,
+    Membership,
+    MemberTable,
+    MessageJournal,
+    MessageStorage,
+    OutboxTable,
+    StoredRun,
+)
+from zmesh.messaging.durable.takeover import JobTakeover, WaitingMessages
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.receipts import Receipt
+from zmesh.messaging.links.status_reports import is_durable_id, report_with
+from zmesh.messaging.mailboxes.batches import Creditor
+from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.protocol.frames import (
+    MAX_DETAIL_CHARS,
+    SEALED,
+    Kind,
+    MessageReport,
+    Post,
+    PostNote,
+    Run,
+    decode_post,
+    decode_post_note,
+)
+from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.validation import check_agent_id, check_destination, check_terms, checked_letters
+from zmesh.security.auditing.log import AuditEvent, note_on_files
+from zmesh.security.policy.rules import Act
+
+INBOX_FULL: Final = "the waiting messages have reached durable_inbox_limit_bytes"
+RETRY_S: Final = 5.0  # between two attempts to open the journal
+FULL_S: Final = 5.0  # an inbox counts as full for so long after a Post had to wait: a busy one fills again at once
+
+
+class Copy(NamedTuple):
+    """The receiver of one copy of a message to a group."""
+
+    to_agent: int
+    ttl_ms: int = 0
+    to: str = ""  # the queue, if any of its members may have the copy, as ``text_of`` writes it
+
+
+class DurableMessages:
+    """The durable messages of a running node. The journal is made on first use: a node without any has no file."""
+
+    def __init__(
+        self,
+        plane: DataPlane,
+        storage: MessageStorage | None,
+        *,
+        mesh: Callable[[], MeshView],
+        link_to: Callable[[str], Outbox],
+        limit_bytes: int,
+        inbox_limit_bytes: int,
+        attempts: int,
+        silence_s: float,
+        takeover_s: float,
+    ) -> None:
+        """``storage`` is None for a node without a disk.
+
+        ``silence_s`` is how long a handler may show no sign of work, ``takeover_s`` how long a silent node keeps work
+        that any of several agents may do.
+        """
+        self._runtime = runtime = plane.runtime
+        self._dispatcher = plane.dispatcher
+        self._mailboxes = plane.mailboxes
+        self._storage = storage
+        self._mesh = mesh
+        self._silence_s = silence_s
+        self._takeover_s = takeover_s
+        self._link_to = link_to
+        self._incidents = runtime.incidents
+        self._limit_bytes = limit_bytes
+        self._inbox_limit_bytes = inbox_limit_bytes
+        self._attempts = attempts
+        self._journal: MessageJournal | None = None
+        self.outbox: DurableOutbox | None = None
+        self.inbox: DurableInbox | None = None
+        self._reviews: tuple[JobTakeover, WaitingMessages] | tuple[()] = ()
+        self._notes = PostNotes(runtime, link_to, self._receive_own_note)
+        self._obstacle = ""  # why the journal cannot be opened for what has come
+        self._opening = asyncio.Lock()
+        self._is_closed = False
+        # the arguments of the last ``send``, then its type and priority as plain numbers
+        self._checked: tuple[Any, ...] = (object(),)
+        self._agents: dict[int, None] = {}  # of this node
+        self._pending = PendingPosts()
+        self._full_at = 0.0  # when a Post last found the inbox full
+        self._is_taking_pending = False  # in the next turn of the loop
+        plane.dispatcher.register(self.receive, Kind.POST, Kind.POST_NOTE)
+        plane.message_reports.sources.append(self.report_of)
+        runtime.alarms.add(self._tick)
+
+    # -- the journal ---------------------------------------------------------------------------------------------------
+
+    async def start(self) -> None:
+        """Continue where the last process of this node stopped. A journal that cannot be opened is reported."""
+        if self._storage is not None and self._storage.exists():
+            try:
+                await self._open()
+            except JournalError as error:
+                reason = f"{error}; until then its messages wait"
+                self._incidents.begin(IncidentKind.JOURNAL_FAILED, source=str(self._storage), reason=reason)
+                self._runtime.tasks.keep("opening the journal", self.keep_opening)
+
+    async def keep_opening(self) -> None:
+        """Try to open the journal until that succeeds, because another process may hold the file for now.
+
+        The messages in it must not wait for the next ``send``.
+        """
+        while self.outbox is None and not self._is_closed:
+            await asyncio.sleep(RETRY_S)
+            with suppress(JournalError, NotJoined):  # it was reported; or the node has left meanwhile
+                await self._open()
+
+    async def _open(self) -> tuple[DurableOutbox, DurableInbox]:
+        async with self._opening:
+            if self._is_closed:
+                raise NotJoined("this node has left the mesh: join again, then send")
+            if self.outbox is not None and self.inbox is not None:
+                return self.outbox, self.inbox
+            if self._storage is None:
+                raise JournalError(
+                    "this node has no disk to keep durable messages on, as a client has none: send without durable=True"
+                )
+            self._journal, outbox, inbox = await in_thread(self._read, self._storage)
+            self.outbox, self.inbox = outbox, inbox
+        self._reviews = (
+            JobTakeover(self._runtime, self._mesh(), inbox, outbox),
+            WaitingMessages(self._runtime, inbox, outbox),
+        )
+        self._incidents.end(IncidentKind.JOURNAL_FAILED, source=str(self._storage))
+        inbox.start()
+        for agent_id in self._agents:
+            inbox.serve(agent_id, is_there=True)
+        outbox.start()
+        self._take_pending()
+        return outbox, inbox
+
+    def _read(self, storage: MessageStorage) -> tuple[MessageJournal, DurableOutbox, DurableInbox]:
+        journal = storage.open(self._runtime.tasks.caller(self._runtime.loop, "journal of messages"), self._on_loss)
+        try:
+            outbox = DurableOutbox(
+                self._runtime,
+                journal,
+                self._limit_bytes,
+                mesh=self._mesh(),
+                takeover_s=self._takeover_s,
+                link_to=self._link_to,
+                deliver_here=self._receive_own_post,
+                tell=self._notes.send,
+            )
+            inbox = DurableInbox(
+                self._runtime,
+                self._mailboxes,
+                journal,
+                self._notes,
+                self._attempts,
+                self._silence_s,
+                mesh=self._mesh(),
+                room_made=self._room_made,
+            )
+        except BaseException:
+            journal.close()
+            raise
+        return journal, outbox, inbox
+
+    def _on_loss(self, loss: JournalLoss) -> None:
+        kind = IncidentKind(loss.cause)
+        if kind is IncidentKind.DEAD_LETTER_DROPPED:
+            self._runtime.statistics.dead_letter_dropped += loss.count
+        self._incidents.report(kind, source=str(self._storage), reason=loss.detail)
+
+    async def hand_over(self, timeout_s: float) -> None:
+        """Before this node leaves, give the messages that it has published to queues to members that are present."""
+        if self.outbox is not None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await self.outbox.hand_over()
+
+    def stop_delivering(self) -> None:
+        """Handlers are about to be stopped, which is no fault of their messages."""
+        if self.inbox is not None:
+            self.inbox.leave()
+
+    def leave(self, error: NetworkError) -> None:
+        """Receive, send and hand out nothing more, because the node leaves. What handlers have done still counts."""
+        self._is_closed = True
+        self._dispatcher.unregister(Kind.POST, Kind.POST_NOTE)
+        if self.outbox is not None and self.inbox is not None:
+            self.outbox.close(error)
+            self.inbox.leave()
+
+    async def close(self) -> None:
+        """Commit everything, and close the file. The node's next process continues with the messages in it."""
+        if self.inbox is not None:
+            await asyncio.sleep(0)  # let handlers that were just stopped, or have just returned, report that
+            self.inbox.flush()
+        if self.outbox is not None:
+            self.outbox.delete_gathered()
+        self.outbox = self.inbox = None
+        if self._journal is not None:
+            await in_thread(self._journal.close)
+
+    # -- sending -------------------------------------------------------------------------------------------------------
+
+    def send(
+        self,
+        from_agent: int,
+        to_agent: int,
+        payload: bytes,
+        message_type: MessageType,
+        priority: MessagePriority,
+        ttl_ms: int,
+        capability: Capability | None = None,
+        *,
+        is_sealed: bool = False,
+    ) -> Awaitable[Receipt]:
+        """Store a message. The result can be awaited until it is on the disk. Raises ``JournalError``, ``UsageError``.
+
+        With a ``capability``, another agent that has it gets the message if ``to_agent`` is lost.
+
+        Neither this function nor those that it calls are coroutines: each would cost 1 us for every message.
+        """
+        last = self._checked  # compared by identity, because 9.0 and True equal integers
+        if not (
+            last[0] is from_agent
+            and last[1] is to_agent
+            and last[2] is message_type
+            and last[3] is priority
+            and last[4] is ttl_ms
+        ):
+            check_terms(from_agent, message_type, priority, ttl_ms)
+            check_agent_id(to_agent)
+            last = self._checked = (
+                from_agent,
+                to_agent,
+                message_type,
+                priority,
+                ttl_ms,
+                int(message_type),
+                int(priority),
+            )
+        to = "" if capability is None else text_of(capability)
+        kind = last[5] + SEALED if is_sealed else last[5]
+        if self.outbox is None:
+            return self._open_and_submit(from_agent, to_agent, last[6], kind, ttl_ms, payload, to)
+        return self.outbox.submit(from_agent, to_agent, last[6], kind, ttl_ms, payload, to)
+
+    async def _open_and_submit(
+        self, from_agent: int, to_agent: int, priority: int, message_type: int, ttl_ms: int, payload: bytes, to: str
+    ) -> Receipt:
+        outbox, _ = await self._open()
+        return await outbox.submit(from_agent, to_agent, priority, message_type, ttl_ms, payload, to)
+
+    # -- messages to groups --------------------------------------------------------------------------------------------
+
+    def check_room(self, size: int) -> None:
+        """Raises ``JournalError`` if ``size`` bytes cannot be stored now, and ``NotJoined`` if the node has left."""
+        if self.outbox is None:
+            raise NotJoined("this node has left the mesh: join again, then publish")
+        self.outbox.check_room(size)
+
+    def publish(
+        self, from_agent: int, group: str, copy: Copy, payload: bytes, *, is_sealed: bool, priority: int
+    ) -> Awaitable[Receipt]:
+        """Store one copy of a message to a group. Call this in the same turn of the loop as ``check_room``."""
+        if self.outbox is None:
+            raise NotJoined("this node has left the mesh: join again, then publish")
+        kind = MessageType.BROADCAST + SEALED * is_sealed
+        return self.outbox.submit(from_agent, copy.to_agent, priority, kind, copy.ttl_ms, payload, copy.to, group)
+
+    def withhold(
+        self, from_agent: int, group: str, copy: Copy, payload: bytes, *, is_sealed: bool, priority: int
+    ) -> Awaitable[None]:
+        """Like ``publish``, for a member that the policy no longer lets hear the group: its copy is a dead letter."""
+        if self.inbox is None:
+            raise NotJoined("this node has left the mesh: join again, then publish")
+        runtime, node_id = self._runtime, self._mesh().home_of(copy.to_agent) or self._runtime.node_id
+        kind = MessageType.BROADCAST + SEALED * is_sealed
+        message_id = f"{new_epoch():012x}:{copy.to_agent:x}:{priority}:1"
+        head = copy.to_agent, priority, 1, 1, [from_agent], kind, message_id, runtime.wall_ms(), 0
+        message = StoredRun(*head, [payload], len(payload), runtime.node_id, group=group, wanted=copy.to, node=node_id)
+        return self.inbox.withhold(message, runtime.access.explain(node_id, Act.SUBSCRIBE, group))
+
+    def work_of(self, agent_id: int) -> int:
+        """How many unfinished messages an agent has from this node that other agents could do as well."""
+        return self.outbox.work_of(agent_id) if self.outbox is not None else 0
+
+    async def stored_members(self) -> dict[tuple[str, str], dict[int, Membership]]:
+        """Open the journal, and read the members of the groups that this node publishes to. Raises ``JournalError``."""
+        await self._open()
+        return {} if self._journal is None else await in_thread(MemberTable(self._journal).load_now)
+
+    def store_members(self, key: tuple[str, str], members: Iterable[Membership]) -> None:
+        """Replace the stored members of a group, or of one of its queues."""
+        if self._journal is not None and not self._is_closed:
+            MemberTable(self._journal).store(*key, members)
+
+    def serve(self, agent_id: int, *, is_there: bool) -> None:
+        if is_there:
+            self._agents[agent_id] = None
+        else:
+            self._agents.pop(agent_id, None)
+        if self.inbox is not None:
+            self.inbox.serve(agent_id, is_there=is_there)
+
+    def mesh_changed(self) -> None:
+        """Find agents that are on other nodes now."""
+        if self.outbox is not None and self.inbox is not None and not self._is_closed:
+            self.outbox.mesh_changed()
+            self.inbox.mesh_changed()
+
+    def _tick(self, now: float) -> float:
+        if self.outbox is None or self.inbox is None or self._is_closed:
+            return inf
+        due = min(self.outbox.handle_timeout(now), self.inbox.handle_timeout(now))
+        if self._pending or now < self._full_at + FULL_S:
+            due = min(due, max(now, self._full_at + FULL_S))
+        else:
+            self._incidents.end(IncidentKind.INBOX_FULL, source=str(self._storage))
+        return min([due, *(review.handle_timeout(now) for review in self._reviews)])
+
+    # -- receiving -----------------------------------------------------------------------------------------------------
+
+    def receive(self, outbox: Outbox, run: Run, share: int, creditor: Creditor) -> int:
+        """Process Posts and notes of another node. Returns how many records are held. Raises ``ProtocolViolation``."""
+        node_id = outbox.origin.node_id
+        if run.kind is Kind.POST_NOTE:
+            for payload in run.payloads:
+                self._receive_note(node_id, decode_post_note(payload))
+            return 0
+        posts = [decode_post(payload) for payload in run.payloads]
+        for post in posts:
+            self._receive_post(PendingPost(node_id, post, lambda: creditor.release(share), creditor))
+        return len(posts)
+
+    def _receive_note(self, node_id: str, note: PostNote) -> None:
+        """Process a note about messages of this node's journal, or from a node that has sent messages here."""
+        if self._journal is None or self.outbox is None or self.inbox is None:
+            if note.asked and self._storage is not None and not self._storage.exists():
+                self._runtime.tasks.spawn(self._open_and_answer(node_id, note))
+            return
+        if note.journal_id == self._journal.journal_id:
+            self.outbox.receive_note(node_id, note)
+        else:
+            self.inbox.receive_note(node_id, note)
+
+    async def _open_and_answer(self, node_id: str, note: PostNote) -> None:
+        """Answer a question about messages in a journal that is gone. A new journal says that it has none."""
+        with suppress(JournalError, NotJoined):
+            await self._open()
+            self._receive_note(node_id, note)
+
+    def _receive_own_note(self, note: PostNote) -> None:
+        """Pass a note between the outbox and the inbox of this node. The outbox sends ``shares`` and ``recalled``."""
+        if self.outbox is not None and self.inbox is not None:
+            (self.inbox if note.shares or note.recalled else self.outbox).receive_note(self._runtime.node_id, note)
+
+    def _receive_own_post(self, post: Post) -> None:
+        self._receive_post(PendingPost(self._runtime.node_id, post, lambda: None, None))  # it holds no credit
+
+    def _receive_post(self, arrived: PendingPost) -> None:
+        if self.inbox is not None and not self._pending and self.has_room(arrived.post):
+            self.inbox.receive(arrived.node_id, arrived.post, arrived.release)
+            return
+        self._pending.add(arrived)
+        if self.inbox is not None:
+            reason = (
+                f"the durable messages that wait here for agents have reached {self._inbox_limit_bytes} bytes "
+                "(durable_inbox_limit_bytes), and more wait at their senders: let the agents handle them, or raise the "
+                "limit"
+            )
+            self._full_at = self._runtime.clock()
+            self._incidents.begin(IncidentKind.INBOX_FULL, source=str(self._storage), reason=reason)
+        elif len(self._pending) == 1:
+            self._runtime.tasks.keep("opening the journal", self._open_for_pending)
+
+    def has_room(self, post: Post) -> bool:
+        """Whether the inbox has room for a Post. An empty one accepts any Post, whatever the limit is."""
+        held = self.inbox.held_bytes if self.inbox is not None else 0
+        return not held or held + size_of(post) <= self._inbox_limit_bytes
+
+    def _take_pending(self) -> None:
+        self._is_taking_pending = False
+        inbox = self.inbox
+        if inbox is not None and not self._is_closed:
+            while (post := self._pending.next(self.has_room)) is not None:
+                inbox.receive(post.node_id, post.post, post.release)
+
+    def _room_made(self) -> None:
+        if self._pending and not self._is_taking_pending:
+            self._is_taking_pending = True
+            self._runtime.loop.call_soon(self._take_pending)
+
+    async def _open_for_pending(self) -> None:
+        while self._pending and self.inbox is None and not self._is_closed:
+            try:
+                await self._open()
+            except JournalError as error:
+                self._obstacle = str(error)
+                reason = f"durable messages cannot be stored: {error}"
+                self._incidents.begin(IncidentKind.JOURNAL_FAILED, source=str(self._storage), reason=reason)
+                await asyncio.sleep(RETRY_S)
+
+    # -- dead letters --------------------------------------------------------------------------------------------------
+
+    async def dead_letters(self) -> list[DeadLetter]:
+        """The messages that no handler of this node could handle, the oldest first. Raises ``JournalError``."""
+        _, inbox = await self._open()
+        return await inbox.dead_letters()
+
+    async def replay(self, letters: Iterable[int], to: int | Capability | None) -> int:
+        """Give dead letters to handlers again, or send them to another agent. Returns how many there were.
+
+        Raises ``JournalError``, ``UsageError``, ``UnknownAgent``.
+        """
+        wanted = checked_letters(letters)
+        if to is not None:
+            check_destination(to)
+        outbox, inbox = await self._open()
+        if to is None:
+            return await inbox.replay(wanted) + await self._send_withheld(outbox, inbox, wanted)
+        found = await inbox.letters(wanted)
+        sent = [self._resend_dead_letters(outbox, letter, to) for letter in found]
+        await asyncio.gather(*sent)
+        inbox.note_outcome([letter.message_id for letter in found], 0)
+        await inbox.purge(wanted)  # if the process ends before, the other agent may get them twice, under the same ids
+        return len(found)
+
+    async def _send_withheld(self, outbox: DurableOutbox, inbox: DurableInbox, letters: list[int]) -> int:
+        """Send the dead letters that this node has kept from members of groups, if these may have them now."""
+        found = await asyncio.gather(*(inbox.letters([letter]) for letter in letters))
+        allowed = {
+            letter: run
+            for letter, runs in zip(letters, found, strict=True)
+            for run in runs
+            if run.node and self._mesh().may_hear(run.to_agent, run.group)
+        }
+        await asyncio.gather(*map(outbox.send_withheld, allowed.values()))
+        return await inbox.purge(list(allowed)) if allowed else 0
+
+    def _resend_dead_letters(
+        self, outbox: DurableOutbox, letter: StoredRun, to: int | Capability
+    ) -> Awaitable[Receipt]:
+        if not isinstance(to, Capability):
+            return outbox.resend_dead_letter(letter, to, "")
+        agent_id = self._mesh().stand_in(to, letter.to_agent)
+        if agent_id is None:
+            raise UnknownAgent(f"no active agent has the capability {to.name!r}")
+        return outbox.resend_dead_letter(letter, agent_id, text_of(to))
+
+    async def purge(self, letters: Iterable[int] | None) -> int:
+        """Delete dead letters, all for None. Returns how many there were. Raises ``JournalError``, ``UsageError``."""
+        doomed = None if letters is None else checked_letters(letters)
+        _, inbox = await self._open()
+        return await inbox.purge(doomed)
+
+    # -- reports on messages -------------------------------------------------------------------------------------------
+
+    async def report_of(self, message_id: str) -> MessageReport | None:
+        """The journal's report on a message; None if it does not know the message, or if the message was lost.
+
+        Raises ``JournalError``.
+        """
+        if self.outbox is None or self.inbox is None:
+            return self._report_obstacle(message_id, self._obstacle)
+        inbox = self.inbox
+        state = self.outbox.state_of(message_id)
+        if state is not None and state is not MessageState.DELIVERED:
+            return _waits_at_sender(is_out=state is MessageState.SENT)
+        found = inbox.find(message_id)
+        if found is not None:
+            return _waits_at_receiver(*found)
+        if state is not None:
+            return report_with(state, "its agent's node has it; this journal keeps a copy until it is handled")
+        past = self._report_ended(inbox, message_id)  # before awaiting, because more messages may end meanwhile
+        obstacle = INBOX_FULL if self._pending else inbox.obstacle
+        # Only a message that has ended can be a dead letter that is not written yet. A full disk delays those for long.
+        has_ended = past is not None or self._runtime.losses.ledger.find("", 0, message_id) is not None
+        letters = await (inbox.dead_letters() if has_ended else inbox.written_dead_letters())
+        return _dead_letter_of(letters, message_id) or past or self._report_obstacle(message_id, obstacle)
+
+    def _report_obstacle(self, message_id: str, obstacle: str) -> MessageReport | None:
+        """The report for a message that this node does not know, while it cannot store messages for its agent."""
+        if not obstacle or not is_durable_id(message_id) or int(message_id.split(":")[1], 16) not in self._agents:
+            return None
+        return report_with(MessageState.SENT, f"messages for its agent cannot be stored here now: {obstacle}")
+
+    def _report_ended(self, inbox: DurableInbox, message_id: str) -> MessageReport | None:
+        """Report on a message that is gone: handled, unless this process has lost it, or another agent has got it."""
+        ledger = self._runtime.losses.ledger
+        loss = ledger.find("", 0, message_id)
+        if not is_durable_id(message_id) or (loss is not None and loss.cause != LossCause.DEAD_LETTER):
+            return None
+        done_by = inbox.outcomes.get(message_id)
+        if done_by is not None:
+            return _done_or_given_away(done_by)
+        if loss is not None:
+            return None
+        prefix, *numbers = message_id.split(":")
+        try:
+            to_agent, priority, number = (int(text, 16) for text in numbers)
+        except ValueError:
+            return None
+        began, last = inbox.last_numbers(prefix, to_agent, priority, number)
+        if not 0 < number <= last:
+            return None
+        if number > began and not ledger.may_have_forgotten("", 0):
+            return _done_or_given_away(to_agent)
+        text = (
+            "it was stored here and is gone: it was handled, unless its ttl ran out, another agent has got it, or "
+            "it was damaged or purged"
+        )
+        return report_with(MessageState.DELIVERED, f"{text}; this node no longer knows losses from so long ago")
+
+
+# -- Posts that cannot be stored yet -----------------------------------------------------------------------------------
+
+
+class PendingPost(NamedTuple):
+    """A Post that has arrived."""
+
+    node_id: str
+    post: Post
+    release: Callable[[], None]  # gives its credit back
+    session: object  # the one that it arrived over
+
+
+class PendingPosts:
+    """Posts that wait because the journal is not open yet, or the inbox is full.
+
+    They hold their credit, so that a sender has at most a window of them here, and the rest on its own disk. They have
+    not been recorded anywhere, so dropping them is safe: their sender posts them again.
+    """
+
+    def __init__(self) -> None:
+        self._waiting: deque[PendingPost] = deque()
+
+    def __len__(self) -> int:
+        return len(self._waiting)
+
+    def add(self, arrived: PendingPost) -> None:
+        """Add a Post. Posts that the same journal sent over an earlier session are dropped, as they are sent again."""
+
+        def is_superseded(waiting: PendingPost) -> bool:
+            return waiting.post.journal_id == arrived.post.journal_id and waiting.session is not arrived.session
+
+        if any(is_superseded(each) for each in self._waiting):
+            waiting, self._waiting = self._waiting, deque()
+            for each in waiting:
+                if is_superseded(each):
+                    each.release()
+                else:
+                    self._waiting.append(each)
+        self._waiting.append(arrived)
+
+    def next(self, has_room: Callable[[Post], bool]) -> PendingPost | None:
+        """Take the first Post, if there is room for it."""
+        return self._waiting.popleft() if self._waiting and has_room(self._waiting[0].post) else None
+
+
+# -- the effect of a message exactly once ------------------------------------------------------------------------------
+
+_TABLE = "CREATE TABLE IF NOT EXISTS zmesh_handled (message_id TEXT PRIMARY KEY) WITHOUT ROWID"
+
+
+def once(connection: sqlite3.Connection, message: AgentMessage) -> bool:
+    """Whether this durable message is handled for the first time, as far as the database of ``connection`` knows.
+
+    Puts the message's id into the table ``zmesh_handled`` of that database, in the transaction that is open there or
+    begins here; commit it together with the effect. If the process dies after that commit, and before zmesh has noted
+    that the message was handled, the handler runs again: then ``once`` returns False, and the handler returns.
+
+        async def deposit(message):
+            with database:                                   # one transaction, committed at the end
+                if zmesh.once(database, message):
+                    database.execute("UPDATE account SET balance = balance + ?", (int(message.payload),))
+
+    (The pattern is known as the idempotent consumer, or inbox.) Raises ``UsageError`` for a connection in autocommit
+    mode without a transaction, where the id would be committed by itself, and for arguments of other types.
+    """
+    _check_types(connection, message)
+    if connection.isolation_level is None and not connection.in_transaction:
+        raise UsageError("once() needs an open transaction: execute BEGIN first, or do not use isolation_level=None")
+    if not connection.in_transaction:
+        connection.execute("BEGIN IMMEDIATE")  # else it fails if another process writes to the file too
+    connection.execute(_TABLE)
+    added = connection.execute("INSERT OR IGNORE INTO zmesh_handled VALUES (?)", (message.message_id,))
+    return added.rowcount == 1
+
+
+def _check_types(connection: object, message: object) -> None:
+    if not isinstance(connection, sqlite3.Connection) or not isinstance(message, AgentMessage):
+        raise UsageError(
+            "once(connection, message) takes an open sqlite3.Connection and the message that the handler was given, "
+            f"not {connection!r:.60} and {message!r:.60}"
+        )
+
+
+# -- the journal of a stopped node -------------------------------------------------------------------------------------
+
+
+class StoredDeadLetters:
+    """The dead letters of a stopped node. For a running one see ``AgentNetwork.dead_letters``.
+
+        with zmesh.StoredDeadLetters(Path("~/.zmesh/default/nodes/desk/messages.sqlite").expanduser()) as letters:
+            letters.replay([letter.letter for letter in letters.all() if "timeout" in letter.error])
+
+    Blocks on the disk. Raises ``JournalError`` if there is no such file, and while the node runs, which locks its
+    journal. ``losses`` lists what was found damaged, each with ``cause``, ``detail`` and ``count``. The list is
+    complete after the ``with``.
+    """
+
+    def __init__(self, path: Path) -> None:
+        if not path.exists():
+            raise JournalError(
+                f"there is no journal {path}: that node has kept no durable messages, or its home is elsewhere"
+            )
+        self.losses: list[JournalLoss] = []  # what was found damaged
+        self._journal = Journal(path, MESSAGES_FILE, on_loss=self.losses.append)
+        try:
+            self.inbox = InboxTable(self._journal)
+        except BaseException:
+            self._journal.close()
+            raise
+
+    def all(self) -> list[DeadLetter]:
+        """The dead letters, the oldest first. Raises ``JournalError``."""
+        return wait_for(self.inbox.dead_letters)
+
+    def replay(self, letters: Iterable[int], to: int | None = None) -> int:
+        """Put dead letters back into the inbox: the node gives them to handlers when it starts. Returns their number.
+
+        With ``to``, the node sends them to that agent.
+        """
+        wanted = checked_letters(letters)
+        if to is not None:
+            return self._resend_dead_letters(wanted, to)
+        found: list[StoredRun] = wait_for(lambda done: self.inbox.replay(wanted, done))
+        withheld: list[StoredRun] = wait_for(lambda done: self.inbox.letters(wanted, done))  # only these are left
+        if withheld:
+            self._send(list(map(withheld_run, withheld)), wanted)
+        note_on_files(self._journal.path, AuditEvent.DEAD_LETTERS_REPLAYED, count=len(found) + len(withheld))
+        return len(found) + len(withheld)
+
+    def _resend_dead_letters(self, wanted: list[int], to: int) -> int:
+        check_agent_id(to)
+        found: list[StoredRun] = wait_for(lambda done: self.inbox.letters(wanted, done))
+        wall_ms, _ = message_sources.get()
+        self._send([resent_run(letter, to, wall_ms()) for letter in found], wanted)
+        note_on_files(self._journal.path, AuditEvent.DEAD_LETTERS_REPLAYED, count=len(found))
+        return len(found)
+
+    def _send(self, runs: list[StoredRun], letters: list[int]) -> None:
+        """Store messages in the outbox, and delete the dead letters that they were."""
+        wall_ms, _ = message_sources.get()
+        outbox, epoch = OutboxTable(self._journal, wall_ms()), new_epoch()
+        for run in runs:
+            stream, run.epoch = (run.to_agent, run.priority), epoch
+            run.first = run.last = outbox.last_numbers[stream] = outbox.last_numbers[stream] + 1
+        wait_for(lambda done: outbox.append(runs, done))
+        self._delete(letters)
+
+    def purge(self, letters: Iterable[int] | None = None) -> int:
+        """Delete dead letters, all for None. Returns how many there were. Raises ``JournalError``."""
+        purged = self._delete(None if letters is None else checked_letters(letters))
+        note_on_files(self._journal.path, AuditEvent.DEAD_LETTERS_PURGED, count=purged)
+        return purged
+
+    def waiting(self) -> dict[int, int]:
+        """How many durable messages the node has yet to deliver, by the receiver's id. Raises ``JournalError``."""
+        counts: Counter[int] = Counter()
+        for run in OutboxTable(self._journal).load_now():
+            counts[run.to_agent] += len(run.senders)
+        return dict(sorted(counts.items()))
+
+    def purge_waiting(self, to: int | None = None) -> int:
+        """Delete the messages that wait for the agent ``to``, or for any agent. Returns how many there were.
+
+        A message that the receiver's node has stored already may still be handled. Raises ``JournalError``.
+        """
+        if to is not None:
+            check_agent_id(to)
+        outbox = OutboxTable(self._journal)
+        runs = [run for run in outbox.load_now() if to in (None, run.to_agent)]
+
+        def ask(done: Done[int]) -> None:
+            outbox.delete(runs, done)
+
+        wait_for(ask)
+        purged = sum(len(run.senders) for run in runs)
+        target = "waiting messages" if to is None else f"waiting messages to agent {to}"
+        note_on_files(self._journal.path, AuditEvent.DEAD_LETTERS_PURGED, target, purged)
+        return purged
+
+    def _delete(self, letters: list[int] | None) -> int:
+        def ask(done: Done[int]) -> None:
+            self.inbox.purge(letters, done)
+
+        purged: int = wait_for(ask)
+        return purged
+
+    def close(self) -> None:
+        """Release the journal, so that the node can start. A second call does nothing."""
+        self._journal.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self.close()
+
+
+def report_from_journal(path: Path, message_id: str) -> MessageReport | None:
+    """The report on a message from the journal of a stopped node. Blocks. Raises ``JournalError``, also if it runs."""
+    if not path.exists():
+        raise JournalError(f"there is no journal {path}")
+    journal = Journal(path, MESSAGES_FILE)
+    try:
+        if any(message_id in run.ids() for run in OutboxTable(journal).load_now()):
+            return _waits_at_sender(is_out=False)
+        inbox = InboxTable(journal)
+        for run in inbox.load_now():
+            if message_id in (ids := run.ids()):
+                return _waits_at_receiver(run.to_agent, run.attempts.get(run.first + ids.index(message_id), 0))
+        return _dead_letter_of(wait_for(inbox.dead_letters), message_id)
+    finally:
+        journal.close()
+
+
+async def report_messages_elsewhere(journals: Callable[[], Mapping[str, Path]], incidents: IncidentLog) -> None:
+    """Report the journals of stopped nodes that hold messages to send.
+
+    This is for a node that was given no name: its messages may wait under the name that it had before. ``journals``
+    returns the files of nodes that do not run, by their names.
+    """
+
+    def holding_messages() -> list[tuple[str, Path]]:
+        return [(name, path) for name, path in sorted(journals().items()) if holds_messages(path)]
+
+    for name, path in await in_thread(holding_messages):
+        reason = (
+            f"durable messages wait to be sent in {path}, and the node {name!r} does not run: start it, by its name "
+            f"(node_id={name!r}, --name {name}), and give nodes that send durable messages names of their own. If they "
+            f"are for an agent that will not come, 'zmesh dead-letters list --waiting --node {name}' shows their "
+            f"receivers, and 'zmesh dead-letters purge --waiting --node {name} --to ID' deletes them"
+        )
+        incidents.report(IncidentKind.MESSAGES_ELSEWHERE, source=name, reason=reason)
+
+
+# -- reports about messages, for ``why`` -------------------------------------------------------------------------------
+
+
+def _waits_at_sender(*, is_out: bool) -> MessageReport:
+    if is_out:
+        return report_with(MessageState.SENT, "in this journal; it was sent, and is not acknowledged yet")
+    return report_with(MessageState.QUEUED, "in this journal: it waits for its agent, or for its node")
+
+
+def _waits_at_receiver(to_agent: int, attempts: int) -> MessageReport:
+    tried = f"handed out {attempts} times so far" if attempts else "not handed out yet"
+    return report_with(MessageState.DELIVERED, f"in this journal, for agent {to_agent}, {tried}")
+
+
+def _done_or_given_away(done_by: int) -> MessageReport:
+    if done_by:
+        return report_with(MessageState.HANDLED, f"it was stored here, and agent {done_by} has handled it")
+    return report_with(MessageState.DELIVERED, "it was stored here, and was then given to another agent")
+
+
+def _dead_letter_of(letters: Iterable[DeadLetter], message_id: str) -> MessageReport | None:
+    for letter in letters:
+        if letter.message.message_id == message_id:
+            detail = f"dead letter {letter.letter}, after {letter.message.attempts} attempts: {letter.error}"
+            cause = LossCause.DEAD_LETTER
+            return MessageReport(0, MessageState.FAILED, cause, letter.failed_ms, detail[:MAX_DETAIL_CHARS])
+    return None

@@ -1,0 +1,1192 @@
+"""Durable messages on the disk: outgoing ones, received ones, and dead letters.
+
+``OutboxTable`` and ``InboxTable`` are the interface. Below them are the tables, the rows with their checksums, and the
+file's schema (docs/design/04-durable-messages.md).
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import struct
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple, Protocol, TypeVar, cast
+from zlib import crc32
+
+from msgspec import Struct, msgpack
+from msgspec.structs import replace
+
+from zmesh.base.model import MessagePriority, MessageType
+from zmesh.base.sqlite.files import JOURNAL_ID_BYTES, META_TABLE, JournalLoss, Schema, Unreadable, keep_damaged
+from zmesh.base.sqlite.journal import BulkStatement, Done, Journal, Row, Sink
+from zmesh.errors import JournalError, check
+from zmesh.messaging.durable.sender_epochs import UNKNOWN, Epochs
+
+T = TypeVar("T")
+NUMBER_BITS: Final = 43  # of a message in its stream: 300,000 messages a second in one stream for 339 days
+MAX_NUMBER: Final = (1 << NUMBER_BITS) - 1
+MAX_STREAMS: Final = (1 << (63 - NUMBER_BITS)) - 1  # 1,048,575: rows are positive signed 64-bit integers
+MAX_DEAD_LETTERS: Final = 10_000  # nobody reads more; the oldest one is deleted, and counted
+MAX_REFUSED_BYTES: Final = 256 * 1024 * 1024  # of dead letters, beyond which those that a policy refuses are not kept
+UNCHECKED: Final = (1 << 64) - 1
+STREAM_TABLES: Final = ("outbox_streams", "inbox_streams")
+_CHECKSUM_BYTES: Final = 4
+
+
+class MessageJournal(Protocol):
+    """The methods of ``Journal`` that these tables need. ``Journal`` explains them. The simulator has another one."""
+
+    @property
+    def journal_id(self) -> bytes: ...
+
+    def submit(
+        self, work: Callable[[sqlite3.Connection], T], done: Done[T] | None = None, *, may_wait: bool = False
+    ) -> None: ...
+
+    def store(self, sink: Sink, rows: Sequence[Row], done: Done[None] | None = None) -> None: ...
+
+    def remove(
+        self,
+        work: Callable[[sqlite3.Connection, Sequence[int]], int],
+        items: Sequence[int],
+        done: Done[int] | None = None,
+        *,
+        may_wait: bool = False,
+    ) -> None: ...
+
+    def run(self, work: Callable[[sqlite3.Connection], T]) -> T: ...
+
+    def report_loss(self, loss: JournalLoss) -> None: ...
+
+    def close(self) -> None: ...
+
+
+# -- the contents of a row ---------------------------------------------------------------------------------------------
+
+
+class StoredRun(Struct):
+    """Successive messages of one stream that were sent or received together. They share one row.
+
+    ``message_id`` is that of the first message; the other ids count upwards from it. ``expires_ms`` is by this
+    machine's clock, 0 for never. ``payloads`` is None if they must be read from the journal.
+
+    In the inbox, ``second_text`` is the sender's node; in the outbox, it is the capability to which the messages were
+    sent, or "". ``follows`` is for the inbox: the number that must be the last stored one of the stream, 0 for none and
+    ``UNCHECKED`` for any.
+    """
+
+    to_agent: int
+    priority: int
+    first: int
+    last: int
+    senders: list[int]  # the agent that sent each message
+    message_type: int
+    message_id: str
+    timestamp_ms: int
+    expires_ms: int
+    payloads: list[bytes] | None
+    payload_bytes: int
+    second_text: str = ""
+    journal_id: bytes = b""  # of the sender
+    follows: int = UNCHECKED
+    row: int = 0
+    attempts: dict[int, int] = {}  # by number: the counted attempts to handle the message
+    group: str = ""  # to which the messages were published
+    is_shared: bool = False  # in the inbox: the sender keeps them too, and may give them to another agent
+    payload_checksum: int = 0
+    ended_behind: int = 0  # messages that have ended although an earlier one has not
+    trace: dict[str, str] | None = None  # the headers of the trace to which its only message belongs
+    epoch: int = UNKNOWN  # of the sender's process that has numbered them
+    oldest: int = 0  # when they are stored: the lowest number of their stream that the sender still has
+    wanted: str = ""  # in the inbox: the capability or the queue to which shared messages were sent
+    node: str = ""  # in the outbox: the node of the agent that was chosen for shared messages; see also ``withhold``
+    origin: str = ""  # the node that sent them, if another one has taken them over
+    earlier_attempts: int = 0  # that its only message has had at other agents
+    is_suspect: bool = False  # a node was lost while it had them
+
+    @property
+    def sender_node(self) -> str:
+        """In the inbox: the node that the handler is told of, and that the policy judges."""
+        return self.origin or self.second_text
+
+    def part(self, first: int, last: int, payloads: list[bytes]) -> StoredRun:
+        """Some messages as a run of their own, with the attempts that the first has had. ``payloads`` are of all."""
+        begin, end = first - self.first, 1 + last - self.first
+        return replace(
+            self,
+            first=first,
+            last=last,
+            senders=self.senders[begin:end],
+            message_id=self.ids()[begin],
+            payloads=payloads[begin:end],
+            payload_bytes=sum(map(len, payloads[begin:end])),
+            attempts={},
+            ended_behind=0,
+            earlier_attempts=self.attempts.get(first, self.earlier_attempts) if first == last else 0,
+        )
+
+    def ids(self) -> list[str]:
+        return list(self.ids_from(self.first))
+
+    def ids_from(self, number: int) -> Iterator[str]:
+        """The ids from this number on. Each is made when it is asked for."""
+        if self.first == self.last:
+            return iter((self.message_id,))
+        prefix, _, text = self.message_id.rpartition(":")
+        offset = int(text, 16) - self.first
+        return map(f"{prefix.replace('%', '%%')}:%x".__mod__, range(offset + number, offset + self.last + 1))
+
+    def has_ids(self, ids: list[str]) -> bool:
+        """Whether ``ids`` would return these."""
+        try:
+            return self.ids() == ids
+        except ValueError:
+            return False
+
+    def row_of(self, number: int) -> int:
+        """The row that this message would have as a run by itself."""
+        return self.row - self.last + number
+
+    def end(self, first: int, last: int) -> bool:
+        """Mark these messages as ended. Returns whether all have ended."""
+        if first > self.first:
+            self.ended_behind += 1 + last - first
+        else:
+            self.drop_before(last + 1)
+        return self.first + self.ended_behind > self.last
+
+    def drop_before(self, number: int) -> None:
+        """Remove the messages before this one, which have ended."""
+        gone = number - self.first
+        if gone > 0:
+            if number <= self.last:
+                self.message_id = next(self.ids_from(number))
+            self.first = number
+            del self.senders[:gone]
+            if self.payloads is not None:
+                del self.payloads[:gone]
+
+
+class RunTable:
+    """The common part of both tables."""
+
+    def __init__(self, journal: MessageJournal, table: str) -> None:
+        self.journal = journal
+        self._table = MessageTable(journal, table)
+        self._epochs = EpochTable(journal, table)
+
+    def payloads(self, rows: Iterable[int], done: Done[dict[int, list[bytes]]]) -> None:
+        """Read the payloads of rows. Rows missing from the result were deleted, or are damaged and reported."""
+        wanted = list(rows)
+        self.journal.submit(lambda connection: self._table.payloads(connection, wanted), done)
+
+
+# -- outgoing messages, until the receiving node has stored them -------------------------------------------------------
+
+_OUTBOX_KEY: Final = struct.Struct("<QB")
+
+
+class OutboxTable(RunTable):
+    """The tables of outgoing messages, for one thread. Creating this blocks, as it reads the streams' numbers.
+
+    ``last_numbers`` has the number after which each stream (to_agent, priority) continues. Methods with ``done`` return
+    at once, and the journal calls ``done`` after the commit.
+    """
+
+    def __init__(self, journal: MessageJournal, wall_ms: int = 0) -> None:
+        """All streams continue after ``wall_ms``, the present time.
+
+        A file that was restored from an earlier copy does not contain the numbers used since. The time is usually
+        beyond them, so that nothing needs new numbers, and receivers that know no epochs take nothing for a duplicate.
+        """
+        super().__init__(journal, "outbox")
+        # otherwise the clock is wrong, and would use up the numbers
+        begin = wall_ms if wall_ms < MAX_NUMBER // 2 else 0
+        lasts = journal.run(self._table.streams.read)
+        self._used = lasts  # by key: the last number that a message has got
+        self.last_numbers: defaultdict[tuple[int, int], int] = defaultdict(lambda: begin)
+        self.last_numbers.update((_OUTBOX_KEY.unpack(key), max(last, begin)) for key, last in lasts.items())
+
+    def append(self, runs: Sequence[StoredRun], done: Done[None] | None = None) -> None:
+        """Store messages, all or none. In each stream numbers must ascend, also between calls."""
+        rows = [seal(self._number(run), run) for run in runs]
+        self._epochs.store(self._table.insert, rows, done)
+
+    def renumber(self, runs: Mapping[int, StoredRun], done: Done[None]) -> None:
+        """Move the messages of rows to the numbers that these runs have, all or none. They need no payloads."""
+        for run in runs.values():
+            run.row = self._number(run) << NUMBER_BITS | run.last
+
+        def move(connection: sqlite3.Connection, _: Sequence[Row]) -> None:
+            for row, run in runs.items():
+                if (old := self._table.undamaged_run(connection, row)) is not None:
+                    new = replace(old, first=run.first, last=run.last, epoch=run.epoch)
+                    self._table.delete(connection, [row])
+                    self._table.insert(connection, [seal(row >> NUMBER_BITS, new)])
+
+        self._epochs.store(move, (), done)
+
+    def _number(self, run: StoredRun) -> int:
+        """Note that a run's numbers are used. Returns the number of its stream."""
+        key = _OUTBOX_KEY.pack(run.to_agent, run.priority)
+        stream = self._table.streams.stream_of(key)
+        self._epochs.note(key, run, self._used.get(key, 0))
+        self._used[key] = run.last
+        return stream
+
+    def remembered(self, to_agent: int, priority: int) -> list[tuple[int, int]]:
+        """The epochs in which this journal has numbered messages of a stream, each with its last number."""
+        key = _OUTBOX_KEY.pack(to_agent, priority)
+        return [(epoch, last) for epoch, _, last in self._epochs.of(key).spans(self._used.get(key, 0))]
+
+    def delete(self, runs: Iterable[StoredRun], done: Done[int] | None = None) -> None:
+        """Delete runs with the next transaction. ``done`` gets the number of deleted ones."""
+        self.journal.remove(self._table.delete, [run.row for run in runs], done, may_wait=True)
+
+    def load_now(self) -> list[StoredRun]:
+        """Load all messages without payloads, each stream in the order of its numbers. Blocks."""
+        return self.journal.run(self._table.load)
+
+
+# -- received messages, until a handler has finished them --------------------------------------------------------------
+
+_INBOX_KEY: Final = struct.Struct(f"<{JOURNAL_ID_BYTES}sQB")
+
+
+class InboxEntry(NamedTuple):
+    """The message of a dead letter. Its payload has ``payload_bytes``."""
+
+    row: int
+    journal_id: bytes
+    to_agent: int
+    priority: int
+    number: int
+    from_agent: int
+    sender_node: str
+    message_type: int
+    message_id: str
+    expires_ms: int
+    timestamp_ms: int
+    payload_bytes: int
+    attempts: int
+
+
+class DeadLetter(NamedTuple):
+    """A message that has failed too often. ``letter`` is the number by which to replay or purge it."""
+
+    letter: int  # its number
+    message: InboxEntry
+    error: str  # the handler's last error
+    failed_ms: int  # when it became a dead letter, in ms since the epoch
+
+    @property
+    def message_id(self) -> str:
+        """The id in the sender's receipt."""
+        return self.message.message_id
+
+    @property
+    def to_agent(self) -> int:
+        """The agent whose handler failed."""
+        return self.message.to_agent
+
+    @property
+    def from_agent(self) -> int:
+        """The agent that sent it."""
+        return self.message.from_agent
+
+    @property
+    def from_node(self) -> str:
+        """The node of its sender; "" for this one."""
+        return self.message.sender_node
+
+    @property
+    def message_type(self) -> MessageType:
+        """The type with which it was sent."""
+        return MessageType(self.message.message_type % len(MessageType))  # sealed messages have higher numbers
+
+    @property
+    def priority(self) -> MessagePriority:
+        """The priority with which it was sent."""
+        return MessagePriority(self.message.priority)
+
+    @property
+    def payload_bytes(self) -> int:
+        """The size of its payload."""
+        return self.message.payload_bytes
+
+    @property
+    def attempts(self) -> int:
+        """How many attempts there were to handle it."""
+        return self.message.attempts
+
+
+class InboxTable(RunTable):
+    """The tables of received messages, for one thread. Creating this blocks, as it reads the streams' numbers.
+
+    ``last_numbers`` has the last number of each stream (journal_id, to_agent, priority) when the file was opened.
+    Methods with ``done`` return at once, and the journal calls ``done`` after the commit.
+    """
+
+    def __init__(self, journal: MessageJournal, max_dead_letters: int = MAX_DEAD_LETTERS) -> None:
+        super().__init__(journal, "inbox")
+        self._letters = DeadLetterTable(journal, max_dead_letters)
+        lasts = journal.run(self._table.streams.read)
+        journal.run(self._letters.begin)
+        self.last_numbers: dict[tuple[bytes, int, int], int] = {
+            _INBOX_KEY.unpack(key): last for key, last in lasts.items()
+        }
+
+    def store(self, runs: Sequence[StoredRun], done: Done[None] | None = None) -> None:
+        """Store messages and the last numbers of their streams, all or none.
+
+        In each stream the numbers must ascend, also between calls. If the message before one could not be stored,
+        ``done`` gets a ``JournalError``.
+        """
+        streams, rows = self._table.streams, []
+        for run in runs:
+            check(len(run.journal_id) == JOURNAL_ID_BYTES, "a journal id of 16 bytes")
+            key = _INBOX_KEY.pack(run.journal_id, run.to_agent, run.priority)
+            rows.append(seal(streams.stream_of(key), run))
+            self._epochs.note(key, run, run.follows)
+        self._epochs.store(self._table.insert_next, rows, done)
+
+    def epochs_of(self, journal_id: bytes, to_agent: int, priority: int) -> Epochs:
+        """The epochs of a stream's messages that are stored, or being stored."""
+        return self._epochs.of(_INBOX_KEY.pack(journal_id, to_agent, priority))
+
+    def note_attempts(self, attempts: Mapping[int, int], done: Done[None] | None = None) -> None:
+        """Store the numbers of attempts, this one included, by the row that each message would have by itself."""
+        values = [(row, count, _attempts_checksum(row, count)) for row, count in attempts.items()]
+
+        def write(connection: sqlite3.Connection) -> None:
+            connection.executemany("INSERT OR REPLACE INTO attempts VALUES (?, ?, ?)", values)
+
+        self.journal.submit(write, done)
+
+    def delete(
+        self,
+        runs: Iterable[StoredRun],
+        *,
+        begun: Iterable[StoredRun] = (),
+        counted: Iterable[int] = (),
+        new_dead_letters: Iterable[NewDeadLetter] = (),
+        done: Done[int] | None = None,
+    ) -> None:
+        """Delete ``runs`` with the next transaction. Runs in ``begun`` lose only the messages before their ``first``.
+
+        Messages in ``new_dead_letters`` become dead letters. The attempts for the messages in ``counted`` are
+        forgotten; each message is identified by the row that it would have by itself. Deleting a run twice is harmless.
+        ``done`` gets the number of deleted runs.
+        """
+        doomed, forgotten = [run.row for run in runs], [(row,) for row in counted]
+        shorter = [(run.row, run.first) for run in begun if run.first <= run.last]
+        letters = list(new_dead_letters)
+
+        def write(connection: sqlite3.Connection, rows: Sequence[int]) -> int:
+            for letter in letters:
+                self._move_to_dead_letters(connection, letter)
+            for row, first in shorter:
+                self._shorten(connection, row, first)
+            _FORGET_ATTEMPTS.run(connection, forgotten)
+            return self._table.delete(connection, rows)
+
+        self.journal.remove(write, doomed, done, may_wait=True)
+
+    def withhold(self, run: StoredRun, failure: FailedAttempts, done: Done[int] | None = None) -> None:
+        """Store one message of this node as a dead letter, in place of sending it. ``run.node`` must be set."""
+        row = seal(0, run)
+        self.journal.submit(lambda connection: self._letters.add(connection, *row, failure), done)
+
+    def dead_letters(self, done: Done[list[DeadLetter]]) -> None:
+        """Read all dead letters, oldest first, without payloads."""
+        self.journal.submit(self._list, done)
+
+    def letters(self, letters: Iterable[int], done: Done[list[StoredRun]]) -> None:
+        """Read these dead letters with their payloads, to send them to another agent. They are not removed."""
+        wanted = list(letters)
+        self.journal.submit(lambda connection: self._letters.read(connection, wanted), done)
+
+    def replay(self, letters: Iterable[int], done: Done[list[StoredRun]] | None = None) -> None:
+        """Return dead letters to the inbox, with no attempts counted. ``done`` gets the restored messages.
+
+        Those of ``withhold`` stay, since they belong into the outbox.
+        """
+        wanted = list(letters)
+        self.journal.submit(lambda connection: self._replay(connection, wanted), done)
+
+    def purge(self, letters: Iterable[int] | None, done: Done[int] | None = None) -> None:
+        """Delete these dead letters, or all for None. ``done`` gets the number of deleted ones."""
+        if letters is None:  # emptying a table does not rewrite its pages
+            self.journal.submit(lambda connection: self._letters.purge(connection, None), done)
+        else:
+            self.journal.remove(self._letters.purge, list(letters), done)
+
+    def load_now(self) -> list[StoredRun]:
+        """Load all messages without payloads, each stream in the order of its numbers. Blocks."""
+        return self.journal.run(self._load)
+
+    def _load(self, connection: sqlite3.Connection) -> list[StoredRun]:
+        attempts = self._attempts(connection)
+        runs = self._table.load(connection)
+        for run in runs:
+            run.journal_id = self._journal_id_of(run.row)
+            if attempts:
+                rows = {number: run.row_of(number) for number in range(run.first, run.last + 1)}
+                run.attempts = {number: attempts.pop(row) for number, row in rows.items() if row in attempts}
+            if run.earlier_attempts:
+                run.attempts.setdefault(run.first, run.earlier_attempts)
+        _FORGET_ATTEMPTS.run(connection, [(row,) for row in attempts])  # of messages that were set aside
+        return runs
+
+    def _journal_id_of(self, row: int) -> bytes:
+        key = self._table.streams.key_of(row >> NUMBER_BITS)
+        return b"" if key is None else bytes(_INBOX_KEY.unpack(key)[0])
+
+    def _attempts(self, connection: sqlite3.Connection) -> dict[int, int]:
+        found = {}
+        for row, count, checksum in connection.execute("SELECT row, attempts, checksum FROM attempts").fetchall():
+            if isinstance(count, int) and _attempts_checksum(row, count) == checksum:
+                found[row] = count
+            else:
+                connection.execute("DELETE FROM attempts WHERE row = ?", (row,))
+                detail = f"the count of attempts in row {row} of inbox was damaged, and begins again"
+                self.journal.report_loss(JournalLoss("corrupt_attempts", detail))
+        return found
+
+    def _shorten(self, connection: sqlite3.Connection, row: int, first: int) -> None:
+        """Keep the messages of a run from number ``first`` on."""
+        run = self._table.undamaged_run(connection, row)
+        if run is not None and run.first < first:
+            run.drop_before(first)
+            self._table.replace(connection, run)
+
+    def _move_to_dead_letters(self, connection: sqlite3.Connection, letter: NewDeadLetter) -> None:
+        """Make messages dead letters. All earlier messages of their run have ended."""
+        row, first, failure, more = letter
+        run = self._table.undamaged_run(connection, row)
+        if run is None or first < run.first:
+            return  # it was damaged, or is a dead letter already
+        # Its sender gives it up now, so a later replay need not ask the sender.
+        run.earlier_attempts, run.is_suspect, ids = 0, False, run.ids()
+        if first + more == run.last:
+            self._table.delete(connection, [row])
+        else:
+            self._shorten(connection, row, first + more + 1)
+        for number in range(first, first + more + 1):
+            alone = seal(row >> NUMBER_BITS, replace(part_of(run, number, ids[number - run.first]), is_shared=False))
+            connection.execute("DELETE FROM attempts WHERE row = ?", (run.row_of(number),))
+            self._letters.add(connection, *alone, failure)
+
+    def _list(self, connection: sqlite3.Connection) -> list[DeadLetter]:
+        return [
+            DeadLetter(letter, self._entry(run, failure.attempts), failure.error, failure.failed_ms)
+            for letter, run, failure in self._letters.all(connection)
+        ]
+
+    def _replay(self, connection: sqlite3.Connection, letters: list[int]) -> list[StoredRun]:
+        letters = [letter for letter in letters if not self._letters.is_withheld(connection, letter)]
+        rows = [row for row in (self._letters.take(connection, letter) for letter in letters) if row is not None]
+        runs = [self._table.put_back(connection, row) for row in rows]
+        for run in runs:
+            run.journal_id = self._journal_id_of(run.row)
+        return runs
+
+    def _entry(self, run: StoredRun, attempts: int) -> InboxEntry:
+        return InboxEntry(
+            run.row,
+            self._journal_id_of(run.row),
+            run.to_agent,
+            run.priority,
+            run.first,
+            run.senders[0],
+            run.sender_node,
+            run.message_type,
+            run.message_id,
+            run.expires_ms,
+            run.timestamp_ms,
+            run.payload_bytes,
+            attempts,
+        )
+
+
+_FORGET_ATTEMPTS: Final = BulkStatement("DELETE FROM attempts WHERE row IN (", "?", ")")
+
+
+def _attempts_checksum(row: int, attempts: int) -> int:
+    return crc32(b"%d %d" % (row, attempts))
+
+
+# -- the epochs of streams ---------------------------------------------------------------------------------------------
+
+
+class EpochTable:
+    """The ``Epochs`` of a table's streams: a row of ``meta`` for each. Creating this blocks, as it reads them."""
+
+    def __init__(self, journal: MessageJournal, table: str) -> None:
+        self._journal = journal
+        self._prefix = f"epochs:{table}:"
+        self._epochs = journal.run(self._load)
+        self._unsaved: dict[bytes, None] = {}
+        self._to_write: dict[bytes, None] = {}  # those of them whose streams are in the next call of ``store``
+
+    def _load(self, connection: sqlite3.Connection) -> dict[bytes, Epochs]:
+        found = {}
+        query = "SELECT name, value, checksum FROM meta WHERE name GLOB ?"
+        for name, value, checksum in connection.execute(query, (f"{self._prefix}*",)).fetchall():
+            if isinstance(name, bytes) and isinstance(value, bytes) and crc32(name + value) == checksum:
+                found[bytes.fromhex(name.decode().removeprefix(self._prefix))] = Epochs(_epochs_decoder.decode(value))
+            else:
+                connection.execute("DELETE FROM meta WHERE name = CAST(? AS TEXT)", (name,))  # it was read as bytes
+                detail = "the epochs of a stream were damaged, and begin again"
+                self._journal.report_loss(JournalLoss("repaired_stream", detail))
+        return found
+
+    def of(self, key: bytes) -> Epochs:
+        return self._epochs.get(key) or Epochs()
+
+    def note(self, key: bytes, run: StoredRun, after: int) -> None:
+        """Note the epoch of a run that follows the number ``after``. Call ``store`` for the run next."""
+        epochs = self.of(key)
+        if epochs.note(run.epoch, after, run.oldest):
+            self._epochs[key], self._unsaved[key] = epochs, None
+        if key in self._unsaved:
+            self._to_write[key] = None
+
+    def store(self, sink: Sink, rows: Sequence[Row], done: Done[None] | None) -> None:
+        """Store rows, and in the same transaction the epochs that have changed with them."""
+        if rows and not self._to_write:
+            self._journal.store(sink, rows, done)
+            return
+        written = {key: list(self._epochs[key].begun) for key in self._to_write}
+        self._to_write.clear()
+
+        def write(connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
+            sink(connection, rows)
+            for key, begun in written.items():
+                name, value = f"{self._prefix}{key.hex()}", msgpack.encode(begun)
+                row = name, value, crc32(name.encode() + value)
+                connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?, ?)", row)
+
+        def finish(_: None, error: Exception | None) -> None:
+            for key, begun in written.items():
+                if error is None and begun == self._epochs[key].begun:
+                    self._unsaved.pop(key, None)
+            if done is not None:
+                done(None, error)
+
+        self._journal.store(write, rows, finish)  # not ``submit``, which may use up the reserve
+
+
+_epochs_decoder: Final = msgpack.Decoder(list[tuple[int, int]])
+
+
+# -- members of groups, who get missed messages when they return -------------------------------------------------------
+
+
+class Membership(Struct, array_like=True, frozen=True):
+    """An agent's membership in a group."""
+
+    agent_id: int
+    seen_ms: int  # when it was last there, in ms since the epoch
+    is_lasting: bool = True  # its program has chosen its id, so that it returns with the same one
+
+
+class MemberTable:
+    """The members of the groups to which this node publishes durably: a row of ``meta`` for each group and queue."""
+
+    def __init__(self, journal: MessageJournal) -> None:
+        self._journal = journal
+
+    def load_now(self) -> dict[tuple[str, str], dict[int, Membership]]:
+        """Load all members, by group or pattern, and queue or "". Blocks. A damaged row is reported and deleted."""
+        return self._journal.run(self._load)
+
+    def _load(self, connection: sqlite3.Connection) -> dict[tuple[str, str], dict[int, Membership]]:
+        found = {}
+        query = "SELECT name, value, checksum FROM meta WHERE name GLOB ?"
+        for name, value, checksum in connection.execute(query, (f"{_MEMBERS}*",)).fetchall():
+            if isinstance(value, bytes) and crc32(name + value) == checksum:
+                group, queue = name.decode().removeprefix(_MEMBERS).split(_MARKS)
+                found[group, queue] = {member.agent_id: member for member in _members_decoder.decode(value)}
+            else:
+                connection.execute("DELETE FROM meta WHERE name = CAST(? AS TEXT)", (name,))  # it was read as bytes
+                detail = f"the stored members of {name!r} were damaged, and are asked for again"
+                self._journal.report_loss(JournalLoss("corrupt_members", detail))
+        return found
+
+    def store(self, group: str, queue: str, members: Iterable[Membership]) -> None:
+        """Replace the stored members of a group and queue."""
+        name, value = f"{_MEMBERS}{group}{_MARKS}{queue}", msgpack.encode(list(members))
+        row = name, value, crc32(name.encode() + value)
+        self._journal.submit(lambda connection: connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?, ?)", row))
+
+
+_MEMBERS: Final = "members:"
+_members_decoder: Final = msgpack.Decoder(list[Membership])
+
+
+# -- dead letters: messages that no handler could handle, kept with the reason for later inspection --------------------
+
+MAX_ERROR_CHARACTERS: Final = 4096  # the same as for a handler's error on the wire
+
+_FAILURE: Final = struct.Struct("<QQqI")
+
+
+class FailedAttempts(NamedTuple):
+    """The reason why a message is a dead letter. ``failed_ms`` is in ms since the epoch."""
+
+    error: str
+    failed_ms: int
+    attempts: int
+
+
+class NewDeadLetter(NamedTuple):
+    """A message that is about to become a dead letter, by its run's row and its number."""
+
+    row: int
+    number: int
+    failure: FailedAttempts
+    more: int = 0  # the messages behind it that become dead letters too
+
+
+class DeadLetterTable:
+    """The table of dead letters. Its methods are called in tasks of the journal's thread."""
+
+    def __init__(self, journal: MessageJournal, limit: int = MAX_DEAD_LETTERS) -> None:
+        self.journal = journal
+        self._limit = limit
+        self._last = 0
+        self._taken: tuple[int, int] | None = None  # the number of letters and their bytes; None if not known
+
+    def begin(self, connection: sqlite3.Connection) -> None:
+        """Read the last number, so that none is used twice while the journal is open. Call this first."""
+        ((self._last,),) = connection.execute("SELECT coalesce(max(letter), 0) FROM dead_letters").fetchall()
+
+    def add(
+        self, connection: sqlite3.Connection, row: int, head: bytes, payload: bytes, failure: FailedAttempts
+    ) -> int:
+        """Store a message with its row in the inbox. Returns its number. Beyond the limit, the oldest is deleted.
+
+        A message without attempts was refused. It is dropped if there is no room, and 0 is returned: whoever may not
+        send must neither fill the disk, nor push out other letters.
+        """
+        if failure.attempts:
+            self._taken = None
+        elif not self._has_room(connection, len(payload)):
+            detail = "there is no room for more dead letters, so refused messages are lost: replay or purge some"
+            self.journal.report_loss(JournalLoss("dead_letter_dropped", detail))
+            return 0
+        self._last += 1
+        sealed = _seal_failure(self._last, row, failure)
+        connection.execute("INSERT INTO dead_letters VALUES (?, ?, ?, ?, ?)", (self._last, row, head, payload, sealed))
+        if not failure.attempts:
+            return self._last
+        dropped = connection.execute(
+            "DELETE FROM dead_letters WHERE letter <= "
+            "(SELECT letter FROM dead_letters ORDER BY letter DESC LIMIT 1 OFFSET ?)",
+            (self._limit,),
+        ).rowcount
+        if dropped:
+            detail = f"more than {self._limit:,} dead letters: the oldest were deleted; replay or purge them"
+            self.journal.report_loss(JournalLoss("dead_letter_dropped", detail, dropped))
+        return self._last
+
+    def _has_room(self, connection: sqlite3.Connection, size: int) -> bool:
+        query = "SELECT count(*), coalesce(sum(length(payload)), 0) FROM dead_letters"
+        count, taken = self._taken or connection.execute(query).fetchone()
+        has_room: bool = count < self._limit and taken + size <= MAX_REFUSED_BYTES
+        self._taken = (count + 1, taken + size) if has_room else (count, taken)
+        return has_room
+
+    def is_withheld(self, connection: sqlite3.Connection, letter: int) -> bool:
+        """Whether a letter is from ``InboxTable.withhold``."""
+        found = connection.execute("SELECT row, head FROM dead_letters WHERE letter = ?", (letter,)).fetchone()
+        return found is not None and (run := open_head(*found)) is not None and bool(run.node)
+
+    def all(self, connection: sqlite3.Connection) -> list[tuple[int, StoredRun, FailedAttempts]]:
+        """(letter, message, failure) of each, oldest first, without payloads. Damaged ones are set aside."""
+        found = []
+        query = "SELECT letter, row, head, failure FROM dead_letters ORDER BY letter"
+        for letter, row, head, failure in connection.execute(query).fetchall():
+            opened, why = open_head(row, head), _open_failure(letter, row, failure)
+            if opened is None or why is None:
+                self._set_aside(connection, letter)
+            else:
+                found.append((letter, opened, why))
+        return found
+
+    def read(self, connection: sqlite3.Connection, letters: Iterable[int]) -> list[StoredRun]:
+        """The messages of these letters with their payloads. Missing and damaged ones are left out."""
+        query = "SELECT row, head, payload FROM dead_letters WHERE letter = ?"
+        found = [connection.execute(query, (letter,)).fetchone() for letter in letters]
+        return [run for row in found if row is not None and (run := open_row(*row)) is not None]
+
+    def take(self, connection: sqlite3.Connection, letter: int) -> tuple[int, bytes, bytes] | None:
+        """Remove a letter. Returns its original row, or None if the letter is missing or damaged."""
+        query, self._taken = "SELECT row, head, payload, failure FROM dead_letters WHERE letter = ?", None
+        for row, head, payload, failure in connection.execute(query, (letter,)).fetchall():
+            if open_row(row, head, payload) is None or _open_failure(letter, row, failure) is None:
+                self._set_aside(connection, letter)
+                return None
+            connection.execute("DELETE FROM dead_letters WHERE letter = ?", (letter,))
+            return row, head, payload
+        return None
+
+    def purge(self, connection: sqlite3.Connection, letters: Iterable[int] | None) -> int:
+        """Delete these letters, or all for None. Returns the number of deleted ones."""
+        self._taken = None
+        if letters is None:
+            return connection.execute("DELETE FROM dead_letters").rowcount
+        doomed = ((letter,) for letter in letters)
+        return max(0, connection.executemany("DELETE FROM dead_letters WHERE letter = ?", doomed).rowcount)
+
+    def _set_aside(self, connection: sqlite3.Connection, letter: int) -> None:
+        query = "SELECT row, head, payload FROM dead_letters WHERE letter = ?"
+        for row, head, payload in connection.execute(query, (letter,)).fetchall():
+            self.journal.report_loss(keep_damaged(connection, "dead_letters", row, head, payload))
+        connection.execute("DELETE FROM dead_letters WHERE letter = ?", (letter,))
+
+
+def _seal_failure(letter: int, row: int, failure: FailedAttempts) -> bytes:
+    text = failure.error[:MAX_ERROR_CHARACTERS].encode(errors="replace")
+    body = _FAILURE.pack(letter, row, failure.failed_ms, failure.attempts) + text
+    return body + crc32(body).to_bytes(_CHECKSUM_BYTES, "little")
+
+
+def _open_failure(letter: int, row: object, sealed: object) -> FailedAttempts | None:
+    if not isinstance(sealed, bytes) or len(sealed) < _FAILURE.size + _CHECKSUM_BYTES:
+        return None
+    body = sealed[:-_CHECKSUM_BYTES]
+    if crc32(body) != int.from_bytes(sealed[-_CHECKSUM_BYTES:], "little"):
+        return None
+    own_letter, own_row, failed_ms, attempts = _FAILURE.unpack_from(body)
+    if (own_letter, own_row) != (letter, row):
+        return None
+    return FailedAttempts(body[_FAILURE.size :].decode(), failed_ms, attempts)
+
+
+# -- rows of messages, the same in the outbox and the inbox. They are checked at each read. ----------------------------
+
+
+class MessageTable:
+    """The outbox or the inbox, with its streams. Its methods are called in tasks of the journal's thread."""
+
+    def __init__(self, journal: MessageJournal, table: str) -> None:
+        self.streams = SequenceNumbers(f"{table}_streams")
+        self.journal = journal
+        self._table = table
+        self._insert = f"INSERT INTO {table} VALUES (?, ?, ?)"  # noqa: S608  # one of two names, here and below
+        self._inserts = BulkStatement(f"INSERT INTO {table} VALUES ", "(?, ?, ?)")  # noqa: S608  # as above
+        self._update = f"UPDATE {table} SET head = ?, payload = ? WHERE row = ?"  # noqa: S608  # as above
+        self._heads = f"SELECT row, head FROM {table} ORDER BY row"  # noqa: S608  # as above
+        self._one = f"SELECT head, payload FROM {table} WHERE row = ?"  # noqa: S608  # as above
+        self._deletes = BulkStatement(f"DELETE FROM {table} WHERE row IN (", "?", ")")  # noqa: S608  # as above
+
+    def insert(self, connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
+        """Store rows, and the last numbers of their streams."""
+        self._inserts.run(connection, rows)
+        self.streams.write(connection, rows)
+
+    def insert_next(self, connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
+        """Like ``insert``, if each row ``follows`` the last number of its stream. Raises ``JournalError`` otherwise.
+
+        If a transaction fails, later messages in the queue must not be stored. Otherwise the stream's last number would
+        be beyond the missing messages, which would be dropped as duplicates when they are sent again.
+        """
+        lasts: dict[int, int] = {}
+        for row, head, _ in rows:
+            stream, follows = row >> NUMBER_BITS, int.from_bytes(head[_FOLLOWS], "little")
+            last = lasts.get(stream)
+            if last is None:
+                last = self.streams.last(connection, stream)
+            if follows not in (last, UNCHECKED):
+                raise JournalError(f"number {follows} of a stream could not be stored, so nothing after it is")
+            lasts[stream] = row & MAX_NUMBER
+        self.insert(connection, rows)
+
+    def load(self, connection: sqlite3.Connection) -> list[StoredRun]:
+        """Load all rows without payloads, by stream and number. Damaged rows are set aside."""
+        found = [(row, open_head(row, head)) for row, head in connection.execute(self._heads)]
+        for row, run in found:
+            if run is None:
+                self.set_aside(connection, row)
+        return [run for _, run in found if run is not None]
+
+    def payloads(self, connection: sqlite3.Connection, rows: Iterable[int]) -> dict[int, list[bytes]]:
+        """Read the payloads of these rows. Missing rows are left out, damaged ones are set aside."""
+        found = [self.undamaged_run(connection, row) for row in rows]
+        return {run.row: run.payloads for run in found if run is not None and run.payloads is not None}
+
+    def undamaged_run(self, connection: sqlite3.Connection, row: int) -> StoredRun | None:
+        """Read a row. Returns None if it is missing, or was damaged and is now set aside."""
+        for head, payload in connection.execute(self._one, (row,)).fetchall():
+            if (run := open_row(row, head, payload)) is not None:
+                return run
+            self.set_aside(connection, row)
+        return None
+
+    def replace(self, connection: sqlite3.Connection, run: StoredRun) -> None:
+        """Store a run again that has become shorter."""
+        row, head, payload = seal(run.row >> NUMBER_BITS, run)
+        connection.execute(self._update, (head, payload, row))
+
+    def put_back(self, connection: sqlite3.Connection, sealed: Row) -> StoredRun:
+        """Store a row that was taken from this table before."""
+        connection.execute(self._insert, sealed)
+        run = open_head(sealed[0], sealed[1])
+        check(run is not None, "a row that was checked when it was taken")
+        return cast("StoredRun", run)
+
+    def delete(self, connection: sqlite3.Connection, rows: Iterable[int]) -> int:
+        """Delete rows. Returns the number of deleted ones."""
+        return self._deletes.run(connection, [(row,) for row in rows])
+
+    def set_aside(self, connection: sqlite3.Connection, row: int) -> None:
+        """Move a row that fails its checksum to the table `damaged`."""
+        for head, payload in connection.execute(self._one, (row,)).fetchall():
+            self.journal.report_loss(keep_damaged(connection, self._table, row, head, payload))
+        self.delete(connection, [row])
+
+
+# -- the last number of each stream ------------------------------------------------------------------------------------
+#
+# The last number outlives the messages of its stream: if a number were used twice, the receiver would drop the second
+# message as a duplicate. So the last numbers are stored in two tables, and each row has a checksum: a damaged row is
+# restored from the other table.
+
+_WRITE: Final = (
+    "INSERT INTO {} VALUES (?, ?, ?, ?) ON CONFLICT (stream) DO UPDATE "
+    "SET last = excluded.last, checksum = excluded.checksum WHERE excluded.last > last"
+)
+
+
+class SequenceNumbers:
+    """The last number of each stream in a table.
+
+    A stream has a ``key``, and its own number, which forms the upper bits of its rows' numbers.
+
+    ``stream_of`` is called by the thread that appends, ``write`` and ``read`` in tasks of the journal's thread.
+    """
+
+    def __init__(self, table: str) -> None:
+        check(table in STREAM_TABLES, "a table of streams that the schema has")
+        self._tables = (table, f"{table}_copy")
+        self._write = [_WRITE.format(name) for name in self._tables]
+        self._streams: dict[bytes, int] = {}
+        self._keys: dict[int, bytes] = {}
+        self._next = 1
+        self.repaired = 0
+
+    def read(self, connection: sqlite3.Connection) -> dict[bytes, int]:
+        """Read the last number of each stream, by key. Raises ``Unreadable`` if both copies of one are damaged."""
+        copies = [self._read_copy(connection, table) for table in self._tables]
+        lasts: dict[bytes, int] = {}
+        for stream in sorted(copies[0].keys() | copies[1].keys()):
+            found = [copy.get(stream) for copy in copies]
+            best = max((one for one in found if one is not None), key=lambda one: one[1], default=None)
+            if best is None:
+                raise Unreadable(f"both copies of the last number of stream {stream} are damaged ({self._tables[0]})")
+            if found[0] != found[1]:
+                self.repaired += 1
+                self._put(connection, stream, *best)
+            self._enter(best[0], stream)
+            lasts[best[0]] = best[1]
+        return lasts
+
+    def stream_of(self, key: bytes) -> int:
+        """The stream's number. A new stream gets one now. Raises ``JournalError`` if there are too many streams."""
+        stream = self._streams.get(key)
+        if stream is None:
+            stream = self._next
+            if stream > MAX_STREAMS:
+                raise JournalError(
+                    f"the journal has had {MAX_STREAMS:,} streams (an agent and a priority each): move it away once it "
+                    "is empty, and a new one is made"
+                )
+            self._enter(key, stream)
+        return stream
+
+    def known(self, key: bytes) -> int | None:
+        """The stream's number, or None if nothing was ever stored for it."""
+        return self._streams.get(key)
+
+    def key_of(self, stream: int) -> bytes | None:
+        return self._keys.get(stream)
+
+    def last(self, connection: sqlite3.Connection, stream: int) -> int:
+        """The last number stored of a stream, or 0, as seen by this transaction."""
+        query = f"SELECT last FROM {self._tables[0]} WHERE stream = ?"  # noqa: S608  # a name of the schema's
+        found = connection.execute(query, (stream,)).fetchone()
+        return 0 if found is None else int(found[0])
+
+    def write(self, connection: sqlite3.Connection, rows: Iterable[Row]) -> None:
+        """Store the last number of each stream in ``rows``. Within a stream, numbers must ascend."""
+        lasts = {row >> NUMBER_BITS: row & MAX_NUMBER for row, _, _ in rows}
+        values = [(stream, self._keys[stream], last) for stream, last in lasts.items()]
+        sealed = [(*value, _stream_checksum(*value)) for value in values]
+        for statement in self._write:
+            connection.executemany(statement, sealed)
+
+    def _enter(self, key: bytes, stream: int) -> None:
+        self._streams[key] = stream
+        self._keys[stream] = key
+        self._next = max(self._next, stream + 1)
+
+    def _put(self, connection: sqlite3.Connection, stream: int, key: bytes, last: int) -> None:
+        for table in self._tables:
+            statement = f"INSERT OR REPLACE INTO {table} VALUES (?, ?, ?, ?)"  # noqa: S608  # a name of the schema's
+            connection.execute(statement, (stream, key, last, _stream_checksum(stream, key, last)))
+
+    @staticmethod
+    def _read_copy(connection: sqlite3.Connection, table: str) -> dict[int, tuple[bytes, int] | None]:
+        """The key and the last number of each stream, or None if its checksum is wrong."""
+        found: dict[int, tuple[bytes, int] | None] = {}
+        query = f"SELECT stream, key, last, checksum FROM {table}"  # noqa: S608  # a name of the schema's
+        for stream, key, last, checksum in connection.execute(query):
+            is_undamaged = (
+                isinstance(key, bytes) and isinstance(last, int) and _stream_checksum(stream, key, last) == checksum
+            )
+            found[stream] = (key, last) if is_undamaged else None
+        return found
+
+
+def _stream_checksum(stream: int, key: bytes, last: int) -> int:
+    return crc32(b"%d %d " % (stream, last) + key)
+
+
+# -- rows as they are in the file: (row, head, payload) ----------------------------------------------------------------
+#
+# SQLite does not check the contents of its pages, so each row has checksums. The head has all fields of a run, and the
+# payload's length and CRC-32. The head's own CRC-32 also covers the row's number, and so detects a row in the wrong
+# place. A run can be checked without reading its payload. (The fields have no columns of their own: the checksum needs
+# them packed anyway, and SQLite binds three values faster than twelve.)
+#
+# A row's number has the stream in its upper bits and the number of its last message in the lower ones. So the rows of
+# a stream are adjacent and in order, and need no index. A run keeps its row when its first messages have ended.
+#
+# The payload of a single message is stored as it was sent. Several payloads are stored as a MessagePack array: then the
+# byte of the message type includes ``SEVERAL``, and four bytes with their number precede the texts. If that byte also
+# includes ``MIXED``, the agents that sent them follow, with eight bytes each. Files of version 1 have only rows of one
+# message.
+#
+# From version 3 on, the last text of a head may continue after a NUL: with ``SHARED`` if the sender keeps the messages
+# too, and with the group to which they were published. If the type includes ``TRACED``, the head ends with the headers
+# of a trace, and four bytes with their length.
+#
+# From version 4 on, if the type includes ``EXTENDED``, the head ends with a MessagePack array of the fields from
+# ``epoch`` on, and four bytes with its length. A count of -1 in the table ``attempts`` marks a message that has ended.
+
+_FIELDS: Final = struct.Struct("<QQQQqqBBIIB")
+_FOLLOWS: Final = slice(24, 32)  # the bytes of ``follows`` in a head
+_COUNT: Final = struct.Struct("<I")
+SEVERAL, MIXED, TRACED, EXTENDED = 0x80, 0x40, 0x20, 0x10
+_MARKS: Final = "\0"
+SHARED: Final = "\1"
+_payloads_decoder: Final = msgpack.Decoder(list[bytes])
+_trace_decoder: Final = msgpack.Decoder(dict[str, str])
+_extension_decoder: Final = msgpack.Decoder(tuple[int, str, str, str, int, bool])
+_NO_EXTENSION: Final[tuple[int, str, str, str, int, bool]] = (UNKNOWN, "", "", "", 0, False)
+
+
+def number_of(row: int) -> int:
+    return row & MAX_NUMBER
+
+
+def part_of(run: StoredRun, number: int, message_id: str = "") -> StoredRun:
+    """One message of a run as a run by itself. The run must have its payloads."""
+    at = number - run.first
+    payload = (run.payloads or [])[at]
+    return replace(
+        run,
+        first=number,
+        last=number,
+        senders=[run.senders[at]],
+        message_id=message_id or run.ids()[at],
+        payloads=[payload],
+        payload_bytes=len(payload),
+        attempts={},
+    )
+
+
+def seal(stream: int, run: StoredRun) -> Row:
+    """Build a row with its checksums, and set ``run.row`` to its number.
+
+    Raises ``struct.error`` if a number is out of range.
+    """
+    check(0 < run.first <= run.last <= MAX_NUMBER, "a number from 1 to 2^43 - 1")
+    row = run.row = stream << NUMBER_BITS | run.last
+    payloads, senders, kind = run.payloads or [], run.senders, run.message_type
+    payload, several = payloads[0], b""
+    if len(payloads) > 1:
+        kind |= SEVERAL
+        payload, several = msgpack.encode(payloads), _COUNT.pack(len(payloads))
+        if senders.count(senders[0]) != len(senders):
+            kind |= MIXED
+            several += struct.pack(f"<{len(senders)}Q", *senders)
+    name, text, trace = run.message_id.encode(), run.second_text, b""
+    if run.group or run.is_shared:
+        text = f"{text}{_MARKS}{SHARED if run.is_shared else ''}{run.group}"
+    if run.trace is not None:
+        kind |= TRACED
+        trace = msgpack.encode(run.trace)
+        trace += _COUNT.pack(len(trace))
+    fields, extension = (run.epoch, run.wanted, run.node, run.origin, run.earlier_attempts, run.is_suspect), b""
+    if fields != _NO_EXTENSION:
+        kind |= EXTENDED
+        extension = msgpack.encode(fields)
+        extension += _COUNT.pack(len(extension))
+    body = _FIELDS.pack(
+        row,
+        run.to_agent,
+        senders[0],
+        run.follows,
+        run.expires_ms,
+        run.timestamp_ms,
+        run.priority,
+        kind,
+        crc32(payload),
+        len(payload),
+        len(name),
+    )
+    body = b"".join((body, several, name, text.encode(), trace, extension))
+    return row, body + crc32(body).to_bytes(_CHECKSUM_BYTES, "little"), payload
+
+
+def open_head(row: int, head: object) -> StoredRun | None:
+    """The run of a head, without payloads; None if its checksum is wrong. ``head`` may be any value from the file."""
+    if not isinstance(head, bytes) or len(head) < _FIELDS.size + _CHECKSUM_BYTES:
+        return None
+    body = head[:-_CHECKSUM_BYTES]
+    if crc32(body) != int.from_bytes(head[-_CHECKSUM_BYTES:], "little"):
+        return None
+    own, to_agent, from_agent, follows, expires_ms, sent_ms, priority, kind, checksum, size, length = (
+        _FIELDS.unpack_from(body)
+    )
+    if own != row:
+        return None
+    at, count = _FIELDS.size, 1
+    if kind & SEVERAL:
+        (count,) = _COUNT.unpack_from(body, at)
+        at += _COUNT.size
+    senders = [from_agent] * count
+    if kind & MIXED:
+        senders = list(struct.unpack_from(f"<{count}Q", body, at))
+        at += 8 * count
+    trace, extension = None, _NO_EXTENSION
+    if kind & EXTENDED:
+        body, tail = _split_tail(body)
+        extension = _extension_decoder.decode(tail)
+    if kind & TRACED:
+        body, tail = _split_tail(body)
+        trace = _trace_decoder.decode(tail)
+    epoch, wanted, node, origin, earlier_attempts, is_suspect = extension
+    last = number_of(row)
+    second_text, _, marks = body[at + length :].decode().partition(_MARKS)
+    return StoredRun(
+        to_agent,
+        priority,
+        last - count + 1,
+        last,
+        senders,
+        kind & ~(SEVERAL | MIXED | TRACED | EXTENDED),
+        body[at : at + length].decode(),
+        sent_ms,
+        expires_ms,
+        None,
+        size,
+        second_text,
+        follows=follows,
+        row=row,
+        group=marks.removeprefix(SHARED),
+        is_shared=marks.startswith(SHARED),
+        payload_checksum=checksum,
+        trace=trace,
+        epoch=epoch,
+        wanted=wanted,
+        node=node,
+        origin=origin,
+        earlier_attempts=earlier_attempts,
+        is_suspect=is_suspect,
+    )
+
+
+def _split_tail(body: bytes) -> tuple[bytes, bytes]:
+    """Split off the last part of a head, which is followed by its length."""
+    end = len(body) - _COUNT.size
+    begin = end - _COUNT.unpack_from(body, end)[0]
+    return body[:begin], body[begin:end]
+
+
+def open_row(row: int, head: object, payload: object) -> StoredRun | None:
+    """Like ``open_head``, but with the payloads, which are checked too."""
+    run = open_head(row, head)
+    if run is None or not isinstance(payload, bytes):
+        return None
+    if len(payload) != run.payload_bytes or crc32(payload) != run.payload_checksum:
+        return None
+    run.payloads = [payload] if run.first == run.last else _payloads_decoder.decode(payload)
+    return run
+
+
+# -- the file ----------------------------------------------------------------------------------------------------------
+
+_ROWS: Final = "(row INTEGER PRIMARY KEY, head BLOB NOT NULL, payload BLOB NOT NULL)"
+_STREAMS: Final = "(stream INTEGER PRIMARY KEY, key BLOB NOT NULL, last INTEGER NOT NULL, checksum INTEGER NOT NULL)"
+_LETTERS: Final = (
+    "(letter INTEGER PRIMARY KEY, row INTEGER NOT NULL, head BLOB NOT NULL, payload BLOB NOT NULL, "
+    "failure BLOB NOT NULL)"
+)
+_TABLES: Final = (
+    META_TABLE,
+    f"CREATE TABLE outbox {_ROWS}",
+    f"CREATE TABLE inbox {_ROWS}",
+    *(f"CREATE TABLE {table}{copy} {_STREAMS}" for table in STREAM_TABLES for copy in ("", "_copy")),
+    # Not a column of the inbox: counting an attempt must not write a payload of 1 MiB again.
+    "CREATE TABLE attempts (row INTEGER PRIMARY KEY, attempts INTEGER NOT NULL, checksum INTEGER NOT NULL)",
+    f"CREATE TABLE dead_letters {_LETTERS}",
+    "CREATE TABLE damaged (id INTEGER PRIMARY KEY, origin TEXT NOT NULL, row, head, payload)",
+)
+
+
+def _repair_streams(connection: sqlite3.Connection) -> list[JournalLoss]:
+    """Check the numbers of streams when the file is opened. Messages are checked whenever they are read."""
+    repaired = 0
+    for table in STREAM_TABLES:
+        streams = SequenceNumbers(table)
+        streams.read(connection)
+        repaired += streams.repaired
+    detail = "one of two copies of a stream's last number was damaged"
+    return [JournalLoss("repaired_stream", detail, repaired)] if repaired else []
+
+
+MESSAGES_FILE: Final = Schema("a journal of messages", _TABLES, _repair_streams, version=4, oldest=1)
+
+
+class MessageStorage(Protocol):
+    """A node's storage for durable messages. Its ``str`` is shown to the user."""
+
+    def exists(self) -> bool:
+        """Whether the journal was ever created."""
+
+    def open(self, call: Callable[..., object], on_loss: Callable[[JournalLoss], None]) -> MessageJournal:
+        """Open the journal, or create it. ``call`` runs callbacks on the event loop's thread.
+
+        Blocks. Raises ``JournalError``.
+        """
+
+
+class MessageFile:
+    """A ``MessageStorage`` in a file."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def __str__(self) -> str:
+        return str(self._path)
+
+    def exists(self) -> bool:
+        return self._path.exists()
+
+    def open(self, call: Callable[..., object], on_loss: Callable[[JournalLoss], None]) -> MessageJournal:
+        return Journal(self._path, MESSAGES_FILE, call=call, on_loss=on_loss)

@@ -1,0 +1,158 @@
+"""``AgentNetwork.why``: asks the nodes that a message's id names about the message, and explains its fate."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from zmesh.base.limits import MESSAGE_ID_BYTES
+from zmesh.base.model import MessageState, NodeStatus
+from zmesh.errors import NetworkError, UsageError
+from zmesh.messaging.durable.service import report_from_journal
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.status_reports import UNKNOWN, is_durable_id, parse_message_id
+from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.protocol.frames import MessageReport
+from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.validation import is_text
+from zmesh.registry.registry import Registry
+
+MAX_ASKED: Final = 100  # nodes, about a message whose id names none
+ANSWER_S: Final = 5.0
+
+_ADVICE: Final[dict[str, str]] = {
+    LossCause.PEER_LOST: "it may have been handled: send it again if that does no harm, or send with durable=True",
+    LossCause.UNKNOWN_AGENT: "see 'zmesh agents'; with durable=True it would have waited for the agent",
+    LossCause.EXPIRED: "give it a longer ttl, or find out why it had to wait",
+    LossCause.AGENT_CLOSED: "the agent was closed with messages in its mailbox: drain its node first",
+    LossCause.OVERFLOW: "the agent is too slow for what it is sent: raise its mailbox_limit, or use Overflow.BLOCK",
+    LossCause.HANDLER_ERROR: "the handler raised: its node's log has the traceback",
+    LossCause.DEAD_LETTER: (
+        "its handler failed each time: on its node's machine, 'zmesh dead-letters list' shows the error, and "
+        "'zmesh dead-letters replay N' tries it again"
+    ),
+    LossCause.DAMAGED: "the disk returned other data than was written: check the disk",
+    LossCause.TOPIC_GAP: "the subscriber was too slow or away for too long, or a policy forbade it the group",
+    LossCause.LAGGING_SUBSCRIBER: "the subscriber was too slow, or away for too long",
+    LossCause.SUPERSEDED: "that is what join_group(newest=True) asks for; the other members were not affected",
+    LossCause.TOO_LARGE: "upgrade the node, or give all nodes the same max_message_bytes",
+    LossCause.REFUSED: "'zmesh policy explain' says which line would allow it",
+}
+# If nodes report different states, the first of these counts.
+_RANKS: Final = (MessageState.HANDLED, MessageState.FAILED, MessageState.DELIVERED)
+
+
+class NodeAccount(msgspec.Struct, frozen=True, kw_only=True):
+    """One node's account of a message. ``state`` is a value of ``MessageState``, or "unknown"."""
+
+    node_id: str  # the node that reports this
+    state: str  # a value of ``MessageState``, or "unknown"
+    cause: str = ""  # a value of ``LossCause``, if it has failed
+    when_ms: int = 0  # by that node's clock; 0 if it does not know
+    detail: str = ""  # a sentence, or empty
+    trace_id: str = ""  # of the message's OpenTelemetry trace, if the node has recorded it
+
+
+class Explanation(msgspec.Struct, frozen=True, kw_only=True):
+    """What became of a message, by the accounts of the nodes. ``advice`` says what to do, if anything."""
+
+    message_id: str  # the id that was asked for
+    state: str  # a value of ``MessageState``, or "unknown"
+    cause: str  # a value of ``LossCause``, or empty
+    accounts: tuple[NodeAccount, ...]  # of the nodes that know of the message
+    trace_id: str = ""  # of the message's OpenTelemetry trace; empty if no node has recorded it
+
+    @property
+    def advice(self) -> str:
+        """What to do about a failure; empty if there is nothing to do."""
+        return _ADVICE.get(self.cause, "")
+
+    def __str__(self) -> str:
+        head = f"{self.state} ({self.cause})" if self.cause else self.state
+        known = [f"node {account.node_id}: {account.detail}" for account in self.accounts if account.detail]
+        trace = [f"trace {self.trace_id}"] if self.trace_id else []
+        return "; ".join([head, *known, *trace, *([self.advice] if self.advice else [])])
+
+
+async def explain(plane: DataPlane, registry: Registry, message_id: object) -> Explanation:
+    """Ask the nodes that may know of a message. Raises ``UsageError`` if the id is no message id."""
+    if not isinstance(message_id, str) or not is_text(message_id, 2 * MESSAGE_ID_BYTES):
+        raise UsageError(f"a message id is text of 1 to {2 * MESSAGE_ID_BYTES} bytes, not {message_id!r:.100}")
+    accounts = [await _own(plane, message_id)]
+
+    def outbox_to(node_id: str) -> Outbox:
+        return plane.links.link_to_incarnation(node_id, registry.incarnation_of(node_id))
+
+    others = _others(plane.runtime.node_id, registry, message_id)
+    accounts += await asyncio.gather(*(_asked(plane, outbox_to, node_id, message_id) for node_id in others))
+    return _judged(message_id, accounts)
+
+
+def _others(own: str, registry: Registry, message_id: str) -> list[str]:
+    """The nodes to ask: those that the id names, or all active ones if it names no known receiver."""
+    there = [node for node in registry.nodes() if node.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)]
+    active = [node.node_id for node in there]
+    identity = parse_message_id(message_id)
+    if identity is None or identity.receiver not in registry.names():
+        named = []  # the message went to a group, most likely
+    elif identity.sender != own and identity.sender not in active and own != identity.receiver:
+        named = [identity.receiver]
+    else:
+        named = [identity.sender, identity.receiver]
+    # Clients store nothing for other nodes, and most are about to leave.
+    keeping = [node.node_id for node in there if not node.is_client]
+    chosen = [node_id for node_id in active if node_id in named] if named else keeping[:MAX_ASKED]
+    return [node_id for node_id in chosen if node_id != own]
+
+
+async def _own(plane: DataPlane, message_id: str) -> NodeAccount:
+    return _of_node(plane.runtime.node_id, await plane.message_reports.find(message_id))
+
+
+async def _asked(plane: DataPlane, outbox_to: Callable[[str], Outbox], node_id: str, message_id: str) -> NodeAccount:
+    wait_s = plane.runtime.patient(ANSWER_S)
+    try:
+        async with asyncio.timeout(wait_s):
+            return _of_node(node_id, await plane.message_reports.ask(outbox_to(node_id), message_id))
+    except TimeoutError:
+        return NodeAccount(node_id=node_id, state=UNKNOWN, detail=f"did not answer within {wait_s:g} s")
+    except NetworkError as error:
+        return NodeAccount(node_id=node_id, state=UNKNOWN, detail=f"could not be asked: {error}")
+
+
+def why_in_journal(path: Path, node_id: str, message_id: str) -> NodeAccount | None:
+    """The account of a durable message in the journal of a stopped node; None if it has none. Blocks on the disk.
+
+    Raises ``JournalError``, also while the node runs: then use ``AgentNetwork.why``.
+    """
+    if not is_durable_id(message_id):
+        return None
+    report = report_from_journal(path, message_id)
+    return None if report is None else _of_node(node_id, report)
+
+
+def _of_node(node_id: str, report: MessageReport) -> NodeAccount:
+    _, state, cause, when_ms, detail, trace_id = msgspec.structs.astuple(report)
+    return NodeAccount(node_id=node_id, state=state, cause=cause, when_ms=when_ms, detail=detail, trace_id=trace_id)
+
+
+def _judged(message_id: str, accounts: Sequence[NodeAccount]) -> Explanation:
+    def rank(account: NodeAccount) -> int:
+        if account.cause == LossCause.PEER_LOST:
+            return len(_RANKS)  # the sender does not know what became of it; the receiver may
+        if account.cause == LossCause.DEAD_LETTER:
+            return -1  # it waits for the operator, whatever other nodes report
+        if account.state in _RANKS:
+            return _RANKS.index(MessageState(account.state))
+        return len(_RANKS) + (1 if account.state != UNKNOWN else 2)
+
+    best = min(accounts, key=rank)
+    known = [account for account in accounts if account.state != UNKNOWN] or accounts
+    trace_id = next((account.trace_id for account in accounts if account.trace_id), "")
+    return Explanation(
+        message_id=message_id, state=best.state, cause=best.cause, accounts=tuple(known), trace_id=trace_id
+    )

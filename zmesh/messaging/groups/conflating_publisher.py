@@ -1,0 +1,301 @@
+"""The publisher's side for members that want only the newest message (docs/spec/05-broadcast.md, section 11).
+
+Such a subscription has a ``Lane`` for each priority. A lane keeps the newest message of each subject, and sends a
+*round* of them when the subscriber has asked for one. So nobody waits for the subscriber, and a message that a newer
+one replaces has never left this node. ``viewers.py`` is the other side.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from zmesh.base.limits import FRAME_BYTES, INLINE_BYTES
+from zmesh.base.wildcards import PatternIndex
+from zmesh.errors import PeerLost
+from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.groups.local_members import HIGH, PublishedMessages, group_of, id_prefix_of, topic_of
+from zmesh.messaging.groups.unicast import NORMAL, Parcels
+from zmesh.messaging.links.link import LinkTable
+from zmesh.messaging.protocol.backpressure import PRIORITIES
+from zmesh.messaging.protocol.frames import encode, trace_of
+from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.protocol.topic_codec import MAX_IN_ROUND, NewestMessage, NewestRound, Subject, WantNewest
+from zmesh.messaging.protocol.topics import Record
+from zmesh.transport.interfaces import Outlet
+
+MAX_SUBJECTS: Final = 10_000  # that wait in a lane, or for an agent: as many as a group retains by default
+MAX_WAITING_BYTES: Final = 256 * 1024 * 1024  # the same in bytes: ten pictures in 4K. Lanes share their payloads
+MAX_SUBSCRIPTIONS: Final = 10_000  # a peer chooses how many it has
+MESSAGE_BYTES: Final = 32  # in a round, beside payload, group and key
+
+
+def subject_of(message: NewestMessage) -> Subject:
+    return message.group, message.from_agent, message.key
+
+
+def newest_of(group: str, frame: PublishedMessages) -> tuple[list[NewestMessage], list[tuple[int, int, int]]]:
+    """The last message of each subject in a frame, and the others as ranges: their agent, first number and count."""
+    messages: list[NewestMessage] = []
+    replaced: list[tuple[int, int, int]] = []
+    first = frame.first
+    for run in frame.runs:
+        last = {"": len(run.payloads) - 1} if run.keys is None else {key: at for at, key in enumerate(run.keys)}
+        begin = 0
+        for at in sorted(last.values()):
+            if at > begin:
+                replaced.append((run.from_agent, first + begin, at - begin))
+            key, begin = "" if run.keys is None else run.keys[at], at + 1
+            terms = first + at, frame.timestamp, run.payloads[at], False, trace_of(run)
+            messages.append(NewestMessage(group, run.from_agent, key, *terms))
+        first += len(run.payloads)
+    return messages, replaced
+
+
+class NewestMessages:
+    """The newest message of each subject. Subjects keep the place that their oldest replaced message had."""
+
+    __slots__ = ("by_subject", "size")
+
+    def __init__(self) -> None:
+        self.by_subject: dict[Subject, NewestMessage] = {}
+        self.size = 0
+
+    def put(self, message: NewestMessage) -> Iterator[tuple[NewestMessage, LossCause]]:
+        """Add a message. Yields those that are lost by that; a retained one is no loss."""
+        subject = subject_of(message)
+        before, self.by_subject[subject] = self.by_subject.get(subject), message
+        self.size += len(message.payload)
+        if before is not None:
+            self.size -= len(before.payload)
+            if not before.is_retained:
+                yield before, LossCause.SUPERSEDED
+        while len(self.by_subject) > MAX_SUBJECTS or (self.size > MAX_WAITING_BYTES and len(self.by_subject) > 1):
+            yield self.take(next(iter(self.by_subject))), LossCause.OVERFLOW
+
+    def take(self, subject: Subject) -> NewestMessage:
+        message = self.by_subject.pop(subject)
+        self.size -= len(message.payload)
+        return message
+
+
+def detail_of(cause: LossCause, whom: str) -> str:
+    if cause is LossCause.SUPERSEDED:
+        return f"{whom} wants only the newest message, and a newer one replaced this one"
+    return f"the newest messages of too many groups and keys waited for {whom}"
+
+
+class Lane:
+    """The messages of one priority that wait for one subscription of a node."""
+
+    __slots__ = ("asked", "is_sending", "is_wanted", "node_id", "not_from", "priority", "topic", "waiting")
+
+    def __init__(self, node_id: str, topic: bytes, priority: int) -> None:
+        self.node_id = node_id
+        self.topic = topic
+        self.priority = priority
+        self.not_from: int | None = None  # the only member, if it is on this node: it does not get its own messages
+        self.waiting = NewestMessages()
+        self.is_wanted = True  # the subscriber allows a round
+        self.asked: list[Subject] = []  # its question, which is not answered yet
+        self.is_sending = False  # a large message waits for the link
+
+    def take_round(self) -> tuple[list[NewestMessage], int]:
+        """Take a frame of small messages, or a large one. Also returns how many subjects of a question that covers."""
+        asked, self.asked = self.asked, []
+        waiting, size, covered = self.waiting, 0, 0
+        chosen: dict[Subject, None] = {}
+        for subject in asked or waiting.by_subject:
+            if (message := waiting.by_subject.get(subject)) is not None:
+                is_large = len(message.payload) > INLINE_BYTES
+                if chosen and (is_large or size >= FRAME_BYTES or len(chosen) >= MAX_IN_ROUND):
+                    break
+                chosen[subject] = None
+                size += FRAME_BYTES if is_large else _size_of(message)
+            covered += 1
+        self.is_wanted = self.is_wanted and bool(asked)
+        return [waiting.take(subject) for subject in chosen], covered if asked else 0
+
+
+def _size_of(message: NewestMessage) -> int:
+    texts = message.group, message.key, *(message.trace or {}).values()
+    return len(message.payload) + MESSAGE_BYTES + 4 * sum(map(len, texts))
+
+
+class NewestSubscribers:
+    """The subscriptions of all nodes, this one included, for the newest messages that this node publishes."""
+
+    def __init__(self, runtime: NodeRuntime, links: LinkTable, parcels: Parcels, outlet: Outlet) -> None:
+        self._outlet = outlet
+        self._runtime = runtime
+        self._links = links
+        self._parcels = parcels
+        self.lanes: dict[tuple[str, bytes], list[Lane]] = {}  # by node and topic, then by priority
+        self._index: PatternIndex[tuple[str, bytes]] = PatternIndex()
+        self._matching: dict[str, list[list[Lane]]] = {}  # a cache, by group
+        self._due: dict[Lane, None] = {}
+        self._is_leaving = False
+        parcels.register(WantNewest, self._wanted)
+        links.on_renewed.append(self._allow_all)
+
+    def subscribe(self, node_id: str, topic: bytes, not_from: int | None = None) -> bool:
+        """Add a subscription, or let one that is repeated have a round. Returns False if there are too many."""
+        if (node_id, topic) not in self.lanes:
+            if len(self.lanes) >= MAX_SUBSCRIPTIONS and node_id != self._runtime.node_id:
+                return False
+            self.lanes[node_id, topic] = [Lane(node_id, topic, priority) for priority in range(PRIORITIES)]
+            self._index.add(group_of(topic) or "", (node_id, topic))
+            self._matching.clear()
+        for lane in self.lanes[node_id, topic]:
+            lane.is_wanted, lane.not_from = True, not_from
+            self._send_soon(lane)
+        return True
+
+    def unsubscribe(self, node_id: str, topic: bytes, cause: LossCause | None = None, detail: str = "") -> None:
+        """End a subscription. With a ``cause``, the messages that have waited for it count as lost."""
+        for lane in self.lanes.pop((node_id, topic), ()):
+            self._due.pop(lane, None)
+            for message in map(lane.waiting.take, list(lane.waiting.by_subject)):
+                if cause is not None and not message.is_retained:
+                    self._lose(lane, message, cause, detail)
+        self._index.discard(group_of(topic) or "", (node_id, topic))
+        self._matching.clear()
+
+    def topics_of(self, node_id: str) -> list[bytes]:
+        return [topic for its_node, topic in self.lanes if its_node == node_id]
+
+    def is_watched(self, group: str | None) -> bool:
+        return group is not None and bool(self._lanes_of(group))
+
+    def nodes_of(self, group: str) -> list[str]:
+        return [lanes[0].node_id for lanes in self._lanes_of(group)]
+
+    def waits_for(self, group: str, number: int) -> str | None:
+        """A node that has not asked for this message yet, if there is one."""
+        lanes = (lane for lanes in self._lanes_of(group) for lane in lanes)
+        waiting = ((lane.node_id, one) for lane in lanes for one in lane.waiting.by_subject.values())
+        return next((node_id for node_id, one in waiting if (one.group, one.number) == (group, number)), None)
+
+    def _lanes_of(self, group: str) -> list[list[Lane]]:
+        found = self._matching.get(group)
+        if found is None:
+            if len(self._matching) >= MAX_SUBJECTS:
+                self._matching.clear()
+            found = self._matching[group] = [self.lanes[key] for key in self._index.match(group)]
+        return found
+
+    # -- messages ------------------------------------------------------------------------------------------------------
+
+    def offer(self, group: str, prefix: str, frame: PublishedMessages) -> None:
+        """Let the messages of a frame replace those that wait. ``prefix`` is that of their ids."""
+        if not (subscriptions := self._lanes_of(group)):
+            return
+        messages, replaced = newest_of(group, frame)
+        for lane in (lanes[frame.priority] for lanes in subscriptions):
+            self._put(lane, messages)
+            for from_agent, first, count in replaced:
+                if from_agent != lane.not_from:
+                    detail = detail_of(LossCause.SUPERSEDED, f"node {lane.node_id}")
+                    lose = partial(self._runtime.losses.note, detail=detail, to_node=lane.node_id)
+                    lose(LossCause.SUPERSEDED, prefix, first, count, from_agent=from_agent)
+
+    def offer_retained(self, node_id: str, topic: bytes, group: str, records: Iterable[Record]) -> None:
+        """Add the retained messages of a group to a subscription, unless newer ones wait for it."""
+        lanes = self.lanes[node_id, topic]
+        messages = [NewestMessage(group, r.from_agent, r.key, r.number, r.timestamp, r.payload, True) for r in records]
+        live = {subject for lane in lanes for subject, one in lane.waiting.by_subject.items() if not one.is_retained}
+        self._put(lanes[NORMAL], [message for message in messages if subject_of(message) not in live])
+
+    def _put(self, lane: Lane, messages: Sequence[NewestMessage]) -> None:
+        for message in messages:
+            size = len(message.payload)
+            if size > INLINE_BYTES and self._parcels.limits.get(lane.node_id) and self._is_too_large(lane, message):
+                continue
+            if message.from_agent != lane.not_from:
+                for lost, cause in lane.waiting.put(message):
+                    self._lose(lane, lost, cause, detail_of(cause, f"node {lane.node_id}"))
+        self._send_soon(lane)
+
+    def _is_too_large(self, lane: Lane, message: NewestMessage) -> bool:
+        size = len(message.payload)
+        if is_too_large := self._parcels.is_too_large(lane.node_id, size):
+            self._parcels.report_too_large(lane.node_id, self._prefix_of(message), message.number, size)
+        return is_too_large
+
+    def _prefix_of(self, message: NewestMessage) -> str:
+        return id_prefix_of(self._runtime.node_id, self._runtime.incarnation, topic_of(message.group))
+
+    def _lose(self, lane: Lane, message: NewestMessage, cause: LossCause, detail: str) -> None:
+        prefix, sender = self._prefix_of(message), message.from_agent
+        self._runtime.losses.note(cause, prefix, message.number, detail=detail, to_node=lane.node_id, from_agent=sender)
+
+    # -- rounds --------------------------------------------------------------------------------------------------------
+
+    def _wanted(self, node_id: str, note: WantNewest, _body: bytes | None) -> None:
+        lanes = self.lanes.get((node_id, note.topic))
+        if lanes is not None:
+            lane = lanes[note.priority]
+            if note.subjects:
+                lane.asked = note.subjects
+            else:
+                lane.is_wanted = True
+            self._send_soon(lane)
+
+    def _allow_all(self, node_id: str) -> None:
+        """A round, or the request for the next one, may be lost with a session."""
+        for topic in self.topics_of(node_id):
+            self.subscribe(node_id, topic)
+
+    def _send_soon(self, lane: Lane) -> None:
+        """Send after this turn of the loop, so that messages to many names share a round."""
+        if not lane.is_sending and (lane.asked or (lane.is_wanted and lane.waiting.by_subject)):
+            if not self._due:
+                self._runtime.loop.call_soon(self._send_due)
+            self._due[lane] = None
+
+    def _send_due(self) -> None:
+        due, self._due = self._due, {}
+        runtime, copies = self._runtime, dict[bytes, None]()
+        for lane in sorted(due, key=lambda lane: -lane.priority):
+            messages, covered = lane.take_round()
+            lane.is_wanted |= self._is_leaving
+            round_ = NewestRound(lane.topic, lane.priority, runtime.incarnation, runtime.wall_ms(), messages, covered)
+            if messages and len(messages[0].payload) > INLINE_BYTES and lane.node_id != runtime.node_id:
+                lane.is_sending = True
+                runtime.tasks.spawn(self._send_large(lane, round_))
+            else:
+                link = self._links.get(lane.node_id)
+                if lane.priority >= HIGH and messages and link is not None and link.unacknowledged:
+                    copies[lane.topic + encode(replace(round_, sent_ms=0))] = None  # the link may be full of pictures
+                self._parcels.tell(lane.node_id, round_)
+                self._send_soon(lane)
+        for copy in copies:
+            self._outlet.publish(copy)
+
+    async def _send_large(self, lane: Lane, round_: NewestRound) -> None:
+        (message,) = round_.messages
+        note = replace(round_, messages=[replace(message, payload=b"")])
+        try:
+            await self._parcels.send(self._links.link_to_node(lane.node_id), note, message.payload, lane.priority)
+        except PeerLost as error:
+            self._lose(lane, message, LossCause.PEER_LOST, str(error))
+        finally:
+            lane.is_sending = False
+        self._send_soon(lane)
+
+    def send_all(self) -> None:
+        """Send what waits without being asked, because this node leaves."""
+        self._is_leaving = True
+        for node_id, topic in self.lanes:
+            self.subscribe(node_id, topic)
+
+    def busy_nodes(self) -> list[str]:
+        """The nodes for which a round waits to be sent."""
+        return [lane.node_id for lanes in self.lanes.values() for lane in lanes if lane.is_sending or lane in self._due]
+
+    def close(self) -> None:
+        for node_id, topic in list(self.lanes):
+            self.unsubscribe(node_id, topic)

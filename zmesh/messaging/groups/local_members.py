@@ -1,0 +1,398 @@
+"""The ordinary members of groups on this node, and the topics under which their messages are published.
+
+``LocalMembers`` hands each frame, of a peer or of this node, to the agents that receive its topic.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import count, repeat
+from types import MappingProxyType
+from typing import Final, Protocol
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from zmesh.base.model import MessagePriority, MessageType, MissedMessages
+from zmesh.base.wildcards import PatternIndex, is_pattern, matches
+from zmesh.errors import Refused
+from zmesh.messaging.context import NodeRuntime, unsealed
+from zmesh.messaging.groups.slow_consumers import GroupSource, Laggards
+from zmesh.messaging.mailboxes.batches import FREE, Batch, Creditor
+from zmesh.messaging.mailboxes.mailbox import Mailbox
+from zmesh.messaging.outbox import (
+    PRIORITIES,
+    Origin,
+    ReceivedMessage,
+    message_ids,
+    messages_with_terms,
+    of_trace,
+    retained_messages,
+)
+from zmesh.messaging.protocol.frames import SEALED, BroadcastTerms, TopicRun, TracedTopicRun, TraceHeaders, trace_of
+from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.protocol.topics import Record
+from zmesh.messaging.tracing import NO_TRACE
+from zmesh.security.crypto.sealing import purpose_of_publication, sealed_purpose
+
+logger = logging.getLogger("zmesh.publish")
+
+
+# -- topics ------------------------------------------------------------------------------------------------------------
+
+NORMAL, HIGH = int(MessagePriority.NORMAL), int(MessagePriority.HIGH)
+_TYPE, _RANK = MessageType.BROADCAST, MessagePriority.NORMAL  # looked up once
+
+BROADCAST_TOPIC: Final = b"*\0"
+GROUP: Final = b"g"[0]  # the first byte of a group's topic
+PATTERN: Final = b"p"[0]  # the first byte of a pattern's topic, on which nothing is published
+NEWEST: Final = b"n"[0]  # the same for the newest messages of a group or a pattern, which come over the link
+
+
+def topic_of(group: str | None) -> bytes:
+    """The prefix of a group's frames on the publish socket, or of broadcasts if ``group`` is None.
+
+    The topic of a pattern is only subscribed to. It asks a publisher to send what it publishes to matching groups.
+    """
+    if group is None:
+        return BROADCAST_TOPIC
+    return (b"p" if is_pattern(group) else b"g") + group.encode() + b"\0"
+
+
+def newest_topic_of(group: str) -> bytes:
+    return b"n" + group.encode() + b"\0"
+
+
+def id_prefix_of(node_id: str, incarnation: int, topic: bytes) -> str:
+    """With a message's number behind it, this is the id of a published message."""
+    return f"{node_id}:{incarnation:x}:{topic[:-1].decode()}:"
+
+
+def group_of(topic: bytes) -> str | None:
+    """The group or the pattern of a topic; None for the broadcast. Raises ``UnicodeDecodeError``."""
+    return None if topic == BROADCAST_TOPIC else topic[1:-1].decode()
+
+
+MAX_FOUND: Final = 20_000  # topics whose receivers are remembered: as many as a peer may name
+
+
+class PublishedMessages(Struct, gc=False):
+    """Messages that were published together. ``first`` is the number of the first one, ``size`` is in bytes."""
+
+    runs: Sequence[TopicRun]
+    first: int
+    timestamp: int
+    size: int
+    terms: BroadcastTerms | None = None  # only for a single message
+    priority: int = NORMAL
+
+    @property
+    def is_durable(self) -> bool:
+        """For a frame of a group: whether it is the copy for earlier versions of what comes from a journal."""
+        return self.terms is not None and self.terms.message_type < SEALED
+
+
+def opened_records(runtime: NodeRuntime, origin: Origin, records: Iterable[Record]) -> list[Record]:
+    return [opened for record in records if (opened := opened_record(runtime, origin, record)) is not None]
+
+
+def opened_record(runtime: NodeRuntime, origin: Origin, record: Record) -> Record | None:
+    """Decrypt a sealed record. None, and a loss, if it cannot be opened, or had to be sealed and is not."""
+    purpose = purpose_of_publication(record.from_agent, origin.group)
+    if sealed_purpose(record.payload) == purpose:
+        try:
+            (payload,) = unsealed(runtime, origin.node_id, [record.payload], purpose)
+            return replace(record, payload=payload)
+        except Refused as error:
+            detail = f"a sealed message cannot be opened: {error}"
+    elif runtime.access.may_publish_openly(origin.node_id, origin.group):
+        return record
+    else:
+        detail = "the policy requires it to be sealed"
+    note = partial(runtime.losses.note, from_node=origin.node_id, from_agent=record.from_agent)
+    note(LossCause.REFUSED, origin.id_prefix, record.number, detail=detail)
+    return None
+
+
+def published_messages(
+    run: TopicRun, first: int, timestamp: int, origin: Origin, trace: TraceHeaders | None
+) -> Iterator[ReceivedMessage]:
+    """The messages of a run published to a topic, made one by one when they are needed."""
+    payloads, sender, keys = run.payloads, run.from_agent, run.keys
+    messages: Iterator[ReceivedMessage]
+    if len(payloads) == 1 and keys is None:
+        name = f"{origin.id_prefix}{first:x}"
+        messages = iter((ReceivedMessage(sender, None, payloads[0], _TYPE, timestamp, 0, _RANK, name, origin, first),))
+    else:
+        messages = map(
+            ReceivedMessage,
+            repeat(sender),
+            repeat(None),
+            payloads,
+            repeat(_TYPE),
+            repeat(timestamp),
+            repeat(0),
+            repeat(_RANK),
+            message_ids(origin.id_prefix, first, len(payloads)),
+            repeat(origin),
+            count(first),
+            *(() if keys is None else (repeat(None), repeat(None), repeat(False), keys)),
+        )
+    return messages if trace is None else of_trace(messages, trace)
+
+
+def with_priority(messages: Iterable[ReceivedMessage], priority: int) -> Iterator[ReceivedMessage]:
+    for message in messages:
+        message.priority = PRIORITIES[priority]
+        yield message
+
+
+def retained_batch(records: Sequence[Record], origin: Origin, creditor: Creditor) -> Batch:
+    share = sum(record.size for record in records) // len(records)
+    return Batch(retained_messages(records, origin), len(records), creditor, None, share, None)
+
+
+UNKNOWN_S: Final = 5.0  # for the record of a publisher's node: heartbeats bring it within three seconds
+
+
+class Newcomers:
+    """Publishers that are not known yet. Their frames count as lost, and are sent again once the record is here."""
+
+    def __init__(self, runtime: NodeRuntime) -> None:
+        self._access, self._wait_s = runtime.access, runtime.patient(UNKNOWN_S)
+        self._until: dict[str, float] = {}  # by node
+
+    def postpone(self, now: float, origin: Origin, runs: Iterable[TopicRun]) -> bool:
+        """Whether to postpone messages, because it is not known yet whether their agents may publish."""
+        node_id, group, may_publish = origin.node_id, origin.group, self._access.may_publish
+        for run in runs:
+            if may_publish(node_id, group, run.from_agent) is None:
+                return now < self._until.setdefault(node_id, now + self._wait_s)
+        if self._until:
+            self._until.pop(node_id, None)
+        return False
+
+
+# -- agents of this node -----------------------------------------------------------------------------------------------
+
+
+class LateJoiner(Protocol):
+    """Holds live messages back for an agent that gets retained ones first."""
+
+    def take_live(self, batch: Batch, first: int) -> int: ...
+
+
+NO_RECALLS: Final[Mapping[int, LateJoiner]] = MappingProxyType({})
+
+
+class LocalMembers:
+    """Which agents of this node are in which groups. All of them receive broadcasts."""
+
+    def __init__(self, runtime: NodeRuntime, mailboxes: dict[int, Mailbox]) -> None:
+        self._runtime = runtime
+        self._mailboxes = mailboxes
+        self._clock = runtime.clock
+        # By topic, those of patterns included: its agents, and how many retained messages each wants first.
+        self._members: dict[bytes, dict[int, int]] = {}
+        self._patterns: PatternIndex[int] = PatternIndex()
+        self._found: dict[bytes, tuple[int, ...]] = {}  # a cache: the agents that receive a topic
+        self._on_missed: dict[int, Callable[[MissedMessages], object]] = {}
+        self.laggards = Laggards(runtime, self.count, self._tell_missed)
+
+    @property
+    def topics(self) -> Sequence[bytes]:
+        """The topics to subscribe to, the broadcast first."""
+        return (BROADCAST_TOPIC, *self._members)
+
+    @property
+    def is_in_groups(self) -> bool:
+        return bool(self._members)
+
+    def is_received(self, topic: bytes) -> bool:
+        """Whether an agent here receives a topic, by its name or by a pattern."""
+        return topic == BROADCAST_TOPIC or topic in self._members or bool(self._patterns and self._members_of(topic))
+
+    def is_received_by(self, agent_id: int, topic: bytes) -> bool:
+        """Whether this agent receives a topic, by its name or by a pattern."""
+        return agent_id in self._members_of(topic)
+
+    def join(self, agent_id: int, group: str, last: int) -> bytes:
+        """Add an agent, which wants ``last`` retained messages first. Returns the group's topic."""
+        topic = topic_of(group)
+        self._members.setdefault(topic, {})[agent_id] = last
+        if topic[0] == PATTERN:
+            self._patterns.add(group, agent_id)
+        self._found.clear()
+        return topic
+
+    def leave(self, agent_id: int, topic: bytes) -> bool:
+        """Remove an agent from a group. Returns whether it was the last one there."""
+        members = self._members.get(topic)
+        if members is None or agent_id not in members:
+            return False
+        del members[agent_id]
+        if topic[0] == PATTERN:
+            self._patterns.discard(group_of(topic) or "", agent_id)
+        self._found.clear()
+        if not members:
+            del self._members[topic]
+        return not members
+
+    def all(self) -> list[tuple[str, int]]:
+        """Each group or pattern, with each agent that has joined it."""
+        return [(group_of(topic) or "", agent_id) for topic, members in self._members.items() for agent_id in members]
+
+    def topics_of(self, agent_id: int) -> list[bytes]:
+        return [topic for topic, members in self._members.items() if agent_id in members]
+
+    def retained_wanted(self, topic: bytes) -> dict[int, int]:
+        """How many retained messages of a topic each agent that receives it wants first.
+
+        An agent that has joined several matching patterns gets the largest number that it has asked for.
+        """
+        group = group_of(topic) or ""
+        wanted = dict(self._members.get(topic, ()))
+        for agent_id in self._members_of(topic):
+            by_pattern = (
+                members[agent_id]
+                for other, members in self._members.items()
+                if other[0] == PATTERN and agent_id in members and matches(group_of(other) or "", group)
+            )
+            wanted[agent_id] = max(wanted.get(agent_id, 0), *by_pattern, 0)
+        return wanted
+
+    def deliver(  # noqa: C901  # each further call would slow every frame
+        self,
+        topic: bytes,
+        origin: Origin,
+        frame: PublishedMessages,
+        source: GroupSource,
+        recalls: Mapping[int, LateJoiner] = NO_RECALLS,
+        *,
+        is_own: bool = False,
+    ) -> int:
+        """Hand a frame to every agent that receives its topic. Returns the bytes that they still hold, in total.
+
+        ``source`` gets those bytes back when the messages have been handled. ``recalls`` hold the frame back for some
+        agents. ``is_own`` says that this node has published it: an agent does not receive its own messages.
+        """
+        if frame.terms is not None or self._runtime.access.policy is not None:
+            opened = self._open(origin, frame)
+            if opened is None or (origin.group and frame.is_durable):
+                return 0
+            frame = opened
+        mailboxes, first, runs = self._mailboxes, frame.first, frame.runs
+        members, laggards = self._found.get(topic) or self._receivers_of(topic), self.laggards
+        is_plain = frame.terms is None and frame.priority == NORMAL
+        share = frame.size // (len(runs[0].payloads) if len(runs) == 1 else sum(len(run.payloads) for run in runs))
+        held = 0
+        for run in runs:
+            length = len(run.payloads)
+            if not is_own and not self._runtime.access.may_publish(origin.node_id, origin.group, run.from_agent):
+                self._refuse(origin, run, first)
+                first += length
+                continue
+            if (trace := run.trace if isinstance(run, TracedTopicRun) else None) is not None:
+                self._runtime.tracing.follow()
+            for agent_id in members:
+                mailbox = mailboxes.get(agent_id)
+                if mailbox is None or (is_own and agent_id == run.from_agent):
+                    continue
+                claim = laggards.claim(agent_id, source, topic, share * length if frame.priority >= HIGH else 0)
+                if claim is None:
+                    laggards.skip(agent_id, origin, first, length)
+                    continue
+                is_recalling = agent_id in recalls
+                creditor = FREE if mailbox.drops and not is_recalling else claim
+                messages = published_messages(run, first, frame.timestamp, origin, trace)
+                batch = Batch(messages, length, creditor, None, share, None)
+                batch.trace = trace or NO_TRACE
+                if not is_plain:
+                    self._apply_terms(batch, frame)
+                if left := recalls[agent_id].take_live(batch, first) if is_recalling else mailbox.deliver(batch):
+                    held += laggards.hold(claim, share * left)
+            first += length
+        return held
+
+    def _open(self, origin: Origin, frame: PublishedMessages) -> PublishedMessages | None:
+        """The frame, with a sealed message decrypted; None if it cannot be opened, or had to be sealed and is not."""
+        if frame.terms is None or frame.terms.message_type < SEALED:
+            if self._runtime.access.may_publish_openly(origin.node_id, origin.group):
+                return frame
+            first = frame.first
+            for run in frame.runs:
+                self._refuse(origin, run, first, "the policy requires it to be sealed")
+                first += len(run.payloads)
+            return None
+        (run,) = frame.runs
+        purpose = purpose_of_publication(run.from_agent, origin.group)
+        try:
+            payloads = unsealed(self._runtime, origin.node_id, run.payloads, purpose)
+        except Refused as error:
+            self._refuse(origin, run, frame.first, f"a sealed message cannot be opened: {error}")
+            return None
+        return replace(frame, runs=[TracedTopicRun(run.from_agent, payloads, trace=trace_of(run))])
+
+    def _refuse(
+        self, origin: Origin, run: TopicRun, first: int, detail: str = "its agent may not publish there"
+    ) -> None:
+        self._runtime.losses.note(
+            LossCause.REFUSED,
+            origin.id_prefix,
+            first,
+            len(run.payloads),
+            detail=detail,
+            from_node=origin.node_id,
+            from_agent=run.from_agent,
+        )
+
+    def _apply_terms(self, batch: Batch, frame: PublishedMessages) -> None:
+        if (terms := frame.terms) is not None:
+            batch.messages, batch.priority = messages_with_terms(batch.messages, terms), terms.priority
+            if terms.ttl_ms:
+                batch.deadline = self._clock() + terms.ttl_ms / 1000
+        if frame.priority != NORMAL:
+            batch.messages, batch.priority = with_priority(batch.messages, frame.priority), frame.priority
+
+    def on_missed(self, agent_id: int, callback: Callable[[MissedMessages], object] | None) -> None:
+        """Set the callback for messages that an agent will never get, or None."""
+        if callback is None:
+            self._on_missed.pop(agent_id, None)
+        else:
+            self._on_missed[agent_id] = callback
+
+    def report_missed(self, topic: bytes, origin: Origin, first: int, count: int, was_forbidden: bool = False) -> None:
+        """Call the ``on_missed`` callbacks of the agents that receive the topic, for messages that will not arrive."""
+        for agent_id in self._receivers_of(topic):
+            self._tell_missed(agent_id, origin, first, count, was_forbidden)
+
+    def _tell_missed(self, agent_id: int, origin: Origin, first: int, count: int, was_forbidden: bool = False) -> None:
+        callback = self._on_missed.get(agent_id)
+        try:
+            if callback is not None:
+                first_id = f"{origin.id_prefix}{first:x}"
+                callback(MissedMessages(origin.node_id, origin.group, count, first_id, was_forbidden))
+        except (Exception, asyncio.CancelledError):  # nothing here waits, so it is the callback's own
+            logger.exception("the on_missed callback of agent %d raised", agent_id)
+
+    def count(self, topic: bytes) -> int:
+        """How many agents here receive a topic."""
+        return len(self._mailboxes if topic == BROADCAST_TOPIC else self._members_of(topic))
+
+    def _receivers_of(self, topic: bytes) -> Sequence[int]:
+        return list(self._mailboxes) if topic == BROADCAST_TOPIC else self._members_of(topic)
+
+    def _members_of(self, topic: bytes) -> Sequence[int]:
+        """The agents that receive a topic, each once."""
+        found = self._found.get(topic)
+        if found is None:
+            if len(self._found) >= MAX_FOUND:
+                self._found.clear()
+            members = dict.fromkeys(self._members.get(topic, ()))
+            if topic[0] == GROUP and self._patterns:
+                members |= dict.fromkeys(self._patterns.match(group_of(topic) or ""))
+            found = self._found[topic] = tuple(members)
+        return found

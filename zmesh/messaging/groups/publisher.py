@@ -1,0 +1,1031 @@
+"""Groups and broadcast: one message for many agents.
+
+``Groups.publish`` checks a message, and appends it to its topic (``topics.py``), which sends it. ``subscriptions.py``
+receives what peers publish. Members that want only the newest message have ``newest.py`` and ``viewers.py``.
+
+In a *near* mesh, of up to 32 members, every node subscribes to every other. In a *wide* one that would be n connections
+for each of n nodes. There broadcasts travel along trees (``broadcast_trees.py``), and a node with agents in groups
+subscribes only to nodes whose records say that they publish to groups. Before its first publication to a group, a node
+announces that it publishes. Then it waits until all others have subscribed or declined, or until a timeout. It also
+does so in a near mesh, for two reasons: nodes may disagree on the size of the mesh, and when the mesh grows, new nodes
+learn from the records whom to subscribe to.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
+from math import inf
+from typing import Final, Protocol
+
+from msgspec.structs import replace
+
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.limits import ATTACHMENT_BYTES, GROUP_NAME_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES
+from zmesh.base.model import AgentMessage, MessagePriority, MessageState, MessageType, MissedMessages
+from zmesh.base.records import MAX_QUEUES, NodeRecord
+from zmesh.base.version import __version__
+from zmesh.base.wildcards import is_pattern, name_error
+from zmesh.errors import MessageTooLarge, NetworkError, UsageError
+from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
+from zmesh.messaging.groups.conflating_publisher import NewestSubscribers
+from zmesh.messaging.groups.conflating_subscriber import Viewers
+from zmesh.messaging.groups.local_members import (
+    BROADCAST_TOPIC,
+    GROUP,
+    NEWEST,
+    PATTERN,
+    LocalMembers,
+    group_of,
+    newest_topic_of,
+    topic_of,
+)
+from zmesh.messaging.groups.queue_groups import QueuedDelivery, Queues
+from zmesh.messaging.groups.retention import Declarations, Retention
+from zmesh.messaging.groups.subscriber import Subscriptions, TopicFeed
+from zmesh.messaging.groups.topics import BroadcastTopic, PatternSubscribers, PublishedTopic, TopicFlusher, TopicParts
+from zmesh.messaging.groups.unicast import LargeMessages, Parcels
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.receipts import Receipt
+from zmesh.messaging.links.status_reports import UNKNOWN, MessageIdParts, report_with
+from zmesh.messaging.protocol.frames import BroadcastTerms, MessageReport, TopicNote, TopicNoteKind
+from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.protocol.topic_codec import WantRetained
+from zmesh.messaging.protocol.topics import TAIL_WAIT, PastTopic
+from zmesh.messaging.validation import (
+    check_callback,
+    check_terms,
+    checked_group,
+    checked_group_name,
+    checked_key,
+    checked_label,
+    checked_payload,
+    checked_queue,
+)
+from zmesh.registry.registry import StartupPeers
+from zmesh.security.crypto.sealing import purpose_of_publication
+from zmesh.security.policy.enforcer import Pauses
+from zmesh.security.policy.rules import EVERYONE, Act
+from zmesh.transport.interfaces import PeerAddress, Seal
+
+logger = logging.getLogger("zmesh.publish")
+
+GROUP_TIMEOUT_S: Final = 2.0  # how long joining and leaving wait for the peers to confirm
+MAX_GROUPS: Final = 10_000  # in use at a time: each takes some kB here and at every subscriber
+ROOM_INTERVAL_S: Final = 0.1  # between two searches for unused groups, when there are too many
+SUBSCRIBE_TIMEOUT_S: Final = 2.0  # many round trips and handshakes
+FIRST_TIMEOUT_S: Final = 10.0  # with more than a few members, all must first get the announcement and connect
+FEW_MEMBERS: Final = 8  # so many subscribe to each other at once, which spares their first publication that wait
+LOOK_S: Final = 0.05  # between two looks at reminders and repeated requests, which wait 0.2 s or more
+PAUSE_S: Final = 0.002  # a publisher that never has to wait lets the loop run this often, if viewers depend on that
+PAUSE_TURNS: Final = 4  # to read their requests, choose a round, start its task, and send it
+QUEUED_BYTES: Final = 512  # of a message to a queue, beside its payload: the group's name and the key
+
+
+class GroupMember(Protocol):
+    """The part of an ``Agent`` that groups use."""
+
+    agent_id: int
+    queues: dict[str, str]  # the queue that it is in, by group
+
+
+def check_sealable(group: str, *, has_queues: bool, older: Sequence[str]) -> None:
+    """Raises ``UsageError`` if a message to a group cannot be sealed. ``older`` are members of earlier versions."""
+    if has_queues:
+        raise UsageError(
+            f"group {group!r} has queues, whose messages cannot be sealed, since they may move to any member: "
+            "use agent.send(Capability(...), sealed=True)"
+        )
+    if older:
+        raise UsageError(
+            f"node {older[0]} is in group {group!r}, and runs an earlier version of zmesh, which cannot open "
+            "sealed messages"
+        )
+
+
+class Groups:
+    """Groups and broadcasts of one node: what its agents publish, and what they have joined."""
+
+    def __init__(
+        self,
+        plane: DataPlane,
+        seal: Seal,
+        queues: Queues,
+        announce_agent: Callable[[int], None],
+        announce_publisher: Callable[[], None],
+        peers: StartupPeers,
+    ) -> None:
+        """``announce_agent`` announces the queues of an agent, ``announce_publisher`` that this node publishes."""
+        self._runtime = runtime = plane.runtime
+        self._links = links = plane.links
+        self._mailboxes = plane.mailboxes
+        self._queues = queues
+        self._announce_agent = announce_agent
+        self._announce_publisher = announce_publisher
+        self._startup_peers = peers
+        self._members = LocalMembers(runtime, plane.mailboxes)
+        self.trees = BroadcastTrees(runtime, plane.dispatcher, links, self._members, seal, self._broadcasts_progressed)
+        self._away: dict[str, None] = {}  # peers that are dead or have left
+        self._parcels = parcels = Parcels(runtime, links)
+        self.publisher = Publisher(plane, self._members, parcels, self.trees, self._away)
+        self._newest = self.publisher.newest
+        self._viewers = Viewers(runtime, plane.mailboxes, self._members, parcels, self._newest)
+        self.subscriptions = Subscriptions(
+            runtime, links, plane.mailboxes, self._members, self._viewers, parcels, self.trees.position_of
+        )
+        self._pause_at = 0.0
+        self._plain_bytes = min(INLINE_BYTES, runtime.max_message_bytes - QUEUED_BYTES)
+        self._published = self.publisher.published
+        self._retentions: Declarations[Retention] = Declarations()
+        self._peers: dict[
+            str, tuple[NodeRecord, PeerAddress | None]
+        ] = {}  # by name, with the address of the publish socket
+        self._pauses = Pauses(runtime.incidents)
+        self._in_queues: dict[int, dict[str, str]] = {}  # by agent: its ``queues``, if it has any
+        self._is_wide = False
+        self._has_few_members = True
+        self._is_announced = False
+        self._has_begun = False  # whether this node has published to a group before
+        plane.dispatcher.register_topic_notes(self._receive_notes)
+        runtime.alarms.add(self.publisher.tick, LOOK_S)
+        runtime.alarms.add(self.subscriptions.tick, LOOK_S)
+        runtime.alarms.add(self.trees.tick)
+        plane.message_reports.topics.append(self._report_of)
+        links.on_connected.append(self.subscriptions.reconnected)
+        links.on_renewed += self.subscriptions.renew, self.trees.greet_again
+
+    def start(self) -> None:
+        self.publisher.start()
+
+    async def leave_mesh(self, timeout_s: float) -> None:
+        """Hand the links what only they can deliver: large messages, and the last ones for viewers."""
+        self.trees.leave()
+        for topic in self._published.values():
+            topic.flush()
+        self._newest.send_all()
+        until = self._runtime.clock() + timeout_s
+        while self.publisher.is_sending and self._runtime.clock() < until:  # noqa: ASYNC110  # once, and briefly
+            await asyncio.sleep(PAUSE_S)
+
+    def close(self, error: NetworkError) -> None:
+        """Stop. Tasks that wait for a receipt get ``error``."""
+        self.subscriptions.close()
+        self._viewers.close()
+        self.publisher.close(error)
+
+    # -- publishing ----------------------------------------------------------------------------------------------------
+
+    def publish_at_once(self, from_agent: int, group: str | None, payload: bytes) -> Receipt | None:
+        """``publish`` for a plain message that need not wait. Returns None, and does nothing, for any other.
+
+        This is the hot path. The checks of the first message hold for all that follow it in the same frame.
+        """
+        topic = self._published.get(group)
+        if topic is None or topic.budget <= 0 or type(payload) is not bytes or len(payload) > self._plain_bytes:
+            return None
+        if topic.sender != from_agent and (
+            self._runtime.access.policy is not None
+            or (self.publisher.awaited or not self._has_begun if group is None else self._queues.are_there(group))
+        ):
+            return None
+        if self._newest.lanes and self._runtime.clock() >= self._pause_at and self._newest.is_watched(group):
+            return None
+        return topic.append_plain(from_agent, payload)
+
+    async def publish(
+        self,
+        from_agent: int,
+        group: str | None,
+        payload: bytes,
+        key: str = "",
+        terms: BroadcastTerms | None = None,
+        priority: MessagePriority = MessagePriority.NORMAL,
+    ) -> Receipt:
+        """Send to every other agent in a group, or in the mesh if ``group`` is None. ``terms`` are for broadcasts."""
+        runtime = self._runtime
+        if type(payload) is not bytes or len(payload) > self._plain_bytes:
+            payload = self._checked(group, payload)
+        key = checked_key(key) if key else ""  # before the topic is opened, so that a wrong key opens none
+        if runtime.access.policy is not None:
+            self._check_publish(from_agent, group)
+            runtime.access.check_publish_openly(group)
+        if not self._has_begun or (group is None and self.publisher.awaited):
+            await self._wait_for_subscribers(is_broadcast=group is None)
+        topic = self._published.get(group) or await self._open_topic(group)
+        if topic.budget <= 0:
+            await topic.wait_for_room(len(payload), priority)
+            topic = self._published.get(group) or await self._open_topic(group)  # it may have been forgotten meanwhile
+        trace = runtime.tracing.headers() if runtime.tracing.is_on else None
+        if terms is None:
+            number = topic.append(from_agent, payload, key, priority, trace)
+        else:
+            number = topic.send_alone(from_agent, payload, key, terms, trace, priority)
+        receipt = Receipt(topic, number)
+        if group is not None and self._queues.are_there(group):
+            topic.end_plain()
+            if queued := await self._queues.publish(from_agent, group, payload, key, priority):
+                receipt = Receipt(QueuedDelivery(topic, queued), number)
+        if (self._newest.lanes and self._newest.is_watched(group)) or len(payload) > ATTACHMENT_BYTES:
+            await self._pause()
+        return receipt
+
+    def _checked(self, group: str | None, payload: bytes) -> bytes:
+        """Raises ``UsageError``, ``MessageTooLarge``."""
+        most_bytes = self._runtime.max_message_bytes
+        payload = checked_payload(payload, max(most_bytes, ATTACHMENT_BYTES))
+        if group is None and len(payload) > ATTACHMENT_BYTES:
+            raise MessageTooLarge(
+                f"{len(payload)} bytes: a broadcast holds at most {ATTACHMENT_BYTES}; publish larger ones to a group"
+            )
+        if group is not None and len(payload) > most_bytes - QUEUED_BYTES and self._queues.are_there(group):
+            room = most_bytes - len(group.encode()) - GROUP_NAME_BYTES - 2
+            checked_payload(payload, room, "max_message_bytes, less the group's name and the key for its queues,")
+        return payload
+
+    async def _pause(self) -> None:
+        """Let the loop run: a camera that blocks between its pictures would otherwise never send one."""
+        if self._runtime.clock() >= self._pause_at:
+            for _ in range(PAUSE_TURNS):
+                await asyncio.sleep(0)
+            self._pause_at = self._runtime.clock() + PAUSE_S
+
+    async def _topic_to_read(self, from_agent: int, group: str) -> PublishedTopic:
+        """The topic of a group, once all nodes with agents in it have had time to subscribe."""
+        if self._runtime.access.policy is not None:
+            self._check_publish(from_agent, group)
+        await self._wait_for_subscribers(is_broadcast=False)
+        return self._published.get(group) or await self._open_topic(group)
+
+    async def readers(self, from_agent: int, group: str) -> list[str]:
+        """The nodes with agents in a group, this one first. Raises ``Refused`` if the sender may not publish there."""
+        return (await self._topic_to_read(from_agent, group)).readers()
+
+    async def publish_to_earlier(self, from_agent: int, group: str, payload: bytes, message_id: str) -> None:
+        """Publish a durable message for nodes of earlier versions. All others get it from its sender's journal."""
+        topic = await self._topic_to_read(from_agent, group)
+        await topic.wait_for_room(len(payload))
+        kind, priority = MessageType.BROADCAST, MessagePriority.NORMAL
+        terms = BroadcastTerms(message_id, self._runtime.wall_ms(), kind, priority, 0)
+        topic.send_alone(from_agent, payload, terms=terms)
+
+    def memberships(self) -> list[tuple[str, int]]:
+        """The groups and patterns that agents here have joined, each with an agent, but not those joined in a queue."""
+        return self._members.all() + self._viewers.all()
+
+    def is_member(self, agent_id: int, group: str) -> bool:
+        """Whether an agent here has joined a group, by its name or by a pattern, but not in a queue."""
+        is_viewer = any(viewer.agent_id == agent_id for viewer in self._viewers.of(group))
+        return is_viewer or self._members.is_received_by(agent_id, topic_of(group))
+
+    @property
+    def _is_in_groups(self) -> bool:
+        return self._members.is_in_groups or bool(self._viewers.by_topic)
+
+    async def publish_sealed(
+        self, from_agent: int, group: str, payload: bytes, priority: MessagePriority = MessagePriority.NORMAL
+    ) -> Receipt:
+        """Send a message that only the nodes with agents in the group now can read."""
+        if self._runtime.sealer is None:
+            raise UsageError("this node has no keys to seal with")
+        most_bytes = max(self._runtime.max_message_bytes, ATTACHMENT_BYTES)
+        payload = checked_payload(payload, most_bytes)
+        topic = await self._topic_to_read(from_agent, group)
+        await topic.wait_for_room(len(payload), priority)
+        readers = [name for name in topic.readers() if not self._runtime.sealer.revocation_of(name)]
+        older = [name for name in readers if name in self._peers and not self._peers[name][0].has_policies]
+        check_sealable(group, has_queues=self._queues.are_there(group), older=older)
+        purpose = purpose_of_publication(from_agent, group)
+        data = self._runtime.sealer.seal(payload, readers, purpose)
+        checked_payload(data, max(most_bytes, LAST_CHUNK_BYTES), "with its seal, max_message_bytes")
+        receipt = Receipt(topic, topic.send_sealed(from_agent, data, self._runtime.tracing.headers(), priority))
+        if self._newest.is_watched(group) or len(data) > ATTACHMENT_BYTES:
+            await self._pause()
+        return receipt
+
+    def _check_publish(self, from_agent: int, group: str | None) -> None:
+        """Raises ``Refused`` if other nodes would refuse what this agent publishes there."""
+        act, target = (Act.SEND, EVERYONE) if group is None else (Act.PUBLISH, group)
+        self._runtime.access.check(act, target, from_agent)
+
+    def policy_changed(self) -> None:
+        """End the subscriptions that the new policy forbids, and renew those that it allows again."""
+        self.publisher.policy_changed()
+        self.subscriptions.policy_changed()
+        self._review_pauses()
+
+    def _review_pauses(self) -> None:
+        """Report the groups that agents here have joined, and that the policy does not let this node hear."""
+        access, own = self._runtime.access, self._runtime.node_id
+        joined = [group for group, _ in self.memberships()]
+        joined += [group for queues in self._in_queues.values() for group in queues]
+        forbidden = dict.fromkeys(group for group in joined if not access.allows(Act.SUBSCRIBE, group))
+        self._pauses.end_all_but(forbidden)
+        for group in forbidden:
+            self._pauses.begin(group, f"membership in the group {group}", access.explain(own, Act.SUBSCRIBE, group))
+
+    def _note_queues(self, agent_id: int, queues: dict[str, str]) -> None:
+        self._in_queues[agent_id] = queues
+        if not queues:
+            del self._in_queues[agent_id]
+        if self._pauses:
+            self._review_pauses()
+
+    async def broadcast_message(self, message: AgentMessage, payload: bytes) -> Receipt:
+        """Broadcast a message that the caller has made, with its own id, timestamp and type. Raises ``UsageError``."""
+        message_id, timestamp = checked_label(message)
+        check_terms(message.from_agent, message.message_type, message.priority, message.ttl)
+        is_default = message.message_type is MessageType.COMMAND
+        message_type = MessageType.BROADCAST if is_default else message.message_type
+        terms = BroadcastTerms(message_id, timestamp, message_type, message.priority, message.ttl)
+        receipt = await self.publish(message.from_agent, None, payload, terms=terms)
+        return replace(receipt, _given_id=message_id)
+
+    async def _wait_for_subscribers(self, *, is_broadcast: bool) -> None:
+        """Wait until the other nodes have subscribed. Before the first publication, announce that this node publishes.
+
+        If this node has just joined, this first waits for news of the other nodes.
+        """
+        if not self._has_begun:
+            await self._startup_peers.wait_for_news()
+        if is_broadcast and self._is_wide:
+            return  # broadcasts go along the trees, which need no subscriptions
+        if not self._is_announced:
+            self._is_announced = True
+            self._announce_publisher()
+        is_first = (self._is_wide or not self._has_few_members) and not self._has_begun
+        await self.publisher.wait_for_subscribers(
+            self._runtime.patient(FIRST_TIMEOUT_S if is_first else SUBSCRIBE_TIMEOUT_S)
+        )
+        self._has_begun = True
+
+    async def _open_topic(self, group: str | None) -> PublishedTopic:
+        """Create the topic of a group that is new here, or was forgotten."""
+        name = None if group is None else checked_group_name(group)
+        if name is not None and self.publisher.is_crowded:
+            await self._make_room()
+        topic = self._published.get(name)
+        if topic is None:
+            topic = self._published[name] = self.publisher.topic(name)
+            self._retain(topic)
+        return topic
+
+    async def _make_room(self) -> None:
+        """Forget unused groups. Raises ``UsageError`` if there are still too many."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(GROUP_TIMEOUT_S):
+                await asyncio.sleep(0)  # let what was published in this turn of the loop leave first
+                self.publisher.forget_idle()
+                while len(self._published) >= MAX_GROUPS:
+                    await asyncio.sleep(ROOM_INTERVAL_S)  # subscribers by pattern answer meanwhile
+                    self.publisher.forget_idle()
+        if len(self._published) >= MAX_GROUPS:
+            raise UsageError(
+                f"a node publishes to at most {MAX_GROUPS} groups that have members or retained messages: reuse "
+                "names, or use fewer tokens in them"
+            )
+
+    def retain(self, group: str, retention: Retention | None) -> None:
+        """See ``AgentNetwork.retain``."""
+        if retention is not None and not isinstance(retention, Retention):
+            raise UsageError(f"retention is a zmesh.Retention, or None to retain nothing, not {retention!r:.100}")
+        self._retentions.declare(checked_group(group), retention)
+        for topic in self._published.values() if is_pattern(group) else filter(None, [self._published.get(group)]):
+            if topic.matches(group):
+                self._retain(topic)
+
+    def _retain(self, topic: PublishedTopic) -> None:
+        """Apply the retention that was declared last for the topic's name."""
+        retention = self._retentions.of(topic.origin.group) if topic.origin.group is not None else None
+        topic.retained = None if retention is None else retention.new_records()
+
+    def _broadcasts_progressed(self) -> None:
+        self.publisher.topic(None).update_room()
+
+    # -- joining and leaving -------------------------------------------------------------------------------------------
+
+    async def join(
+        self, agent: GroupMember, group: str, last: int, queue: str | None, *, is_newest: bool = False
+    ) -> None:
+        """See ``Agent.join_group``."""
+        if type(is_newest) is not bool:
+            raise UsageError(f"newest={is_newest!r:.60} must be True or False")
+        if is_newest and queue is not None:
+            raise UsageError("a queue gets every message: join without queue=, or without newest=True")
+        self._runtime.access.check(Act.SUBSCRIBE, checked_group(group), agent.agent_id)
+        if queue is not None:
+            self._join_queue(agent, group, queue, last)
+            return
+        self._leave_queue(agent, group)
+        agent_id = agent.agent_id
+        feeds = await self._subscribe(agent_id, checked_group(group), last, is_newest)
+        if is_newest and last and (older := [feed.node_id for feed in feeds if not feed.keeps_newest]):
+            text = "group %r: %s runs an earlier version of zmesh, whose retained messages newest=True does not bring"
+            logger.warning(text, group, older[0])
+        recalls = self.subscriptions.recalls
+        wait_s = self._runtime.patient(GROUP_TIMEOUT_S)
+        try:
+            async with asyncio.timeout(wait_s):
+                for feed in feeds:
+                    await feed.answered.wait()
+                for recall in recalls.of(agent_id):
+                    await recall.done.wait()
+        except TimeoutError:
+            waited_for = [feed.node_id for feed in feeds if not feed.answered.is_set()]
+            waited_for += [recall.node_id for recall in recalls.of(agent_id)]
+            if late := ", ".join(dict.fromkeys(waited_for)):  # after a blocked loop, answers come with the timeout
+                logger.warning("group %r: %s did not confirm within %g s; it is still being asked", group, late, wait_s)
+
+    async def _subscribe(self, agent_id: int, group: str, last: int, is_newest: bool) -> list[TopicFeed]:
+        """Subscribe to a group at all peers. Returns their feeds.
+
+        Runs as a loop callback because it may start handlers. Each handler is a task, and cannot be started from inside
+        another task.
+        """
+        subscribed: asyncio.Future[list[TopicFeed]] = self._runtime.loop.create_future()
+
+        def subscribe() -> None:
+            if subscribed.done():
+                return
+            if self._is_wide and not self._is_in_groups:
+                self._connect_all(is_in_groups=True)
+            if not is_newest:
+                self.subscriptions.recall(topic_of(group), agent_id, last)
+                topic, other = self._members.join(agent_id, group, last), newest_topic_of(group)
+                self.publisher.deliver_retained(group, agent_id, last)
+            elif agent_id in self._mailboxes:
+                topic, other = self._viewers.join(agent_id, group, last), topic_of(group)
+            else:  # closed a moment ago
+                subscribed.set_result([])
+                return
+            subscribed.set_result(self.subscriptions.subscribe(topic))
+            self._remove_member(agent_id, other)  # an agent is in a group in one way
+            self.subscriptions.stop_recalls(agent_id)
+
+        self._runtime.loop.call_soon(subscribe)
+        return await subscribed
+
+    def _join_queue(self, agent: GroupMember, group: str, queue: str, last: int) -> None:
+        if last:
+            raise UsageError("a queue gets no retained messages: join without queue=, or without last and last_values")
+        group, queue = checked_group(group), checked_queue(queue)
+        if len(agent.queues) >= MAX_QUEUES and group not in agent.queues:
+            raise UsageError(f"an agent is in {MAX_QUEUES} queues at most")
+        self._unsubscribe(agent.agent_id, group)
+        self._set_queues(agent, {**agent.queues, group: queue})
+
+    def _leave_queue(self, agent: GroupMember, group: str) -> None:
+        self._set_queues(agent, {name: queue for name, queue in agent.queues.items() if name != group})
+
+    def _set_queues(self, agent: GroupMember, queues: dict[str, str]) -> None:
+        if agent.queues != queues:
+            agent.queues = queues
+            self._note_queues(agent.agent_id, queues)
+            self._announce_agent(agent.agent_id)
+
+    async def leave(self, agent: GroupMember, group: str) -> None:
+        """See ``Agent.leave_group``."""
+        self._leave_queue(agent, group)
+        told = self._unsubscribe(agent.agent_id, checked_group(group))
+        links = self._links
+        with suppress(TimeoutError):  # a peer that does not answer now gets the note later
+            async with asyncio.timeout(self._runtime.patient(GROUP_TIMEOUT_S)):
+                await asyncio.gather(*(links.link_to_node(node).notes_taken() for node in told), return_exceptions=True)
+
+    def _unsubscribe(self, agent_id: int, group: str) -> list[str]:
+        """Leave a group. Returns the peers that must learn of it."""
+        told = self._remove_member(agent_id, topic_of(group)) or self._remove_member(agent_id, newest_topic_of(group))
+        self.subscriptions.stop_recalls(agent_id)
+        return told
+
+    def _remove_member(self, agent_id: int, topic: bytes, *, is_closed: bool = False) -> list[str]:
+        if not (self._members.leave(agent_id, topic) or self._viewers.leave(agent_id, topic, is_closed=is_closed)):
+            return []
+        if self._pauses:
+            self._review_pauses()
+        told = self.subscriptions.unsubscribe_unused(topic)
+        if not self._is_in_groups and self._is_wide:
+            self._connect_all(is_in_groups=False)
+        return told
+
+    def forget_agent(self, agent_id: int) -> None:
+        """Remove a closed agent from all groups."""
+        for topic in self._members.topics_of(agent_id) + self._viewers.topics_of(agent_id):
+            self._remove_member(agent_id, topic, is_closed=True)
+        self._note_queues(agent_id, {})
+        recalls = self.subscriptions.recalls
+        recalls.drop(recalls.of(agent_id), is_closed=True)
+        self._members.on_missed(agent_id, None)
+        self._members.laggards.forget(agent_id)
+
+    def on_missed(self, agent_id: int, callback: Callable[[MissedMessages], object] | None) -> None:
+        """See ``Agent.on_missed``."""
+        check_callback(callback)
+        self._members.on_missed(agent_id, callback)
+
+    # -- peers ---------------------------------------------------------------------------------------------------------
+
+    def connect(self, record: NodeRecord, address: PeerAddress | None, *, is_wide: bool) -> None:
+        """Add a peer: subscribe to it if an agent here needs that, and expect it to subscribe to this node.
+
+        ``address`` is its publish endpoint, if known. ``is_wide`` says that the mesh is too large for all nodes to
+        subscribe to each other.
+        """
+        node_id, incarnation = record.node_id, record.incarnation
+        self.set_wide(is_wide)
+        self.trees.add_member(node_id, incarnation, record.certificate, is_client=record.client)
+        before = self._peers.get(node_id)
+        is_new = before is None or before[0].incarnation != incarnation
+        self._peers[node_id] = record, address
+        self._parcels.set_peer(node_id, self._parcel_bytes_of(record))
+        self._connect(record, address, is_in_groups=self._is_in_groups)
+        if before is not None and is_new:
+            self.publisher.forget_incarnation(node_id)
+        if is_new or node_id in self._away:
+            self.publisher.expect_subscription(node_id)
+        self._away.pop(node_id, None)
+
+    def _connect(self, record: NodeRecord, address: PeerAddress | None, *, is_in_groups: bool) -> None:
+        """Among many, subscribe only to peers that publish; in a wide mesh only if an agent here is in a group."""
+        present = self.subscriptions.peers.get(record.node_id)
+        is_kept = present is not None and present.incarnation == record.incarnation
+        is_needed = record.publishes or self._has_few_members or is_kept
+        if (record.publishes and is_in_groups) if self._is_wide else is_needed:
+            self._subscribe_at(record, address)
+        else:
+            self.subscriptions.disconnect(record.node_id)  # from an earlier incarnation, perhaps
+            if record.publishes:
+                self.subscriptions.decline_broadcasts(record.node_id, record.incarnation)
+
+    def _subscribe_at(self, record: NodeRecord, address: PeerAddress | None) -> None:
+        self.subscriptions.connect(
+            record.node_id, record.incarnation, address, keeps_newest=self._parcel_bytes_of(record) > 0
+        )
+
+    def _parcel_bytes_of(self, record: NodeRecord) -> int:
+        """A node of an earlier version that passes a record on leaves out the fields that it does not know."""
+        is_shortened = not record.tells_rulings and record.software.endswith(f" {__version__}")
+        return self._runtime.max_message_bytes if is_shortened else record.parcel_bytes
+
+    def _connect_all(self, *, is_in_groups: bool) -> None:
+        for record, address in self._peers.values():
+            if record.node_id not in self._away:
+                self._connect(record, address, is_in_groups=is_in_groups)
+
+    def set_wide(self, is_wide: bool) -> None:
+        """Set whether the mesh is too large for all to subscribe to all. If so, broadcasts travel along trees."""
+        if is_wide == self._is_wide:
+            return
+        self._is_wide = is_wide
+        if is_wide:
+            self.trees.turn_on(self.subscriptions.stop_broadcasts())
+            self._connect_all(is_in_groups=self._is_in_groups)
+        else:
+            self.trees.turn_off()
+            self.subscriptions.start_broadcasts()
+            for record, address in self._peers.values():  # all: a broadcast along the trees is not announced
+                if record.node_id not in self._away:
+                    self._subscribe_at(record, address)
+
+    def set_size(self, members: int) -> None:
+        """Set the number of members, for the peers that are added from now on."""
+        self._has_few_members = members <= FEW_MEMBERS
+
+    def peer_away(self, node_id: str) -> None:
+        """Stop waiting for a peer that is dead or has left, until it returns."""
+        self._away[node_id] = None
+        self.trees.member_away(node_id)
+        self.publisher.peer_away(node_id)
+        self.subscriptions.peer_away(node_id)
+
+    def forget_peer(self, node_id: str) -> None:
+        self._peers.pop(node_id, None)
+        self._parcels.forget_peer(node_id)
+        self._away.pop(node_id, None)
+        self.trees.forget_member(node_id)
+        self.subscriptions.disconnect(node_id)
+        self.publisher.forget_peer(node_id)
+
+    # -- reports on messages -------------------------------------------------------------------------------------------
+
+    def _report_of(self, identity: MessageIdParts, prefix: str) -> MessageReport | None:
+        """Report a published message. Returns None if this node does not know the id as one of a published message."""
+        topic = identity.receiver.encode() + b"\0"
+        if topic != BROADCAST_TOPIC and topic[0] != GROUP:
+            return None
+        if identity.sender == self._runtime.node_id:
+            return self.publisher.report_of(topic, prefix, identity.number)
+        feed = self.subscriptions.feed(identity.sender, topic)
+        is_heard = feed is not None and feed.origin.id_prefix == prefix
+        heard_below = feed.subscriber.expected if feed is not None and is_heard else None
+        heard_below = heard_below or self._links.ended_sessions.received(prefix)[0]
+        if not is_heard and not heard_below:
+            return None
+        if identity.number < heard_below:
+            return report_with(MessageState.DELIVERED, "it was published, and this node has received it for its agents")
+        return report_with(UNKNOWN, "it may have been published, and has not arrived here")
+
+    # -- notes and time ------------------------------------------------------------------------------------------------
+
+    def _receive_notes(self, node_id: str, notes: list[TopicNote], repairs: list[bytes]) -> None:
+        for note in self.publisher.take_positions(node_id, notes):
+            if note.kind in FROM_SUBSCRIBERS:
+                self.publisher.receive_note(node_id, note)
+            else:
+                self.subscriptions.receive_note(node_id, note)
+        self.subscriptions.receive_repairs(node_id, repairs)
+
+
+# -- all topics, and their subscribers ---------------------------------------------------------------------------------
+
+MAX_TOPICS_FOR_PEERS: Final = 10_000  # peers choose how many they subscribe to
+SPARE_TOPICS: Final = 5000  # new topics between two searches for unused ones
+MAX_PAST_TOPICS: Final = 20_000  # as many as a subscriber may still know of (MAX_TOPICS_PER_PEER)
+MAX_GRANTED: Final = 100  # groups that are remembered for each node's socket; more count as all groups
+MAX_GRANTED_NODES: Final = 10_000  # then the oldest is cut off, and subscribes again if it is still there
+LAG_REVIEW_S: Final = 1.0
+NOTHING_PUBLISHED: Final = 1  # the next number of a pattern's own topic, for ever
+POSITION: Final = TopicNoteKind.POSITION  # looked up once
+FROM_SUBSCRIBERS: Final = (
+    TopicNoteKind.POSITION,
+    TopicNoteKind.REPAIR,
+    TopicNoteKind.UNSUBSCRIBED,
+    TopicNoteKind.RECALL,
+    TopicNoteKind.RECALL_MORE,
+)
+
+
+class Publisher:
+    """The topics that this node publishes, and the subscriptions of its peers to them."""
+
+    def __init__(
+        self,
+        plane: DataPlane,
+        members: LocalMembers,
+        parcels: Parcels,
+        trees: BroadcastTrees,
+        away: Collection[str],
+    ) -> None:
+        """``away`` has the peers that are dead or have left."""
+        self._away = away
+        self.awaited: dict[str, None] = {}  # nodes that have joined and not yet subscribed to broadcasts
+        self._runtime = runtime = plane.runtime
+        self._links = links = plane.links
+        self._large = LargeMessages(runtime, links, parcels, away)
+        self._trees = trees
+        self._outlet = runtime.carrier.new_outlet(self)
+        self.newest = newest = NewestSubscribers(runtime, links, parcels, self._outlet)
+        self._topics: dict[bytes, PublishedTopic] = {}
+        self.published: dict[str | None, PublishedTopic] = {}  # those that agents here have published to
+        self._tidy_at = SPARE_TOPICS
+        # When a forgotten group is published to again, its numbers continue: message ids contain them, and subscribers
+        # may remember the old ones.
+        self._past: OrderedDict[bytes, PastTopic] = OrderedDict()
+        self._other_past = PastTopic()  # where all other groups begin: above every number forgotten in ``_past``
+        self._patterns = PatternSubscribers()
+        self._behind: dict[PublishedTopic, float] = {}  # see ``TopicParts``
+        self._declined: dict[str, None] = {}  # nodes that have declined to subscribe to broadcasts
+        self._forbidden: dict[str, dict[str, None]] = {}  # by node: groups and patterns that a policy has taken from it
+        # By node: what the socket may be sending to it. That outlasts the node's place among a topic's subscribers.
+        self._granted: dict[str, dict[str, None]] = {}
+        self._arrived = asyncio.Event()
+        self._review_at = 0.0
+        ways = self._outlet, members, self._patterns, parcels, self._large, newest, TopicFlusher(runtime, links)
+        self._parts = TopicParts(runtime, links, plane.mailboxes, *ways, self._behind, away)
+        parcels.register(WantRetained, self._offer_retained)
+
+    def start(self) -> None:
+        self._outlet.start()
+
+    def close(self, error: NetworkError) -> None:
+        for topic in self._topics.values():
+            topic.close(error)
+        self.newest.close()
+        self._outlet.close()
+
+    def topic(self, group: str | None) -> PublishedTopic:
+        """The topic of a group, or of the broadcast; made on first use."""
+        name = topic_of(group)
+        topic = self._topics.get(name)
+        if topic is None:
+            if group is None:
+                topic = BroadcastTopic(self._parts, self._trees)
+            else:
+                topic = PublishedTopic(name, self._parts, self._past.pop(name, self._other_past))
+            self._topics[name] = topic
+        return topic
+
+    @property
+    def is_sending(self) -> bool:
+        """Whether a parcel waits for the link to a node that can be reached."""
+        nodes = [one for one in self._large.busy_nodes() + self.newest.busy_nodes() if one not in self._away]
+        return any((link := self._links.get(node_id)) is None or not link.is_seeking for node_id in nodes)
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether it is time for ``forget_idle``, before another topic is made."""
+        return len(self._topics) >= self._tidy_at or len(self.published) >= MAX_GROUPS
+
+    def forget_idle(self) -> None:
+        """Forget unused groups: a program may name a group after each job, and use each name once."""
+        for name, topic in list(self._topics.items()):
+            if name != BROADCAST_TOPIC and topic.is_idle:
+                self._forget(topic)
+        self._tidy_at = 2 * len(self._topics) + SPARE_TOPICS
+
+    def _forget(self, topic: PublishedTopic) -> None:
+        del self._topics[topic.topic]
+        self.published.pop(topic.origin.group, None)
+        self._behind.pop(topic, None)
+        past = topic.machine.past()
+        if past.next_record > self._other_past.next_record:
+            self._past[topic.topic] = past
+        if len(self._past) > MAX_PAST_TOPICS:
+            _, oldest = self._past.popitem(last=False)
+            self._other_past = PastTopic(max(oldest.next_record, self._other_past.next_record))
+
+    def has_topic(self, group: str) -> bool:
+        """Whether the group was published to here, or a peer has subscribed to it."""
+        return topic_of(group) in self._topics
+
+    def deliver_retained(self, group: str, agent_id: int, last: int) -> None:
+        """Give an agent of this node what is retained here for a group, or for all groups that match a pattern."""
+        for topic in self._topics.values():
+            if topic.matches(group):
+                topic.deliver_retained(agent_id, last)
+
+    def _offer_retained(self, node_id: str, note: WantRetained, _body: bytes | None) -> None:
+        if (node_id, note.topic) not in self.newest.lanes or not note.last:
+            return
+        pattern = group_of(note.topic) or ""
+        for topic in self._topics.values():
+            if topic.retained is not None and topic.matches(pattern):
+                records = topic.retained.last_records(note.last)
+                self.newest.offer_retained(node_id, note.topic, topic.origin.group or "", records)
+
+    # -- waiting for subscribers ---------------------------------------------------------------------------------------
+
+    def expect_subscription(self, node_id: str) -> None:
+        """Let the next broadcast wait for the subscription of a node that has joined, if it has not arrived yet."""
+        if not self.topic(None).machine.is_subscribed(node_id) and node_id not in self._declined:
+            self.awaited[node_id] = None
+
+    def stop_expecting(self, node_id: str) -> None:
+        """Stop waiting for a node's subscription to broadcasts: it has subscribed or declined, or is gone."""
+        self.awaited.pop(node_id, None)
+        self._arrived.set()
+
+    def peer_away(self, node_id: str) -> None:
+        """Stop waiting for a node that was added to ``away``."""
+        self.stop_expecting(node_id)
+        for topic in self._behind:
+            topic.machine.release()
+            topic.update_room()
+
+    async def wait_for_subscribers(self, timeout_s: float) -> None:
+        """Wait until all nodes have subscribed. After ``timeout_s``, stop waiting for the others."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                while self.awaited:
+                    self._arrived.clear()
+                    await self._arrived.wait()
+        except TimeoutError:
+            logger.info("broadcasting without waiting for %s, which has not subscribed yet", ", ".join(self.awaited))
+            self.awaited.clear()
+            self._arrived.set()  # publications that began to wait later go on as well
+
+    # -- subscriptions -------------------------------------------------------------------------------------------------
+
+    def subscribed(self, node_id: str, topic: bytes) -> bool:
+        """Handle a peer's subscription on the publish socket. Returns False if it is refused."""
+        try:
+            group = group_of(topic)
+        except UnicodeDecodeError:
+            self.refuse_subscription()
+            return False
+        if topic not in (topic_of(group), newest_topic_of(group or "")) or (group is not None and name_error(group)):
+            self.refuse_subscription()
+            return False
+        if not self._may_subscribe(node_id, group):
+            return False
+        if group is not None:
+            self._note_granted(node_id, group)
+        if topic[0] in (PATTERN, NEWEST):
+            if self._subscribe_pattern(node_id, topic):
+                self._confirm_pattern(node_id, topic)
+        elif topic not in self._topics and not self._has_room():
+            self.refuse_subscription()
+            return False
+        else:
+            subscribed = self.topic(group)
+            if group is not None and node_id in self._patterns.matching(group):
+                subscribed.enlist(node_id)  # it may have learned the name before this node forgot the topic
+            subscribed.tell_subscribers(subscribed.machine.subscribe(self._runtime.clock(), node_id))
+            if topic == BROADCAST_TOPIC:
+                self.stop_expecting(node_id)
+        return True
+
+    def _note_granted(self, node_id: str, group: str) -> None:
+        groups = self._granted.setdefault(node_id, {})
+        groups[group if group in groups or len(groups) < MAX_GRANTED else ">"] = None
+        if len(self._granted) > MAX_GRANTED_NODES:
+            self._cut(next(iter(self._granted)))
+
+    def _granted_too_much(self) -> list[str]:
+        """The nodes whose sockets may still get a forbidden group. They may have left it, so nothing is counted."""
+        access = self._runtime.access
+        if (policy := access.enforced) is None:
+            return []
+        return [
+            node_id
+            for node_id, groups in self._granted.items()
+            if not all(policy.find(access.actor_of(node_id), Act.SUBSCRIBE, group) for group in groups)
+        ]
+
+    def _cut(self, node_id: str) -> None:
+        """The node reconnects, and subscribes to everything again."""
+        self._granted.pop(node_id, None)
+        self._outlet.cut(node_id)
+
+    def _may_subscribe(self, node_id: str, group: str | None) -> bool:
+        """Whether a peer may subscribe to a group, or to all groups of a pattern. Broadcasts are for everybody."""
+        return group is None or bool(self._runtime.access.may(node_id, Act.SUBSCRIBE, group))
+
+    def policy_changed(self) -> None:
+        """End the subscriptions that are no longer allowed, and have those renewed that are allowed again."""
+        changed: dict[str, None] = {}
+        for node_id, groups in self._forbidden.items():
+            for group in [group for group in groups if self._may_subscribe(node_id, group)]:
+                del groups[group]
+                changed[node_id] = None
+        for node_id, group in self._end_forbidden():
+            changed[node_id] = self._forbidden.setdefault(node_id, {})[group] = None
+        for node_id in changed | dict.fromkeys(self._granted_too_much()):
+            self._cut(node_id)
+
+    def _end_forbidden(self) -> list[tuple[str, str]]:
+        """Returns the nodes, each with a group or a pattern that it has lost."""
+        ended: list[tuple[str, str]] = []
+        for topic in self._topics.values():
+            for node_id in list(topic.machine.subscribers):
+                if not self._may_subscribe(node_id, topic.origin.group):
+                    topic.machine.remove(node_id)
+                    topic.update_room()
+                    ended.append((node_id, topic.origin.group or ""))
+        for node_id, pattern in self._patterns.all():
+            if not self._may_subscribe(node_id, pattern):
+                self._patterns.discard(node_id, pattern)
+                ended.append((node_id, pattern))
+        for node_id, name in list(self.newest.lanes):
+            if not self._may_subscribe(node_id, group_of(name)):
+                self.newest.unsubscribe(node_id, name, LossCause.REFUSED, f"a policy forbids node {node_id} the group")
+                ended.append((node_id, group_of(name) or ""))
+        return ended
+
+    def report_of(self, topic: bytes, prefix: str, number: int) -> MessageReport | None:
+        """Report a message that this node has published. Returns None if the id is not of such a message."""
+        found = self._topics.get(topic)
+        end = found.machine.next_record if found is not None else self._past.get(topic, PastTopic()).next_record
+        if number >= end or (found is not None and found.receipt_prefix != prefix):
+            return None
+        if (node_id := self.newest.waits_for(group_of(topic) or "", number)) is not None:
+            return report_with(MessageState.QUEUED, f"it is the newest, and waits until node {node_id} asks for it")
+        if found is None or found.is_acknowledged(number):
+            return report_with(MessageState.DELIVERED, "it was published, and all subscribed nodes have received it")
+        return report_with(MessageState.SENT, "it was published, and a subscribed node has not acknowledged it yet")
+
+    def _has_room(self) -> bool:
+        if len(self._topics) >= MAX_TOPICS_FOR_PEERS:
+            self.forget_idle()
+        return len(self._topics) < MAX_TOPICS_FOR_PEERS
+
+    def refuse_subscription(self) -> None:
+        """Count a subscription to something that is no topic, or to one topic too many."""
+        self._runtime.statistics.dropped_malformed += 1
+
+    def forget_peer(self, node_id: str) -> None:
+        """Forget the subscriptions of a node that is gone, or has a new incarnation."""
+        self.stop_expecting(node_id)
+        self._declined.pop(node_id, None)
+        self._patterns.forget(node_id)
+        for name in self.newest.topics_of(node_id):
+            self.newest.unsubscribe(node_id, name, LossCause.PEER_LOST, f"node {node_id} has gone, or has restarted")
+        self._forbidden.pop(node_id, None)
+        link = self._links.by_node.get(node_id)
+        if link is not None:  # drop the notes about the positions of the earlier incarnation
+            link.notes = [note for note in link.notes if note.kind in FROM_SUBSCRIBERS]
+        for topic in self._topics.values():
+            topic.machine.remove(node_id)
+            topic.update_room()
+
+    def forget_incarnation(self, node_id: str) -> None:
+        """Forget the subscriptions of a node's earlier incarnation.
+
+        A node that has only renumbered itself still has its patterns, and answers a note about each with its position.
+        """
+        topics = [*map(topic_of, self._patterns.of(node_id)), *self.newest.topics_of(node_id)]
+        self.forget_peer(node_id)
+        for topic in topics:
+            note = TopicNote(TopicNoteKind.TAIL, topic, self._runtime.incarnation, NOTHING_PUBLISHED)
+            self._links.link_to_node(node_id).add_note(note)
+
+    # -- patterns (docs/spec/05-broadcast.md, section 8) ---------------------------------------------------------------
+
+    def _subscribe_pattern(self, node_id: str, name: bytes) -> bool:
+        """Make the node a subscriber of all matching topics, or of their newest messages. False if it has too many."""
+        pattern, is_newest = group_of(name) or "", name[0] == NEWEST
+        if not (self.newest.subscribe(node_id, name) if is_newest else self._patterns.add(node_id, pattern)):
+            self.refuse_subscription()
+            return False
+        for topic in () if is_newest else self._topics.values():
+            if topic.machine.was_published_to and topic.matches(pattern):
+                topic.enlist(node_id)
+        return True
+
+    def _confirm_pattern(self, node_id: str, topic: bytes) -> None:
+        note = TopicNote(TopicNoteKind.SUBSCRIBED, topic, self._runtime.incarnation, NOTHING_PUBLISHED)
+        self._links.link_to_node(node_id).add_note(note)
+
+    # -- notes and time ------------------------------------------------------------------------------------------------
+
+    def take_positions(self, node_id: str, notes: list[TopicNote]) -> Iterator[TopicNote]:
+        """Handle the usual notes, of which a subscriber sends one for each name. Yields the others, in their turn."""
+        runtime, topics = self._runtime, self._topics
+        now, is_allowed = runtime.clock(), runtime.access.policy is None and self._may_subscribe(node_id, ">")
+        for note in notes:
+            topic = topics.get(note.topic) if is_allowed and note.kind is POSITION else None
+            if topic is not None and note.incarnation == runtime.incarnation:
+                topic.receive_position(now, node_id, note.position)
+            else:
+                yield note
+
+    def receive_note(self, node_id: str, note: TopicNote) -> None:
+        """Handle a subscriber's note about a topic: one of ``FROM_SUBSCRIBERS``."""
+        if note.incarnation != self._runtime.incarnation:
+            return
+        topic = self._topics.get(note.topic)
+        group = note.topic[1:-1].decode(errors="replace") if topic is None else topic.origin.group
+        if not self._may_subscribe(node_id, group) and note.kind is not TopicNoteKind.UNSUBSCRIBED:
+            return
+        if topic is None and note.topic[0] in (PATTERN, NEWEST):
+            self._receive_pattern_note(node_id, note)
+        elif topic is not None:
+            self._receive_topic_note(node_id, note, topic)
+        elif note.kind is TopicNoteKind.POSITION:
+            self.subscribed(node_id, note.topic)  # an old UNSUBSCRIBED came after the node had subscribed again
+
+    def _receive_topic_note(self, node_id: str, note: TopicNote, topic: PublishedTopic) -> None:
+        now = self._runtime.clock()
+        if note.kind is POSITION:
+            topic.receive_position(now, node_id, note.position)
+        elif note.kind is TopicNoteKind.REPAIR:
+            topic.tell_subscribers(topic.repair(now, node_id, note.position))
+            topic.skip_too_large(node_id, note.position)
+        elif note.kind is TopicNoteKind.UNSUBSCRIBED:
+            topic.machine.remove(node_id)
+            if note.topic == BROADCAST_TOPIC:
+                self._declined[node_id] = None
+                self.stop_expecting(node_id)
+            for pattern in filter(topic.matches, self._patterns.of(node_id)):
+                self._confirm_pattern(node_id, topic_of(pattern))  # it may have left the pattern too, or joined again
+        else:
+            topic.send_retained(node_id, note)
+        topic.update_room()
+
+    def _receive_pattern_note(self, node_id: str, note: TopicNote) -> None:
+        pattern = note.topic[1:-1].decode(errors="replace")
+        if note.topic not in (topic_of(pattern), newest_topic_of(pattern)) or name_error(pattern):
+            return
+        if note.kind is TopicNoteKind.POSITION:
+            self._subscribe_pattern(node_id, note.topic)  # an old UNSUBSCRIBED may have come late here too
+        elif note.kind is TopicNoteKind.UNSUBSCRIBED and note.topic[0] == NEWEST:
+            self.newest.unsubscribe(node_id, note.topic)
+        elif note.kind is TopicNoteKind.UNSUBSCRIBED:
+            self._patterns.discard(node_id, pattern)
+
+    def tick(self, now: float) -> float:
+        """Remind subscribers that lack messages, and stop waiting for those that stay behind."""
+        for node_id, name in self._large.progressing():
+            if name in self._topics:
+                self._topics[name].machine.keep_waiting(now, node_id)
+        for topic in [topic for topic, at in self._behind.items() if at <= now]:
+            topic.tell_subscribers(topic.machine.handle_timeout(now))
+            if (due := topic.machine.next_deadline()) is None:
+                del self._behind[topic]
+            else:  # no deadline that is set meanwhile can be earlier
+                self._behind[topic] = min(due, now + TAIL_WAIT.first_s)
+        if now >= self._review_at:
+            self._review_at = now + LAG_REVIEW_S
+            self._review_lagging()
+        is_lagging = self._runtime.incidents.sources(IncidentKind.LAGGING_SUBSCRIBER)
+        return min(min(self._behind.values(), default=inf), self._review_at if is_lagging else inf)
+
+    def _review_lagging(self) -> None:
+        """End the problem of each subscriber that has caught up, or is gone."""
+        incidents, kind = self._runtime.incidents, IncidentKind.LAGGING_SUBSCRIBER
+        for node_id in [problem.source for problem in incidents.problems() if problem.kind == kind]:
+            subscribers = (topic.machine.subscribers.get(node_id) for topic in self._behind)
+            if node_id in self._away or not any(one is not None and one.lagging for one in subscribers):
+                incidents.end(kind, source=node_id)

@@ -1,0 +1,359 @@
+"""Queues of groups: each message that is published to a group goes to one member of each of its queues.
+
+The records of agents say which queues they are in. The publisher chooses the member that has the fewest of this node's
+messages in hand, sends the message over the link to it, and follows it until it is handled. If the member's node is
+lost, or its agent was closed or was full, another member gets the message. See docs/design/05-routing.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Final
+
+from msgspec import Struct
+
+from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES
+from zmesh.base.model import MessagePriority, MessageType
+from zmesh.errors import MessageFailed, NetworkError, PeerLost, UnknownAgent
+from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.links.receipts import DeliveryProgress, DeliveryStatus, failure_of
+from zmesh.messaging.losses import HANDLED
+from zmesh.messaging.outbox import Outbox, Route
+from zmesh.messaging.pending_requests import Requests
+from zmesh.messaging.protocol.balancing import MAX_ATTEMPTS
+from zmesh.messaging.protocol.frames import Kind, TraceHeaders
+from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.routes.router import Destination, Router, has_room
+from zmesh.registry.registry import Registry
+
+logger = logging.getLogger("zmesh.messages")
+
+
+MAX_UNHANDLED: Final = 4096  # messages to queues that are followed at once; beyond it publishers wait
+MOVED: Final = frozenset((LossCause.AGENT_CLOSED, LossCause.UNKNOWN_AGENT, LossCause.OVERFLOW, LossCause.PEER_LOST))
+
+
+class Queues:
+    """The messages that this node's agents have published to queues. Only one that must move gets a task."""
+
+    def __init__(
+        self,
+        runtime: NodeRuntime,
+        registry: Registry,
+        router: Router,
+        requests: Requests,
+        status: DeliveryStatus,
+        append: Callable[[Route, bytes], Awaitable[int]],
+    ) -> None:
+        self._runtime = runtime
+        self._registry = registry
+        self._router = router
+        self._requests = requests
+        self._append = append
+        self._status = status
+        self._sent: dict[Outbox, dict[int, QueuedMessage]] = {}  # by number: those that a member has, or is getting
+        self._unasked: dict[Outbox, list[int]] = {}  # sent in this turn of the loop
+        self._routes: dict[
+            Destination, tuple[str, Route]
+        ] = {}  # the last of this turn, and its group: they share a run
+        self._is_ask_due = self._has_left = False
+        self._unhandled = 0
+        self._waiting: deque[asyncio.Future[None]] = deque()  # publishers, for one of ``MAX_UNHANDLED`` places
+        status.followers.append(self)
+        runtime.on_close.append(self._close)
+
+    def are_there(self, group: str) -> bool:
+        """Whether a group has queues."""
+        return bool(self._registry.queues_of(group))
+
+    async def publish(
+        self, from_agent: int, group: str, payload: bytes, key: str = "", priority: int = MessagePriority.NORMAL
+    ) -> Sequence[QueuedMessage]:
+        """Send a message to one member of each queue of the group; waits for room. Empty if the group has no queue."""
+        tracing, encoded = self._runtime.tracing, key.encode()
+        envelope = b"%b\0%c%b%b" % (group.encode(), len(encoded), encoded, payload)
+        queued, trace = [], tracing.headers() if tracing.is_on else None
+        for queue in self._registry.queues_of(group):
+            message = QueuedMessage(self._requests, queue, group, from_agent, envelope, priority, trace)
+            if self._unhandled < MAX_UNHANDLED:
+                self._unhandled += 1
+            else:
+                await self._wait_for_place()
+            try:
+                is_sent = await self._send(message)
+            except BaseException:
+                self._end(message)
+                raise
+            if is_sent:
+                queued.append(message)
+            elif message.tried:
+                error = PeerLost(f"node {message.tried[-1].node_id} is lost, and no more can be kept for it")
+                queued.append(message)
+                self._lose(message, error)
+            else:  # its only member is the publisher
+                self._end(message)
+        return queued
+
+    async def _wait_for_place(self) -> None:
+        place: asyncio.Future[None] = self._runtime.loop.create_future()
+        self._waiting.append(place)
+        try:
+            await place
+        except asyncio.CancelledError:
+            if not place.cancelled():
+                self._free_place()
+            raise
+
+    def _free_place(self) -> None:
+        """Give a place to the publisher that has waited longest, if one waits."""
+        while self._waiting:
+            if not (place := self._waiting.popleft()).done():
+                place.set_result(None)
+                return
+        self._unhandled -= 1
+
+    async def _send(self, message: QueuedMessage) -> bool:
+        """Send a message to the next member. Returns False if there is none."""
+        while True:
+            try:
+                destination = self._router.choose_member(message.queue, message.from_agent, message.tried)
+            except UnknownAgent:
+                return False
+            outbox = self._router.outbox_to(destination)
+            message.tried += (destination,)
+            has_to_wait = not has_room(outbox, destination.agent_id)
+            if (has_to_wait or self._is_crowded(message)) and self._registry._is_gone(destination.node_id):
+                continue
+            self._ask_soon()  # first, so that the question leaves in the frame of the message
+            route = self._route(message, destination, outbox)
+            destination.outstanding += 1
+            try:
+                if has_to_wait or len(message.envelope) > INLINE_BYTES:
+                    number = await self._requests.unless_dead(outbox, self._append(route, message.envelope))
+                    self._ask_soon()
+                else:
+                    number = outbox.append(route, message.envelope)
+            except BaseException as error:
+                destination.outstanding -= 1
+                if isinstance(error, PeerLost):
+                    continue
+                raise
+            message.destination, message.outbox, message.number = destination, outbox, number
+            if outbox not in self._unasked:
+                self._unasked[outbox] = []
+                self._sent.setdefault(outbox, {})
+            self._sent[outbox][number] = message
+            self._unasked[outbox].append(number)
+            return True
+
+    def _is_crowded(self, message: QueuedMessage) -> bool:
+        """Whether keeping this message for a dead member could make a publisher wait."""
+        return self._unhandled > MAX_UNHANDLED // 2 or len(message.envelope) > ATTACHMENT_BYTES
+
+    def _route(self, message: QueuedMessage, destination: Destination, outbox: Outbox) -> Route:
+        """The messages of a run have one group, since a policy refuses all of them or none."""
+        from_agent, priority, trace = message.from_agent, message.priority, message.trace
+        if (last := self._routes.get(destination)) is not None and last[0] == message.group:
+            route = last[1]
+            if route.outbox is outbox and (route.from_agent, route.priority, route.trace) == (
+                from_agent,
+                priority,
+                trace,
+            ):
+                return route
+        route = Route(outbox, Kind.QUEUED, destination.agent_id, from_agent, MessageType.BROADCAST, priority, 0, trace)
+        self._routes[destination] = message.group, route
+        return route
+
+    # -- outcomes ------------------------------------------------------------------------------------------------------
+
+    def _ask_soon(self) -> None:
+        if not self._is_ask_due:
+            self._is_ask_due = True
+            self._runtime.loop.call_soon(self._ask)
+
+    def _ask(self) -> None:
+        unasked, self._unasked, self._routes, self._is_ask_due = self._unasked, {}, {}, False
+        for outbox, numbers in unasked.items():
+            if outbox.closed is None:
+                self._status.ask(outbox, numbers)
+            else:
+                self.failed(outbox, outbox.closed)
+
+    def unanswered(self, outbox: Outbox) -> Iterable[int]:
+        """See ``Follower``."""
+        return self._sent.get(outbox, ())
+
+    def told(self, outbox: Outbox, numbers: range, outcome: str, detail: str) -> None:
+        """See ``Follower``."""
+        sent = self._sent.get(outbox, {})
+        for number in numbers if sent else ():
+            if (message := sent.pop(number, None)) is None:
+                continue
+            if outcome == HANDLED:
+                self._end(message)
+            elif outcome in MOVED:
+                self._move_soon(message, failure_of(outbox, number, outcome, detail))
+            else:
+                self._end(message, failure_of(outbox, number, outcome, detail))
+
+    def failed(self, outbox: Outbox, error: NetworkError) -> None:
+        """See ``Follower``."""
+        self._unasked.pop(outbox, None)
+        for message in self._sent.pop(outbox, {}).values():
+            self._move_soon(message, type(error)(*error.args))
+
+    def node_died(self, node_id: str) -> None:
+        """Send to other members what a dead node may not have handled. If the node returns, it handles that as well."""
+        for outbox in [outbox for outbox in self._sent if outbox.origin.node_id == node_id]:
+            self.failed(outbox, PeerLost(f"node {node_id} is silent and presumed dead"))
+
+    def _move_soon(self, message: QueuedMessage, error: NetworkError) -> None:
+        message.leave_member()
+        if message.attempts < MAX_ATTEMPTS:
+            message.attempts += 1
+            moving = self._runtime.tasks.spawn(self._move(message, error))
+            moving.add_done_callback(lambda task: self._end(message, error) if task.cancelled() else None)
+        else:
+            self._end(message, error)
+
+    async def _move(self, message: QueuedMessage, error: NetworkError) -> None:
+        """Send a message to another member, since the last one was lost, closed or full."""
+        try:
+            is_sent = not self._has_left and await self._send(message)
+        except Exception:
+            self._end(message, error)
+            raise
+        if is_sent:
+            self._runtime.statistics.queued_moved += 1
+            message.tell_news()
+        else:
+            self._lose(message, error)
+
+    def _lose(self, message: QueuedMessage, error: NetworkError) -> None:
+        group, queue = message.queue
+        text = f"no member of the queue {queue!r} of group {group!r} is left that could handle it ({error})"
+        prefix = message.outbox.receipt_prefix if message.outbox is not None else ""
+        self._runtime.losses.note(
+            LossCause.UNKNOWN_AGENT, prefix, message.number, detail=text, from_agent=message.from_agent
+        )
+        self._end(message, error)
+
+    def _end(self, message: QueuedMessage, error: NetworkError | None = None) -> None:
+        message.leave_member()
+        message.is_over, message.error, message.envelope = True, error, b""
+        self._free_place()
+        if message.news is not None:
+            message.tell_news()
+
+    def _close(self) -> None:
+        """Follow no message any more, since the node leaves. None has failed for that: their members have them."""
+        sent, self._sent, self._unasked, self._has_left = self._sent, {}, {}, True
+        for messages in sent.values():
+            for message in messages.values():
+                message.is_abandoned = True
+                self._end(message)
+
+
+class QueuedMessage(Struct, eq=False):
+    """A message on its way to a member of one queue."""
+
+    requests: Requests
+    queue: tuple[str, str]
+    group: str
+    from_agent: int
+    envelope: bytes
+    priority: int
+    trace: TraceHeaders | None
+    tried: tuple[Destination, ...] = ()
+    attempts: int = 1
+    destination: Destination | None = None  # None while it looks for a member
+    outbox: Outbox | None = None
+    number: int = 0
+    is_over: bool = False
+    is_abandoned: bool = False  # its publisher has left without hearing whether it was handled
+    error: NetworkError | None = None  # with which it has ended
+    news: asyncio.Event | None = None  # for those who wait: set when another member gets it, or it has ended
+
+    def leave_member(self) -> None:
+        if self.destination is not None:
+            self.destination.outstanding -= 1
+            self.destination = None
+
+    def tell_news(self) -> None:
+        news, self.news = self.news, None
+        if news is not None:
+            news.set()
+
+    def _next_news(self) -> asyncio.Event:
+        if self.news is None:
+            self.news = asyncio.Event()
+        return self.news
+
+    async def acknowledged(self) -> None:
+        """Wait until a member's node has the message."""
+        while not self.is_over:
+            outbox, number, news = self.outbox, self.number, self._next_news()
+            try:
+                if outbox is not None and self.destination is not None:
+                    await self.requests.unless_dead(outbox, outbox.acknowledged(number))
+                    return
+            except (PeerLost, MessageFailed):
+                pass
+            await news.wait()
+        if self.error is not None:
+            raise self.error
+
+    async def handled(self) -> None:
+        """Wait until a member has handled the message. Raises ``MessageFailed``, ``PeerLost``."""
+        while not self.is_over:
+            await self._next_news().wait()
+        if self.error is not None:
+            raise self.error
+        if self.is_abandoned:
+            raise PeerLost("this node has left the mesh before it heard that the message was handled")
+
+
+class QueuedDelivery:
+    """The delivery of a message that went to a topic and to queues, for its receipt."""
+
+    def __init__(self, topic: DeliveryProgress, queued: Sequence[QueuedMessage]) -> None:
+        self.receipt_prefix = topic.receipt_prefix
+        self._topic = topic
+        self._queued = queued
+
+    def is_sent(self, number: int) -> bool:
+        open_ones = (message for message in self._queued if not message.is_over)
+        return self._topic.is_sent(number) and all(
+            message.outbox is not None and message.outbox.is_sent(message.number) for message in open_ones
+        )
+
+    async def sent(self, number: int) -> None:
+        await self.acknowledged(number)
+
+    def is_acknowledged(self, number: int) -> bool:
+        open_ones = (message for message in self._queued if not message.is_over)
+        return self._topic.is_acknowledged(number) and all(
+            message.outbox is not None and message.outbox.is_acknowledged(message.number) for message in open_ones
+        )
+
+    async def acknowledged(self, number: int) -> None:
+        """Wait until all receiving nodes have the message."""
+        await self._topic.acknowledged(number)
+        for message in self._queued:
+            await message.acknowledged()
+
+    async def handled(self, number: int) -> None:
+        """Wait until a member of each queue has handled it. Agents outside of queues do not report that."""
+        for message in self._queued:
+            await message.handled()
+
+    def cause_of(self, number: int) -> str:
+        """The cause of a failure, as far as this node knows."""
+        for message in self._queued:
+            if (error := message.error) is not None:
+                return error.cause if isinstance(error, MessageFailed) else LossCause.PEER_LOST
+        return self._topic.cause_of(number)

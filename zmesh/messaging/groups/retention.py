@@ -1,0 +1,99 @@
+"""``Retention``, and ``Declarations``: which one holds for a group. The last name or pattern that matches counts."""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import Final, Generic, TypeVar
+
+from msgspec import Struct
+
+from zmesh.base.wildcards import ONE, REST, PatternIndex, is_pattern
+from zmesh.errors import ConfigurationError
+from zmesh.messaging.protocol.topics import RetainedRecords
+
+T = TypeVar("T")
+MAX_LAST: Final = 1_000_000
+MAX_LIMIT_BYTES: Final = 1 << 30
+MAX_KEYS: Final = 1_000_000
+
+
+class Retention(Struct, frozen=True, kw_only=True):
+    """Keeps the last ``last`` messages of each key, in each group separately. Messages without a key count as one key.
+
+    So ``Retention()`` keeps the last value of each key, and ``Retention(last=100)`` the last hundred messages if they
+    have no keys. Beyond ``limit_bytes`` (payload, key and 200 bytes for each message) or ``max_keys`` keys, the oldest
+    messages are dropped, and counted as ``retained_evicted``. The messages are kept in memory, and are lost when the
+    node stops. Raises ``ConfigurationError``.
+    """
+
+    last: int = 1  # messages of each key
+    limit_bytes: int = 4 * 1024 * 1024  # for each group
+    max_keys: int = 10_000  # in each group
+
+    def __post_init__(self) -> None:
+        for name, most in (("last", MAX_LAST), ("limit_bytes", MAX_LIMIT_BYTES), ("max_keys", MAX_KEYS)):
+            value = getattr(self, name)
+            if type(value) is not int or not 1 <= value <= most:
+                raise ConfigurationError(f"{name}={value!r} of a Retention is not an integer from 1 to {most}")
+
+    def new_records(self) -> RetainedRecords:
+        """An empty store with these limits."""
+        return RetainedRecords(self.last, self.limit_bytes, self.max_keys)
+
+
+class Declarations(Generic[T]):
+    """None ends a declaration. It is kept only as an exception to an earlier pattern: ended ones cost nothing."""
+
+    def __init__(self) -> None:
+        self._declared: dict[str, tuple[int, T | None]] = {}  # by name or pattern, with its place in their order
+        self._index: PatternIndex[str] = PatternIndex()
+        self._places = count()
+
+    def __len__(self) -> int:
+        return len(self._declared)
+
+    def of(self, group: str) -> T | None:
+        """What was declared last for the name of a group."""
+        found = [self._declared[each] for each in self._index.match(group)] if self._declared else []
+        return max(found, key=lambda declared: declared[0])[1] if found else None
+
+    def declare(self, group: str, value: T | None) -> None:
+        """Declare a value for a name or a pattern. This replaces the declarations that it covers."""
+        if is_pattern(group):
+            wanted = group.split(".")
+            for each in [each for each in self._declared if _covers(wanted, each.split("."))]:
+                self._forget(each)
+            is_needed = value is not None or any(
+                earlier is not None and _overlap(wanted, each.split("."))
+                for each, (_, earlier) in self._declared.items()
+            )
+        else:
+            self._forget(group)
+            is_needed = value is not None or self.of(group) is not None
+        if is_needed:
+            self._declared[group] = next(self._places), value
+            self._index.add(group, group)
+
+    def _forget(self, group: str) -> None:
+        if self._declared.pop(group, None) is not None:
+            self._index.discard(group, group)
+
+
+def _covers(wide: list[str], narrow: list[str]) -> bool:
+    """Whether the first pattern matches every name that the second does."""
+    for ours, theirs in zip(wide, narrow, strict=False):
+        if ours == REST:
+            return True
+        if theirs == REST or ours not in (ONE, theirs):
+            return False
+    return len(wide) == len(narrow)
+
+
+def _overlap(first: list[str], second: list[str]) -> bool:
+    """Whether some name matches both patterns."""
+    for tokens in zip(first, second, strict=False):
+        if REST in tokens:
+            return True
+        if ONE not in tokens and tokens[0] != tokens[1]:
+            return False
+    return len(first) == len(second)

@@ -1,0 +1,916 @@
+"""Receives what peers publish to groups and as broadcasts, and hands it to the agents of this node.
+
+``Subscriptions`` has one ``PeerSubscription`` for each peer, which has one ``TopicFeed`` for each group. A feed puts
+the peer's messages in order and has gaps repaired (``messaging/protocol/topics.py``). ``LocalMembers`` hands them to
+agents. An agent that joins late and wants earlier messages first gets them by a ``Recall``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable
+from functools import partial
+from math import inf
+from typing import Final
+
+from msgspec import Struct
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.wildcards import matches
+from zmesh.errors import ProtocolViolation
+from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.groups.conflating_subscriber import Viewers
+from zmesh.messaging.groups.local_members import (
+    BROADCAST_TOPIC,
+    GROUP,
+    HIGH,
+    NEWEST,
+    PATTERN,
+    LocalMembers,
+    Newcomers,
+    PublishedMessages,
+    group_of,
+    id_prefix_of,
+    opened_records,
+    retained_batch,
+    topic_of,
+)
+from zmesh.messaging.groups.slow_consumers import Claim
+from zmesh.messaging.groups.unicast import Parcels
+from zmesh.messaging.links.link import LinkTable
+from zmesh.messaging.mailboxes.batches import Batch
+from zmesh.messaging.mailboxes.mailbox import Mailboxes
+from zmesh.messaging.outbox import (
+    Origin,
+    from_origin,
+)
+from zmesh.messaging.protocol.frames import (
+    RETAINED,
+    RetainedPage,
+    TopicNote,
+    TopicNoteKind,
+    decode_retained,
+    decode_topic_frame,
+)
+from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.protocol.topic_codec import LargeRepair
+from zmesh.messaging.protocol.topics import (
+    Deliver,
+    Lost,
+    Overtaken,
+    RecallMachine,
+    Record,
+    RecordPage,
+    SubscriberEffect,
+    TopicSubscriber,
+)
+from zmesh.security.policy.rules import Act
+from zmesh.transport.interfaces import PeerAddress, Subscription
+
+logger = logging.getLogger("zmesh.publish")
+
+
+# -- all subscriptions of this node ------------------------------------------------------------------------------------
+
+COPIED_BYTES: Final = 2048  # of a frame: to copy fewer is faster than to make a view of them
+REPORT_DELAY_S: Final = 0.002
+POSITION: Final = TopicNoteKind.POSITION  # looked up once
+MAX_TOPICS_PER_PEER: Final = 20_000  # twice as many as a node publishes to; a peer could name any number of them
+CROWDED_FEEDS: Final = 12_000  # a peer with more feeds has forgotten some itself: it publishes to fewer groups at once
+IDLE_FEED_S: Final = 2.0  # a feed without a message for so long may be forgotten: no note about it is on its way
+
+
+class Subscriptions:
+    """The subscriptions to all peers."""
+
+    def __init__(
+        self,
+        runtime: NodeRuntime,
+        links: LinkTable,
+        mailboxes: Mailboxes,
+        members: LocalMembers,
+        viewers: Viewers,
+        parcels: Parcels,
+        tree_position: Callable[[str, int], int | None],
+    ) -> None:
+        """``tree_position`` returns the next number of a peer's broadcasts, if earlier ones came along a tree."""
+        self._runtime = runtime
+        self._links = links
+        self._members = members
+        self._viewers = viewers
+        self._tree_position = tree_position
+        self._hears_broadcasts = True  # by subscription; False if they come along trees
+        self._newcomers = Newcomers(runtime)
+        self.recalls = Recalls(runtime, links, mailboxes)
+        self.peers: dict[str, PeerSubscription] = {}
+        self.unreported: dict[TopicFeed, None] = {}  # feeds whose publishers must be sent this node's position
+        self._report_timer: asyncio.TimerHandle | None = None
+        self._is_closed = False
+        parcels.register(LargeRepair, self._receive_large)
+
+    def close(self) -> None:
+        self._is_closed = True
+        if self._report_timer is not None:
+            self._report_timer.cancel()
+        for peer in self.peers.values():
+            peer.close()
+        self.peers.clear()
+
+    # -- peers ---------------------------------------------------------------------------------------------------------
+
+    def feed(self, node_id: str, topic: bytes) -> TopicFeed | None:
+        """The feed of a peer's topic; None if this node does not subscribe to it."""
+        peer = self.peers.get(node_id)
+        return None if peer is None else peer.feeds.get(topic)
+
+    def connect(self, node_id: str, incarnation: int, address: PeerAddress | None, *, keeps_newest: bool) -> None:
+        """Subscribe to an incarnation of a peer; if ``address`` is None, as soon as an address is found.
+
+        ``keeps_newest`` is False for an earlier version, from which viewers get every message, and choose here.
+        """
+        peer = self.peers.get(node_id)
+        if peer is not None and peer.incarnation == incarnation:
+            peer.move(address)
+            return
+        self.disconnect(node_id)
+        peer = self.peers[node_id] = PeerSubscription(
+            self._runtime, self._links, node_id, incarnation, address, self.receive, self.report_later, keeps_newest
+        )
+        for topic in (*self._viewers.by_topic, *reversed(self._members.topics)):  # groups before the broadcast
+            if topic != BROADCAST_TOPIC or self._hears_broadcasts:
+                self._subscribe(peer, topic)
+
+    def _subscribe(self, peer: PeerSubscription, topic: bytes) -> TopicFeed:
+        topic = peer.topic_for(topic)
+        is_new = topic not in peer.feeds
+        feed = peer.subscribe(topic)
+        if topic[0] == NEWEST and feed.is_confirmed:
+            self._viewers.ask_retained(peer.node_id, topic)
+        if is_new and topic[0] == GROUP:
+            for agent_id, last in self._members.retained_wanted(topic).items():
+                self.recalls.start(feed, agent_id, last, is_new=True)
+        if topic == BROADCAST_TOPIC and feed.subscriber.expected is None:
+            feed.subscriber.expected = self._tree_position(peer.node_id, peer.incarnation)
+        return feed
+
+    def peer_away(self, node_id: str) -> None:
+        """Stop waiting for the answers of a peer that is dead or has left, until ``connect`` is called again."""
+        peer = self.peers.get(node_id)
+        if peer is not None:
+            peer.go_away()
+
+    def disconnect(self, node_id: str) -> None:
+        """Remove a peer that is gone for good, or has a new incarnation."""
+        peer = self.peers.pop(node_id, None)
+        if peer is not None:
+            peer.close()
+            self._viewers.forget_peer(node_id)
+            for feed in peer.feeds.values():
+                self.recalls.end(feed.recalls.values())
+                self.unreported.pop(feed, None)
+                if (feed.subscriber.expected or 0) > 1:
+                    self._links.ended_sessions.receiving_ended(feed.origin, feed.subscriber.expected or 0)
+
+    def reconnected(self, node_id: str) -> None:
+        """Subscribe to patterns again: the note may be lost with the old connection, and nothing else repeats it."""
+        peer = self.peers.get(node_id)
+        for feed in () if peer is None else peer.feeds.values():
+            if feed.topic[0] in (PATTERN, NEWEST) and feed.is_confirmed:
+                self._tell(feed, TopicNoteKind.POSITION, feed.subscriber.expected or 0)
+
+    def renew(self, node_id: str) -> None:
+        """Subscribe to everything again at a peer that may have forgotten this node."""
+        peer = self.peers.get(node_id)
+        if peer is not None:
+            peer.ask_again()
+        self._viewers.renew(node_id)
+
+    def policy_changed(self) -> None:
+        """Ask again for the groups that a policy had forbidden: their publishers have ended the subscriptions."""
+        may = self._runtime.access.may_here
+        for peer in self.peers.values():
+            for feed in peer.feeds.values():
+                if feed.origin.group is not None and not may(Act.SUBSCRIBE, feed.origin.group):
+                    feed.was_forbidden = True
+            if any(feed.was_forbidden for feed in peer.feeds.values()):
+                peer.ask_again()
+
+    # -- broadcasts, which come along trees in a wide mesh -------------------------------------------------------------
+
+    def stop_broadcasts(self) -> list[tuple[str, int, int]]:
+        """Unsubscribe from broadcasts. Returns for each peer its incarnation and the number expected next."""
+        self._hears_broadcasts = False
+        feeds = [peer.feeds[BROADCAST_TOPIC] for peer in self.peers.values() if BROADCAST_TOPIC in peer.feeds]
+        for peer in self.peers.values():
+            self._unsubscribe(peer, BROADCAST_TOPIC)
+        positions = ((feed.node_id, feed.incarnation, feed.subscriber.expected) for feed in feeds)
+        return [(node_id, incarnation, position) for node_id, incarnation, position in positions if position]
+
+    def start_broadcasts(self) -> None:
+        """Subscribe to broadcasts again, from the position that the trees have reached."""
+        self._hears_broadcasts = True
+        for peer in self.peers.values():
+            self._subscribe(peer, BROADCAST_TOPIC)
+
+    def decline_broadcasts(self, node_id: str, incarnation: int) -> None:
+        """Tell a publisher not to wait for this node's subscription to broadcasts."""
+        note = TopicNote(TopicNoteKind.UNSUBSCRIBED, BROADCAST_TOPIC, incarnation, 0)
+        self._links.link_to_node(node_id).add_note(note)
+
+    # -- groups --------------------------------------------------------------------------------------------------------
+
+    def recall(self, topic: bytes, agent_id: int, last: int) -> None:
+        """Request ``last`` retained messages for an agent that joins a group, from the feeds that exist already."""
+        pattern = group_of(topic) if topic[0] == PATTERN else None
+        for peer in self.peers.values() if last else ():
+            for feed in peer.feeds.values():  # feeds for other agents, or for another pattern of this one
+                if feed.topic == topic or (pattern is not None and matches(pattern, feed.origin.group or "")):
+                    is_new = not self._members.is_received_by(agent_id, feed.topic)
+                    self.recalls.start(feed, agent_id, last, is_new=is_new)
+
+    def subscribe(self, topic: bytes) -> list[TopicFeed]:
+        """Subscribe to a topic at every peer. Returns the feeds; ``answered`` is set when the peer has confirmed."""
+        feeds = [(peer, self._subscribe(peer, topic)) for peer in self.peers.values()]
+        return [feed for peer, feed in feeds if not peer.is_away]
+
+    def stop_recalls(self, agent_id: int) -> None:
+        """Stop the recalls of an agent that has left a group, for topics that it no longer receives."""
+        is_received_by = self._members.is_received_by
+        self.recalls.drop([r for r in self.recalls.of(agent_id) if not is_received_by(agent_id, r.feed.topic)])
+
+    def unsubscribe_unused(self, topic: bytes) -> list[str]:
+        """After the last agent here has left a group or a pattern, unsubscribe from what no agent receives any more.
+
+        Returns the peers that must learn of it, without those that are away.
+        """
+        for peer in self.peers.values():
+            its = peer.topic_for(topic)
+            for other in list(peer.feeds) if its[0] == PATTERN else [its]:
+                if not self._is_received(peer, other):
+                    self._unsubscribe(peer, other)
+        return [node_id for node_id, peer in self.peers.items() if not peer.is_away]
+
+    def _is_received(self, peer: PeerSubscription, topic: bytes) -> bool:
+        if topic[0] == NEWEST:
+            return topic in self._viewers.by_topic
+        if self._members.is_received(topic):
+            return True
+        if peer.keeps_newest:
+            return False
+        is_joined = b"n" + topic[1:] in self._viewers.by_topic
+        return is_joined or (topic[0] == GROUP and bool(self._viewers.of(group_of(topic) or "")))
+
+    def _unsubscribe(self, peer: PeerSubscription, topic: bytes) -> None:
+        feed = peer.unsubscribe(topic)
+        if feed is not None:
+            self.recalls.drop(feed.recalls.values())
+            self._tell(feed, TopicNoteKind.UNSUBSCRIBED, 0)
+
+    # -- frames and notes ----------------------------------------------------------------------------------------------
+
+    def receive(self, peer: PeerSubscription, data: bytes, body: bytes | None = None) -> None:
+        """Process a frame from a peer's publish socket, or from its link. ``body`` is the payload of a large one."""
+        end = data.find(b"\0") + 1
+        feed = peer.feeds.get(data[:end])
+        if feed is None:
+            return  # unsubscribed a moment ago
+        try:
+            if data[0] == NEWEST:
+                self._viewers.receive_copy(peer.node_id, peer.incarnation, data[end:])
+                return
+            frame = decode_topic_frame(data[end:] if len(data) < COPIED_BYTES else memoryview(data)[end:])
+        except ProtocolViolation as violation:
+            self._runtime.refuse(peer.node_id, violation)
+            return
+        statistics, runs, size = self._runtime.statistics, frame.runs, len(data)
+        statistics.frames_received += 1
+        statistics.bytes_received += size
+        if frame.incarnation != peer.incarnation:
+            statistics.dropped_stale += 1
+            return
+        now, run = self._runtime.clock(), runs[0]
+        if self._newcomers.postpone(now, feed.origin, runs):
+            return  # treat the frame as lost, so that it is sent again
+        if body is not None:
+            run.payloads[0], size = body, size + len(body)
+        count = len(run.payloads) if len(runs) == 1 else sum(len(run.payloads) for run in runs)
+        published = PublishedMessages(runs, frame.first, frame.timestamp, size, frame.terms, run.priority)
+        subscriber = feed.subscriber
+        if subscriber.take_next(now, frame.first, count, size):
+            self._deliver(feed, published)
+            if not subscriber.is_report_due:
+                self.report_later(feed)
+                return
+        elif run.priority >= HIGH and not feed.recalls:
+            self._apply(feed, subscriber.receive_urgent(now, frame.first, count, size, published, run.after))
+        else:
+            self._apply(feed, subscriber.receive(now, frame.first, count, size, published))
+        self._runtime.alarms.stir()
+        self._report(feed, now)
+
+    def _receive_large(self, node_id: str, note: LargeRepair, body: bytes | None) -> None:
+        peer = self.peers.get(node_id)
+        if peer is not None and body is not None:
+            if note.head:
+                self.receive(peer, note.head, body)
+            else:
+                self._receive_retained(peer, body)
+
+    def receive_repairs(self, node_id: str, repairs: Iterable[bytes]) -> None:
+        """Process frames that a peer sends again, to this node alone, and pages of retained messages."""
+        peer = self.peers.get(node_id)
+        if peer is not None:
+            for data in repairs:
+                if data[:1] == RETAINED:
+                    self._receive_retained(peer, data)
+                else:
+                    self.receive(peer, data)
+
+    def _receive_retained(self, peer: PeerSubscription, data: bytes) -> None:
+        end = data.find(b"\0") + 1
+        feed = peer.feeds.get(b"g" + data[1:end])
+        if feed is not None:
+            try:
+                self.recalls.receive(feed, memoryview(data)[end:])
+            except ProtocolViolation as violation:
+                self._runtime.refuse(peer.node_id, violation)
+
+    def receive_note(self, node_id: str, note: TopicNote) -> None:
+        """Process a publisher's note about a topic: SUBSCRIBED, TAIL or GONE."""
+        peer = self.peers.get(node_id)
+        if peer is None and note.topic == BROADCAST_TOPIC and not self._hears_broadcasts:
+            self.decline_broadcasts(node_id, note.incarnation)  # an earlier note was lost
+        if peer is None or peer.incarnation != note.incarnation:
+            return
+        feed = peer.feeds.get(note.topic) or self._subscribe_by_pattern(peer, note.topic)
+        if feed is None:
+            # This node has unsubscribed, and that note was lost. Repeat it, or the publisher will wait for this node.
+            link = self._links.link_to_node(node_id)
+            link.add_note(TopicNote(TopicNoteKind.UNSUBSCRIBED, note.topic, note.incarnation, 0))
+            return
+        now = self._runtime.clock()
+        if note.kind is TopicNoteKind.GONE:
+            expected = feed.subscriber.expected or 0
+            self._apply(feed, feed.subscriber.receive_gone(now, note.position), expected)
+        elif note.kind is TopicNoteKind.SUBSCRIBED:
+            self._apply(feed, feed.subscriber.receive_subscribed(now, note.position))
+            if note.topic[0] == NEWEST and (feed.was_forbidden or not feed.is_confirmed):
+                self._viewers.ask_retained(node_id, note.topic)
+            peer.confirmed(feed)
+            feed.was_forbidden &= note.position > (feed.subscriber.expected or 0)  # until its gap is dealt with
+            self.recalls.begin(feed)
+            if not self._hears_broadcasts and all(feed.is_confirmed for feed in peer.feeds.values()):
+                self.decline_broadcasts(node_id, note.incarnation)
+        else:
+            feed.subscriber.receive_position(now, note.position)
+        self._report(feed, now)
+
+    def _subscribe_by_pattern(self, peer: PeerSubscription, topic: bytes) -> TopicFeed | None:
+        """Subscribe to a group that a publisher has named, if an agent here receives it by a pattern."""
+        if len(peer.feeds) >= CROWDED_FEEDS:
+            self._forget_idle(peer)
+        if len(peer.feeds) >= MAX_TOPICS_PER_PEER:
+            reason = f"it publishes to more than {MAX_TOPICS_PER_PEER} groups"
+            self._runtime.incidents.report(IncidentKind.TOO_MANY_GROUPS, source=peer.node_id, reason=reason)
+            return None
+        try:
+            is_wanted = self._is_received(peer, topic) and (topic != BROADCAST_TOPIC or self._hears_broadcasts)
+            return self._subscribe(peer, topic) if is_wanted else None
+        except UnicodeDecodeError:
+            return None
+
+    def _forget_idle(self, peer: PeerSubscription) -> None:
+        """Forget groups without new messages. The publisher names them again when it publishes to them."""
+        now = self._runtime.clock()
+        joined = {*self._members.topics, *map(peer.topic_for, self._viewers.by_topic)}
+        if now < peer.idle_until:
+            return
+        idle = {
+            topic: feed.subscriber.expected
+            for topic, feed in peer.feeds.items()
+            if topic[0] == GROUP and topic not in joined and feed.is_idle
+        }
+        for topic in [topic for topic, expected in idle.items() if peer.idle.get(topic) == expected]:
+            peer.unsubscribe(topic)
+            del idle[topic]
+        peer.idle, peer.idle_until = idle, now + IDLE_FEED_S
+
+    def _apply(
+        self, feed: TopicFeed, effects: Iterable[SubscriberEffect[PublishedMessages]], expected: int = 0
+    ) -> None:
+        """Carry out a feed's effects. ``expected`` is the number of the first message that may be lost."""
+        for effect in effects:
+            if isinstance(effect, Deliver):
+                expected = effect.frame.first + sum(len(run.payloads) for run in effect.frame.runs)
+                self._deliver(feed, effect.frame)
+            elif isinstance(effect, Overtaken):
+                expected += effect.count
+            elif isinstance(effect, Lost):
+                prefix, node_id = feed.origin.id_prefix, feed.node_id
+                where = "broadcasts" if feed.origin.group is None else f"group {feed.origin.group!r}"
+                why = "the policy forbade this node to hear them" if feed.was_forbidden else "this node lagged behind"
+                self._runtime.losses.note(
+                    LossCause.TOPIC_GAP,
+                    prefix,
+                    expected,
+                    effect.count,
+                    detail=why if feed.was_forbidden else "",
+                    from_node=node_id,
+                )
+                self._members.report_missed(feed.topic, feed.origin, expected, effect.count, feed.was_forbidden)
+                logger.warning("lost %d messages of node %s in %s: %s", effect.count, node_id, where, why)
+                if feed.was_forbidden:
+                    self._recall_missed(feed, range(expected, expected + effect.count))
+                expected += effect.count
+            else:
+                self._tell(feed, TopicNoteKind.REPAIR if effect.repair else TopicNoteKind.POSITION, effect.position)
+
+    def _deliver(self, feed: TopicFeed, frame: PublishedMessages) -> None:
+        if self._viewers.by_topic and not feed.keeps_newest and feed.origin.group is not None:
+            self._viewers.take_frame(feed.origin, feed.incarnation, frame)
+        if held_bytes := self._members.deliver(
+            feed.topic, feed.origin, frame, feed, feed.recalls
+        ):  # may release others
+            feed.hold(held_bytes, self._members.count(feed.topic))
+
+    def _recall_missed(self, feed: TopicFeed, missed: range) -> None:
+        """Give agents that want retained messages those that were published while the group was forbidden."""
+        feed.was_forbidden = False
+        for agent_id, last in self._members.retained_wanted(feed.topic).items():
+            self.recalls.start(feed, agent_id, last, is_new=False, missed=missed)
+
+    def _tell(self, feed: TopicFeed, kind: TopicNoteKind, position: int) -> None:
+        note = TopicNote(kind, feed.topic, feed.incarnation, position)
+        self._links.link_to_node(feed.node_id).add_note(note)
+
+    # -- time ----------------------------------------------------------------------------------------------------------
+
+    def report_later(self, feed: TopicFeed) -> None:
+        """Report this node's position to the feed's publisher soon."""
+        self.unreported[feed] = None
+        if self._report_timer is None and not self._is_closed:
+            self._report_timer = self._runtime.loop.call_later(REPORT_DELAY_S, self._report_all)
+
+    def _report_all(self) -> None:
+        self._report_timer = None
+        unreported, self.unreported = self.unreported, {}
+        now = self._runtime.clock()
+        for feed in unreported:
+            if not feed.is_subscribed:
+                continue  # a POSITION would subscribe again
+            if position := feed.subscriber.take_position():
+                self._tell(feed, POSITION, position)
+            else:
+                self._report(feed, now)
+
+    def _report(self, feed: TopicFeed, now: float) -> None:
+        self._apply(feed, feed.subscriber.handle_timeout(now))
+        if feed.subscriber.next_deadline() is not None:
+            self.report_later(feed)
+
+    def tick(self, now: float) -> float:
+        """Find the publish sockets of peers, and repeat unanswered requests. Returns when to call this again."""
+        due = min(self.recalls.tick(now), self._members.laggards.tick(now))
+        return min([due, *(peer.tick(now) for peer in self.peers.values())])
+
+
+# -- one peer ----------------------------------------------------------------------------------------------------------
+#
+# A node subscribes to a peer's groups first, and to its broadcasts once the peer has confirmed the groups. Before its
+# first message, a publisher waits until each node has subscribed to broadcasts. By then it knows their groups too.
+
+ASK_AGAIN: Final = Backoff(0.2, 2.0)  # without an answer to a subscription
+GROUPS_FIRST_S: Final = 1.0  # a peer that has not confirmed the groups by then may be unable to: it has too many topics
+
+
+class _Unanswered(Struct):
+    """A subscription that the peer has not confirmed yet."""
+
+    wait_s: float
+    again_at: float
+
+
+class PeerSubscription:
+    """The connection to the publish socket of one incarnation of a peer, made once the peer's address is known."""
+
+    def __init__(
+        self,
+        runtime: NodeRuntime,
+        links: LinkTable,
+        node_id: str,
+        incarnation: int,
+        address: PeerAddress | None,
+        received: Callable[[PeerSubscription, bytes], None],
+        report_later: Callable[[TopicFeed], None],
+        keeps_newest: bool,
+    ) -> None:
+        """``received`` gets each frame. Feeds call ``report_later`` when handlers are done with messages."""
+        self.node_id = node_id
+        self.incarnation = incarnation
+        self.keeps_newest = keeps_newest
+        self.address: PeerAddress | None = None
+        self.feeds: dict[bytes, TopicFeed] = {}
+        self.is_away = False
+        self.idle: dict[bytes, int | None] = {}  # feeds without new messages, with the numbers that they expected,
+        self.idle_until = 0.0  # and when to check them again
+        self._asked: dict[bytes, None] = {}  # topics that were subscribed to at this address
+        self._unanswered: dict[bytes, _Unanswered] = {}
+        self._runtime = runtime
+        self._links = links
+        self._received = received
+        self._report_later = report_later
+        self._subscription: Subscription | None = None
+        self._groups_first_until = 0.0
+        self.move(address)
+
+    def move(self, address: PeerAddress | None) -> None:
+        """Use the address of a peer that is back, or has moved. Feeds continue, and what they missed is repaired."""
+        self.is_away = False
+        self._runtime.alarms.stir()
+        if address is None or address == self.address:
+            return
+        if self._subscription is not None:
+            self._subscription.close()
+        self.address, self._subscription = address, None
+        self._connect()
+
+    def _connect(self) -> None:
+        if self.address is None:
+            return
+        try:
+            self._subscription = self._runtime.carrier.new_subscription(self.address, partial(self._received, self))
+        except OSError as error:  # no descriptors are left; the next tick tries again
+            self._runtime.cannot_connect(self.node_id, error)
+            return
+        self._groups_first_until = self._runtime.clock() + self._runtime.patient(GROUPS_FIRST_S)
+        self._asked.clear()
+        self._unanswered.clear()
+        for topic in self.feeds:
+            if topic != BROADCAST_TOPIC:
+                self._ask(topic)
+        self._ask_for_broadcasts()
+
+    def go_away(self) -> None:
+        """Stop waiting for the answers of a peer that is dead or has left."""
+        self.is_away = True
+        for feed in self.feeds.values():
+            feed.answered.set()
+
+    def topic_for(self, topic: bytes) -> bytes:
+        """The topic to subscribe to at this peer. An earlier version has none for the newest messages."""
+        return topic if topic[0] != NEWEST or self.keeps_newest else topic_of(group_of(topic))
+
+    def subscribe(self, topic: bytes) -> TopicFeed:
+        feed = self.feeds.get(topic)
+        if feed is None:
+            feed = self.feeds[topic] = TopicFeed(
+                self.node_id,
+                self.incarnation,
+                topic,
+                self._runtime.window_bytes,
+                self._report_later,
+                self._runtime.clock,
+                self.keeps_newest,
+            )
+            if topic == BROADCAST_TOPIC:
+                self._ask_for_broadcasts()
+            else:
+                self._ask(topic)
+        return feed
+
+    def unsubscribe(self, topic: bytes) -> TopicFeed | None:
+        feed = self.feeds.pop(topic, None)
+        if feed is not None:
+            feed.end()
+        if feed is not None and self._subscription is not None:
+            self._asked.pop(topic, None)
+            self._unanswered.pop(topic, None)
+            self._subscription.unsubscribe(topic)
+        return feed
+
+    def confirmed(self, feed: TopicFeed) -> None:
+        """Note that the peer has confirmed a subscription."""
+        feed.is_confirmed = True
+        feed.answered.set()
+        self._unanswered.pop(feed.topic, None)
+        self._ask_for_broadcasts()
+
+    def tick(self, now: float) -> float:
+        """Look for the peer's address; repeat subscriptions that it has not confirmed, as its answer may be lost."""
+        if self.is_away:
+            return inf
+        if self._subscription is None and self.address is not None:
+            self._connect()
+        if self._subscription is None:
+            due = self._links.find_address(self.node_id)
+            return due if self.address is None else now
+        self._ask_for_broadcasts()
+        due = self._groups_first_until if now < self._groups_first_until else inf
+        for topic, unanswered in self._unanswered.items():
+            if now >= unanswered.again_at:
+                if self._is_forbidden(topic):
+                    continue
+                self._subscription.subscribe(topic)
+                unanswered.wait_s = ASK_AGAIN.longer(unanswered.wait_s)
+                unanswered.again_at = now + unanswered.wait_s
+            due = min(due, unanswered.again_at)
+        return due
+
+    def _is_forbidden(self, topic: bytes) -> bool:
+        """Whether the peer would refuse the subscription, and write each attempt into its audit log."""
+        group = group_of(topic)
+        return group is not None and not self._runtime.access.allows(Act.SUBSCRIBE, group)
+
+    def ask_again(self) -> None:
+        """Repeat all subscriptions from the next tick on, until the peer confirms them. That also shows every gap."""
+        self._unanswered = {topic: _Unanswered(ASK_AGAIN.first_s, 0.0) for topic in self._asked}
+        self._runtime.alarms.stir()
+
+    def _ask_for_broadcasts(self) -> None:
+        """Subscribe to the broadcast, if the groups are confirmed or ``GROUPS_FIRST_S`` is over."""
+        if BROADCAST_TOPIC in self._asked or BROADCAST_TOPIC not in self.feeds:
+            return
+        waits = any(not feed.is_confirmed for topic, feed in self.feeds.items() if topic != BROADCAST_TOPIC)
+        if not waits or self._runtime.clock() >= self._groups_first_until:
+            self._ask(BROADCAST_TOPIC)
+
+    def _ask(self, topic: bytes) -> None:
+        if self._subscription is not None:
+            self._subscription.subscribe(topic)
+            self._asked[topic] = None
+            self._runtime.alarms.stir()
+            if not self.feeds[topic].is_confirmed:
+                self._unanswered[topic] = _Unanswered(ASK_AGAIN.first_s, self._runtime.clock() + ASK_AGAIN.first_s)
+
+    def close(self) -> None:
+        self.go_away()
+        for feed in self.feeds.values():
+            feed.end()
+        if self._subscription is not None:
+            self._subscription.close()
+
+
+class TopicFeed:
+    """One topic, as one incarnation of a peer publishes it."""
+
+    __slots__ = (
+        "_clock",
+        "_full_since",
+        "_report_later",
+        "answered",
+        "incarnation",
+        "is_confirmed",
+        "is_subscribed",
+        "keeps_newest",
+        "node_id",
+        "origin",
+        "recalls",
+        "subscriber",
+        "topic",
+        "was_forbidden",
+    )
+
+    serves_other_nodes = False
+
+    def __init__(
+        self,
+        node_id: str,
+        incarnation: int,
+        topic: bytes,
+        window_bytes: int,
+        report_later: Callable[[TopicFeed], None],
+        clock: Callable[[], float],
+        keeps_newest: bool,
+    ) -> None:
+        self.keeps_newest = keeps_newest  # its publisher sends viewers their messages by other means
+        self.is_subscribed = True
+        self.node_id = node_id
+        self.incarnation = incarnation
+        self.topic = topic
+        self.subscriber: TopicSubscriber[PublishedMessages] = TopicSubscriber(window_bytes)
+        self.origin = Origin(node_id, id_prefix_of(node_id, incarnation, topic), group_of(topic))
+        self.recalls: dict[int, Recall] = {}  # by agent: those that get retained messages first
+        self.is_confirmed = False  # the publisher has answered the subscription
+        self.answered = asyncio.Event()  # the publisher has answered, or is gone, so that waiting for it is over
+        self.was_forbidden = False  # by a policy, and what was published meanwhile is still missing
+        self._report_later = report_later
+        self._clock = clock
+        self._full_since = inf
+
+    @property
+    def is_idle(self) -> bool:
+        return self.is_confirmed and not self.recalls and self.subscriber.is_settled
+
+    def release(self, size: int) -> None:
+        """Take back ``size`` bytes that handlers or queues have finished with."""
+        self.subscriber.released(self._clock(), size)
+        if not self.subscriber.is_full:
+            self._full_since = inf
+        self._report_later(self)
+
+    def end(self) -> None:
+        self.is_subscribed = False
+
+    def hold(self, size: int, agents: int) -> None:
+        """Count ``size`` bytes that handlers or queues have not finished with. So many ``agents`` get each message."""
+        self.subscriber.handlers = agents or 1
+        self.subscriber.held_bytes += size
+        if self._full_since == inf and self.subscriber.is_full:
+            self._full_since = self._clock()
+
+    def is_held_up(self, claim: Claim, now: float, wait_s: float) -> bool:
+        """Whether the publisher has been made to wait, and this claim is old, and at least half as large as most."""
+        is_large = 2 * claim.size * self.subscriber.handlers >= self.subscriber.held_bytes
+        return is_large and now - self._full_since >= wait_s and now - claim.since >= wait_s / 2
+
+
+# -- agents that join late get retained messages first -----------------------------------------------------------------
+
+
+class Recalls:
+    """The unfinished recalls of this node."""
+
+    def __init__(self, runtime: NodeRuntime, links: LinkTable, mailboxes: Mailboxes) -> None:
+        self._runtime = runtime
+        self._links = links
+        self._mailboxes = mailboxes
+        self._open: dict[Recall, None] = {}
+
+    def start(self, feed: TopicFeed, agent_id: int, last: int, *, is_new: bool, missed: range | None = None) -> None:
+        """Request the last retained messages of the feed's publisher for an agent. Does nothing if ``last`` is 0.
+
+        With ``missed``, the agent gets only those with these numbers.
+        """
+        before = feed.recalls.get(agent_id)
+        if not last or feed.topic[0] != GROUP or (before is not None and not before.done.is_set()):
+            return
+        recall = feed.recalls[agent_id] = Recall(
+            self._runtime, self._links, self._mailboxes, feed, agent_id, last, is_new=is_new, missed=missed
+        )
+        self._open[recall] = None
+        self._runtime.alarms.stir()
+        recall.begin()
+        self._go_on(recall, self._runtime.clock())
+
+    def begin(self, feed: TopicFeed) -> None:
+        """Start the recalls of a feed that is confirmed, so that the number of its first live message is known."""
+        for recall in list(feed.recalls.values()):
+            recall.begin()
+            self._go_on(recall, self._runtime.clock())
+
+    def receive(self, feed: TopicFeed, data: memoryview) -> None:
+        """Process a page from the feed's publisher. Raises ``ProtocolViolation``."""
+        page = decode_retained(data)
+        if page.incarnation != feed.incarnation:
+            self._runtime.statistics.dropped_stale += 1
+            return
+        for recall in list(feed.recalls.values()):
+            recall.receive(page)
+            self._go_on(recall, self._runtime.clock())
+
+    def of(self, agent_id: int) -> list[Recall]:
+        return [recall for recall in self._open if recall.agent_id == agent_id]
+
+    def end(self, recalls: Iterable[Recall]) -> None:
+        """End the recalls from a publisher that is gone. Agents get the live messages that were held back."""
+        for recall in list(recalls):
+            self._finish(recall)
+
+    def drop(self, recalls: Iterable[Recall], *, is_closed: bool = False) -> None:
+        """Drop the recalls of agents that have left the group or, with ``is_closed``, were closed."""
+        for recall in list(recalls):
+            self._open.pop(recall, None)
+            recall.drop(is_closed=is_closed)
+
+    def tick(self, now: float) -> float:
+        """Repeat requests that were not answered."""
+        for recall in list(self._open):
+            self._go_on(recall, now)
+        return now if self._open else inf
+
+    def _go_on(self, recall: Recall, now: float) -> None:
+        recall.ask(now)
+        if recall.machine.is_done:
+            if recall.machine.has_failed:
+                logger.warning("node %s does not say what it retains of %r", recall.feed.node_id, recall.feed.topic)
+            self._finish(recall)
+
+    def _finish(self, recall: Recall) -> None:
+        if self._open.pop(recall, recall) is None:
+            self._runtime.loop.call_soon(recall.deliver_deferred)
+
+
+class Recall:
+    """Gets the messages that one publisher has retained of a group, for one agent. Until then, live messages wait here.
+
+    ``is_new`` says that the agent has not received the group before. Then all messages that were published before the
+    publisher's answer are marked as retained, even those that arrive live after the answer.
+    """
+
+    def __init__(
+        self,
+        runtime: NodeRuntime,
+        links: LinkTable,
+        mailboxes: Mailboxes,
+        feed: TopicFeed,
+        agent_id: int,
+        last: int,
+        *,
+        is_new: bool,
+        missed: range | None = None,
+    ) -> None:
+        self.machine = RecallMachine(last)
+        self._least_number = 0 if missed is None else missed.start
+        if missed is not None:
+            self.machine.begin(runtime.clock(), missed.stop)
+        self.feed = feed
+        self.node_id = feed.node_id
+        self.agent_id = agent_id
+        self.done = asyncio.Event()  # the agent has the retained messages, or will not get them
+        self._runtime = runtime
+        self._links = links
+        self._mailboxes = mailboxes
+        self._origin = Origin(feed.node_id, feed.origin.id_prefix, feed.origin.group, is_retained=True)
+        self._is_new = is_new
+        self._deferred: dict[int, Batch] = {}  # live messages, by the number that each batch begins with
+
+    def take_live(self, batch: Batch, first: int) -> int:
+        """Hold back live messages, or deliver them. ``first`` is their first number. Returns how many are held."""
+        if self.done.is_set():
+            self._end_at(first)
+            return self._deliver(batch, first)
+        self._deferred[first] = batch
+        return batch.left
+
+    def begin(self) -> None:
+        """Ask for retained messages, if the number of the first live message is known."""
+        expected = self.feed.subscriber.expected
+        if self.machine.live_from is None and expected is not None:
+            self.machine.begin(self._runtime.clock(), next(iter(self._deferred), expected))
+
+    def receive(self, page: RetainedPage) -> None:
+        """Process a page of retained messages, for this agent or another."""
+        may_publish, node_id, group = self._runtime.access.may_publish, self.node_id, self.feed.origin.group
+        records = [
+            Record(r.number, r.timestamp, r.from_agent, r.key, r.payload)
+            for r in page.records
+            if r.number >= self._least_number and may_publish(node_id, group, r.from_agent)
+        ]
+        records = opened_records(self._runtime, self.feed.origin, records)
+        wanted = self.machine.receive(self._runtime.clock(), page.last, RecordPage(page.first, page.until, records))
+        if wanted:
+            mailbox = self._mailboxes.get(self.agent_id)
+            if mailbox is not None:
+                batch = retained_batch(wanted, self._origin, self)
+                held = mailbox.deliver(batch)  # which may release others
+                self.machine.held_bytes += held * batch.share
+
+    def release(self, size: int) -> None:
+        """Take back ``size`` bytes of retained messages that a handler or a queue has finished with."""
+        self.machine.released(size)
+
+    def ask(self, now: float) -> None:
+        """Ask the publisher for the next page, if that is due."""
+        wanted = self.machine.handle_timeout(now)
+        if wanted is not None:
+            kind = TopicNoteKind.RECALL if wanted.last else TopicNoteKind.RECALL_MORE
+            note = TopicNote(kind, self.feed.topic, self.feed.incarnation, wanted.last or wanted.first)
+            self._links.link_to_node(self.feed.node_id).add_note(note)
+
+    def deliver_deferred(self) -> None:
+        """Deliver the live messages that were held back. Called from the loop, never from a task."""
+        if self.feed.recalls.get(self.agent_id) is not self:
+            return  # dropped a moment ago
+        self.done.set()
+        deferred, self._deferred = self._deferred, {}
+        for first, batch in deferred.items():
+            count = batch.left
+            batch.creditor.release((count - self._deliver(batch, first)) * batch.share)
+        self._end_at(self.feed.subscriber.expected or 0)
+
+    @property
+    def retained_until(self) -> int:
+        """Live messages below this number are marked as retained."""
+        return self.machine.told_until if self._is_new else 0
+
+    def _end_at(self, number: int) -> None:
+        """Remove this recall, if no message from ``number`` on is to be marked as retained."""
+        if number >= self.retained_until and self.feed.recalls.get(self.agent_id) is self:
+            del self.feed.recalls[self.agent_id]
+
+    def _deliver(self, batch: Batch, first: int) -> int:
+        if first < self.retained_until:
+            batch.messages = from_origin(batch.messages, self._origin)
+        mailbox = self._mailboxes.get(self.agent_id)
+        return 0 if mailbox is None else mailbox.deliver(batch)
+
+    def drop(self, *, is_closed: bool) -> None:
+        """End this recall: the agent has left the group or, with ``is_closed``, was closed."""
+        self.feed.recalls.pop(self.agent_id, None)
+        self.done.set()
+        for batch in self._deferred.values():
+            if is_closed:
+                self._runtime.losses.note_received(LossCause.AGENT_CLOSED, list(batch.messages), self.agent_id)
+            batch.creditor.release(batch.left * batch.share)

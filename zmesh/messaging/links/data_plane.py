@@ -1,0 +1,87 @@
+"""The data plane: the parts that carry the messages of one node, made in the order of their dependencies."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+from zmesh.base.incidents import IncidentLog
+from zmesh.base.process.timers import PULSE_S
+from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.links.dispatcher import RecordDispatcher
+from zmesh.messaging.links.link import LinkTable
+from zmesh.messaging.links.loopback import LocalOutbox
+from zmesh.messaging.links.status_reports import MessageReports
+from zmesh.messaging.mailboxes.mailbox import Mailboxes
+from zmesh.messaging.pending_requests import Requests
+from zmesh.messaging.protocol.session import PROBE_WAIT
+from zmesh.security.crypto.sealing import Sealer
+from zmesh.security.policy.enforcer import AccessControl
+from zmesh.transport.interfaces import Carrier
+
+
+class DataPlane:
+    """The parts that the components of a node build on, and their sockets. Used on the loop's thread."""
+
+    def __init__(
+        self,
+        *,
+        loop: asyncio.AbstractEventLoop,
+        carrier: Carrier,
+        node_id: str,
+        incarnation: int,
+        window_bytes: int,
+        max_message_bytes: int,
+        idle_link_s: float,
+        incidents: IncidentLog,
+        peer_disconnected: Callable[[str], None],
+        find: Callable[[str], None],
+        access: AccessControl | None = None,
+        sealer: Sealer | None = None,
+        least_wait_s: float = 0.0,
+        pulse_s: float = PULSE_S,
+    ) -> None:
+        """``find`` asks for the address of a node, which arrives through ``LinkTable.set_peer``."""
+        self.runtime = NodeRuntime(
+            loop,
+            carrier,
+            node_id,
+            incarnation,
+            window_bytes,
+            max_message_bytes,
+            incidents,
+            access,
+            sealer,
+            least_wait_s,
+            pulse_s,
+        )
+        self.mailboxes = Mailboxes(self.runtime)
+        self.requests = Requests(loop, self.runtime.statistics, self.runtime.clock)
+        self.dispatcher = RecordDispatcher(self.runtime, self.mailboxes, self.requests)
+        self.links = LinkTable(
+            self.runtime, self.dispatcher, idle_link_s=idle_link_s, find=find, peer_disconnected=peer_disconnected
+        )
+        self.local = LocalOutbox(self.runtime, self.dispatcher)  # what agents of this node send to each other
+        self.message_reports = MessageReports(self.runtime, self.dispatcher, self.links, self.local)
+        self._inbound = carrier.new_inbound(self.links)
+        for look in (self.requests.expire, self.mailboxes.handlers.handle_timeout):
+            self.runtime.alarms.add(look)
+        self.runtime.alarms.add(self.links.tick, PROBE_WAIT.first_s / 2)  # a link gets no sooner deadline
+        self.runtime.alarms.on_ring.append(self.requests.note_delay)
+
+    def start(self) -> None:
+        self._inbound.start()
+        self.runtime.start()
+
+    async def close(self, closing: asyncio.Task[Any] | None) -> None:
+        """End all links, and stop all handlers except the one of the task ``closing``, which waits for this."""
+        await self.mailboxes.stop_handlers(closing)
+        await self.runtime.close()
+        self.links.leave()
+        self._inbound.close()
+
+    def renumber(self, incarnation: int) -> None:
+        """Continue as if this node had been restarted: every session with a peer begins anew."""
+        self.runtime.renumber(incarnation)
+        self.links.renumber(f"node {self.runtime.node_id} has begun all sessions anew, as after a restart")

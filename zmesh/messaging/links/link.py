@@ -1,0 +1,1185 @@
+"""A link: the two sessions between this node and one incarnation of a peer, and their connection.
+
+Records that agents append become frames here. ``_commit`` numbers a frame (``core.delivery.SendSession.commit``), holds
+it until the peer acknowledges it, and hands it to the transport. In the other direction ``receive`` processes the
+peer's frames, and ``InboundSession`` hands their records to the ``RecordDispatcher``.
+
+``LinkTable`` holds the links of a node. All frames arrive through ``LinkTable.receive_frame``, which finds the link of
+each. A peer that restarts gets a new link. The old one is closed, and reports what was not acknowledged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import weakref
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import chain
+from math import inf
+from typing import Final
+
+from msgspec import Struct
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.limits import ATTACHMENT_BYTES, FRAME_BYTES, INITIAL_CREDIT_BYTES, LAST_CHUNK_BYTES, WIRE_VERSION
+from zmesh.base.model import MessagePriority
+from zmesh.base.process.timers import earliest
+from zmesh.errors import NetworkError, PeerLost, ProtocolViolation
+from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.links.dispatcher import RecordDispatcher
+from zmesh.messaging.links.receipts import EndedSessions, check_refused
+from zmesh.messaging.losses import messages_among
+from zmesh.messaging.outbox import AckWaiters, Label, Origin, Outbox, PriorityLock, Route, WaitingSender
+from zmesh.messaging.protocol.frames import (
+    FLAG_ACK_NOW,
+    FLAG_PROBE,
+    FLAG_RESET,
+    FLAG_REWIND,
+    SEALED,
+    AskOutcome,
+    Frame,
+    Kind,
+    NodeNote,
+    ReceivedFrame,
+    Run,
+    TopicNote,
+    aged,
+    decode_frame,
+    encode,
+    run_length,
+    traced,
+    with_bundle,
+)
+from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.protocol.session import (
+    Reassembly,
+    ReceiveSession,
+    ReplaceSession,
+    Resend,
+    SendSession,
+    SessionMatch,
+    UnacknowledgedFrame,
+    Verdict,
+    match_session,
+)
+from zmesh.security.protocol.chains import show_span
+from zmesh.transport.interfaces import PeerAddress
+
+logger = logging.getLogger("zmesh.data")
+
+FAREWELL_LINGER_MS: Final = 500
+ACK_TICK_S: Final = 0.001
+OVERSIZE: Final = "oversize_message"
+CLOCKS_APART_MS: Final = 300_000  # longer than a busy machine leaves a frame unread
+HIGH: Final = int(MessagePriority.HIGH)
+# In a burst, each frame costs more than copying 64 KiB, so frames grow to this size. The default window then still fits
+# into the large slots of the shared memory.
+BURST_FRAME_BYTES: Final = 640 * 1024
+BURST_RECORD_BYTES: Final = 512  # frames of smaller records do not grow: they would hold up the receiver's loop
+# A large payload leaves at once, in a frame of its own. But after ``BURST_AFTER`` of them, each within ``BURST_GAP_S``
+# of the one before, those up to ``BUNDLED_BYTES`` wait for the flush as small ones do, and share its frame.
+BUNDLED_BYTES: Final = 512 * 1024
+BURST_AFTER: Final = 4
+BURST_GAP_S: Final = 0.0002
+# A view that a handler keeps holds the shared memory of its whole bundle. From this many on, the peer sends no more.
+KEPT_BUNDLES: Final = 3
+# Looked up once: they are on the hot path.
+REPLY, FAILURE, REQUEST = Kind.REPLY, Kind.FAILURE, Kind.REQUEST
+DELIVER: Final = Verdict.DELIVER
+
+
+class Link(Outbox):
+    """The two sessions with a peer, one in each direction, and the connection that they share."""
+
+    __slots__ = (
+        "_ack_wanted",
+        "_address",
+        "_alarms",
+        "_bundle",
+        "_bundle_end",
+        "_burst",
+        "_burst_until",
+        "_chunk_lock",
+        "_clock",
+        "_dispatcher",
+        "_has_been_connected",
+        "_last_used",
+        "_leaving",
+        "_peer_takes_bundles",
+        "_receipts",
+        "_runtime",
+        "_table",
+        "_wall_ns",
+        "inbound",
+        "node_id",
+        "notes",
+        "remote_incarnation",
+        "repairs",
+        "sending",
+        "sent_below",
+        "session",
+        "transport",
+    )
+
+    def __init__(
+        self,
+        table: LinkTable,
+        node_id: str,
+        remote_incarnation: int,
+        session: int,
+        address: PeerAddress | None,
+        inbound: InboundSession | None,
+    ) -> None:
+        """``inbound`` is the receiving session of an earlier link to this peer, so that nothing is delivered twice."""
+        runtime = table.runtime
+        super().__init__(
+            runtime.loop, INITIAL_CREDIT_BYTES, Origin(node_id, ""), f"{runtime.node_id}:{session:x}:{node_id}:"
+        )
+        self._table = table
+        self._runtime, self._alarms = runtime, runtime.alarms
+        self._dispatcher = table.dispatcher
+        self._clock, self._wall_ns = runtime.clock, runtime.wall_ns
+        self.node_id = node_id
+        self.remote_incarnation = remote_incarnation
+        self.session = session
+        self.sending = SendSession(INITIAL_CREDIT_BYTES)
+        self.sent_below = 1  # every record below this was sent over a connection at least once
+        self.inbound = inbound if inbound is not None else InboundSession(0, table, node_id)
+        self.notes: list[TopicNote] = []
+        self.repairs: list[bytes] = []
+        self._address = address
+        self.transport = runtime.carrier.new_transport(self.connected, partial(table.link_disconnected, node_id))
+        self._receipts = AckWaiters(runtime.loop)  # for records that the peer has not acknowledged
+        self._leaving = AckWaiters(runtime.loop)  # for records that have not left
+        self._chunk_lock = PriorityLock()  # the receiver joins the chunks of one message at a time
+        self._bundle: list[bytes] = []  # the payloads of the first records that wait for the flush
+        self._bundle_end = 0  # the number that a record must have to join them
+        self._peer_takes_bundles = False
+        self._burst = 0  # large payloads that have followed each other closely
+        self._burst_until = -inf
+        self._ack_wanted = False
+        self._has_been_connected = False
+        self._last_used = self._clock()
+        self._name_origin()
+
+    # -- sending records -----------------------------------------------------------------------------------------------
+
+    def flush(self) -> None:
+        """Send all waiting records as one frame."""
+        self._flush_scheduled = False
+        if self.closed is not None:
+            return
+        if not self.runs or self.repairs:
+            self._flush_bare()
+        if self.runs:
+            runs, first = self.take_runs(), self.sending.next_record
+            count = self.next_record - first
+            if self._bundle:
+                bundle, self._bundle = self._bundle, []
+                sizes = list(map(len, bundle))
+                data = self._encode(first, runs, bundle=sizes)
+                self._commit(count, len(data) + sum(sizes), (data, *bundle))
+                return
+            data = self._encode(first, runs)
+            # Requests and answers stay in small frames, so that both sides work at the same time.
+            if self.budget <= 0 and len(data) > count * BURST_RECORD_BYTES and not REQUEST <= runs[0].kind <= FAILURE:
+                self.frame_bytes = BURST_FRAME_BYTES
+            else:
+                self.frame_bytes = FRAME_BYTES
+            self._commit(count, len(data), (data,))
+
+    flush_soonest = flush
+
+    def _flush_bare(self) -> None:
+        if self.repairs:
+            self._send_repairs()
+        if self._ack_wanted:
+            self._ack_wanted = False
+            self._send_probe()
+        elif self.notes:
+            self._send_bare(0)
+
+    def _commit(self, count: int, size: int, parts: tuple[bytes | memoryview, ...]) -> None:
+        """Send a frame of ``count`` new records, then number it and hold it until it is acknowledged."""
+        if not self._alarms.is_stirred:
+            self._alarms.stir()
+        is_sent = False
+        try:
+            is_sent = self.transport.send(parts)
+            if not is_sent:
+                self.open()  # held frames are sent once it is connected
+        finally:
+            self._last_used = now = self._clock()
+            sending = self.sending
+            first = sending.next_record
+            sending.commit(now, count, size, parts)
+        if is_sent and first == self.sent_below:
+            self.sent_below = first + count  # ``_left`` written out
+            if self._leaving.waiting:
+                self._leaving.acknowledge(first + count)
+        statistics = self._runtime.statistics
+        statistics.messages_sent += count
+        statistics.frames_sent += 1
+        statistics.bytes_sent += size
+        self.refill(sending.limit - sending.sent_bytes)
+
+    def _left(self, below: int) -> None:
+        """Note that all records below this number have left."""
+        self.sent_below = below
+        if self._leaving.waiting:
+            self._leaving.acknowledge(below)
+
+    def _encode(
+        self,
+        first: int,
+        runs: list[Run],
+        flags: int = 0,
+        repairs: list[bytes] | None = None,
+        bundle: list[int] | None = None,
+    ) -> bytes:
+        inbound = self.inbound
+        ack, limit, rewind = inbound.state.take_ack()
+        if rewind:
+            flags |= FLAG_REWIND
+        if self._ack_wanted and runs:
+            self._ack_wanted = False
+            flags |= FLAG_ACK_NOW
+        notes = None
+        if self.notes:
+            notes, self.notes = self.notes, []
+        now = self._wall_ns() // 1_000_000
+        remote = 0 if inbound.is_over else inbound.number
+        frame = Frame(WIRE_VERSION, self.session, remote, first, ack, limit, now, flags, runs, notes, repairs)
+        if bundle is not None or (not runs and inbound.takes_bundles()):
+            frame = with_bundle(frame, bundle or [])
+        return encode(frame)
+
+    def _transmit(self, parts: tuple[bytes | memoryview, ...]) -> bool:
+        if not self.transport.is_open:
+            self.open()
+        return self.transport.send(parts)
+
+    def _resend(self, frames: tuple[UnacknowledgedFrame, ...]) -> None:
+        now = self._clock()
+        for frame in frames:
+            parts = frame.parts
+            age_ms = int((now - frame.committed_at) * 1000)
+            if age_ms > 0:  # the receiver subtracts it from the ttl of the messages
+                parts = (aged(parts[0], age_ms), *parts[1:])
+            if not self._transmit(parts):
+                return
+            self._runtime.statistics.frames_resent += self._has_been_connected
+            if frame.first + frame.count > self.sent_below:
+                self._left(frame.first + frame.count)
+
+    # -- sending payloads too large for a frame, as attachments --------------------------------------------------------
+
+    async def send_large(
+        self, route: Route, payload: bytes, label: Label | None = None, correlation: int | None = None
+    ) -> int:
+        """Send a payload, each chunk when there is credit for it. Returns the number of its last record."""
+        if len(payload) > LAST_CHUNK_BYTES:
+            return await self._send_chunks(route, payload, correlation, label)
+        if label is None and (number := self.add_to_bundle(route, payload, correlation)):
+            return number
+        self._count_burst()
+        if self.budget <= 0:
+            expires_at = self._expiry_of(route)
+            await self.wait_for_room(len(payload), route.priority, route.mailbox)
+            self._spend_ttl(route, expires_at)
+        return self._send_whole(route, payload, correlation, label)
+
+    def _count_burst(self) -> None:
+        if self._clock() <= self._burst_until:
+            self._burst += 1
+        else:  # one pause does not end a burst: the process may have been interrupted
+            self._burst = BURST_AFTER - 1 if self._burst >= BURST_AFTER else 0
+
+    def _send_whole(self, route: Route, payload: bytes, correlation: int | None, label: Label | None) -> int:
+        """Send a payload that needs no chunks, or begin a bundle with it. Returns the number of its record."""
+        if self._burst >= BURST_AFTER and self._peer_takes_bundles and label is None and len(payload) <= BUNDLED_BYTES:
+            if self._bundle_end != self.next_record or not self._bundle:
+                if self.runs:
+                    self.flush()  # a bundle belongs to the first records of its frame
+                self._bundle_end, self.frame_bytes = self.next_record, BURST_FRAME_BYTES
+                self.refill(self.sending.room_bytes)
+            self._burst_until = self._clock() + BURST_GAP_S
+            if number := self.add_to_bundle(route, payload, correlation):
+                return number
+        number = self._send_chunk(route, memoryview(payload), 0, correlation, label)
+        self._burst_until = self._clock() + BURST_GAP_S
+        return number
+
+    def add_to_bundle(self, route: Route, payload: bytes, correlation: int | None = None) -> int:
+        number, size, now = self.next_record, len(payload), self._clock()
+        if number != self._bundle_end or self.budget <= 0 or now > self._burst_until or size > BUNDLED_BYTES:
+            return 0
+        (route.payloads or self.open_run(route)).append(b"")
+        if correlation is not None:
+            self.correlations.append(correlation)
+        self._bundle.append(payload)
+        self._bundle_end = self.next_record = number + 1
+        self.budget -= size
+        if self.budget <= 0:
+            self.flush()
+            now = self._clock()
+        self._burst_until = now + BURST_GAP_S
+        return number
+
+    def answer_large(self, route: Route, payload: bytes, correlation: int) -> None:
+        """Send an answer now, overdrawing credit. An answer in several chunks waits for credit and for its turn."""
+        if self.refuses_answer(route, len(payload), correlation, self._runtime.max_message_bytes):
+            return
+        if len(payload) > LAST_CHUNK_BYTES:
+            self._runtime.tasks.spawn(self._answer_in_chunks(route, payload, correlation))
+        elif not self.add_to_bundle(route, payload, correlation):
+            self._count_burst()
+            self._send_whole(route, payload, correlation, None)
+
+    async def _answer_in_chunks(self, route: Route, payload: bytes, correlation: int) -> None:
+        try:
+            await self._send_chunks(route, payload, correlation, None)
+        except PeerLost as error:
+            logger.info("an answer of %d bytes did not reach its requester: %s", len(payload), error)
+
+    async def _send_chunks(self, route: Route, payload: bytes, correlation: int | None, label: Label | None) -> int:
+        view = memoryview(payload)
+        number = 0
+        expires_at = self._expiry_of(route)
+        await self._chunk_lock.enter(route.priority, route.mailbox)
+        try:
+            for offset in range(0, len(payload) - (LAST_CHUNK_BYTES - ATTACHMENT_BYTES), ATTACHMENT_BYTES):
+                await self.wait_for_room(min(ATTACHMENT_BYTES, len(payload) - offset), route.priority)
+                self._spend_ttl(route, expires_at)
+                number = self._send_chunk(route, view, offset, correlation, label)
+        finally:
+            self._chunk_lock.leave()
+        return number
+
+    def _send_chunk(
+        self, route: Route, view: memoryview, offset: int, correlation: int | None, label: Label | None
+    ) -> int:
+        """Send a frame of one record, whose payload is an attachment. Returns the record's number."""
+        run = Run(
+            route.kind,
+            route.to_agent,
+            route.from_agent,
+            route.message_type,
+            route.priority,
+            route.ttl_ms,
+            [],
+            None if correlation is None else [correlation],
+            None if label is None else [label[0]],
+            None if label is None else [label[1]],
+            part=(len(view), offset),
+        )
+        if route.trace is not None:
+            run = traced(run, route.trace)
+        is_last = len(view) - offset <= LAST_CHUNK_BYTES
+        attachment = view[offset:] if is_last else view[offset : offset + ATTACHMENT_BYTES]
+        self.flush()
+        number = self.next_record
+        self.next_record = number + 1
+        header = self._encode(number, [run])
+        self._commit(1, len(header) + len(attachment), (header, attachment))
+        return number
+
+    def take_waiting(self, mailbox: int, above: int) -> list[WaitingSender]:
+        return super().take_waiting(mailbox, above) + self._chunk_lock.take_waiting(mailbox, above)
+
+    def _expiry_of(self, route: Route) -> float | None:
+        is_answer = REPLY <= route.kind <= FAILURE  # in an answer, the field ``ttl_ms`` holds the agent's load
+        return self._clock() + route.ttl_ms / 1000 if route.ttl_ms and not is_answer else None
+
+    def _spend_ttl(self, route: Route, expires_at: float | None) -> None:
+        """Subtract the time that a message has waited from its ttl. A route with a ttl is used for one message only."""
+        if expires_at is not None:
+            route.ttl_ms = max(1, int((expires_at - self._clock()) * 1000))
+
+    # -- sending frames without records --------------------------------------------------------------------------------
+
+    def _send_bare(self, flags: int, first: int = 0) -> None:
+        self._last_used = self._clock()  # a node that only receives uses the link too, for its acknowledgements
+        notes = self.notes
+        if not self._transmit((self._encode(first, [], flags),)):
+            self.notes = notes  # for the next connection; records are held by the session
+            if notes:
+                self._table.wake(self)  # it is no longer idle
+
+    def _send_repairs(self) -> None:
+        """Send repairs in as few frames as possible. The peer asks again for those that are lost."""
+        repairs, self.repairs = self.repairs, []
+        batch: list[bytes] = []
+        size = 0
+        for repair in repairs:
+            if batch and size + len(repair) > ATTACHMENT_BYTES:
+                self._transmit((self._encode(0, [], 0, batch),))
+                batch, size = [], 0
+            batch.append(repair)
+            size += len(repair)
+        self._transmit((self._encode(0, [], 0, batch),))
+
+    def _send_probe(self) -> None:
+        self._runtime.statistics.probes_sent += 1
+        self._send_bare(FLAG_PROBE, self.sending.next_record)
+
+    def refuse_session(self, session: int) -> None:
+        """Tell the peer to begin a new session: it used one of an earlier process, or sent too large a message."""
+        header = Frame(WIRE_VERSION, self.session, session, 0, 1, 0, self._runtime.wall_ms(), FLAG_RESET, [])
+        self._transmit((encode(header),))
+
+    def add_note(self, note: TopicNote) -> None:
+        """Send the peer a note about a topic, with the next frame."""
+        self.notes.append(note)
+        self.schedule_flush()
+
+    def add_repair(self, topic_frame: bytes) -> None:
+        """Send a published frame again, to this peer alone, with the next frame."""
+        self.repairs.append(topic_frame)
+        self.schedule_flush()
+
+    def tell(self, note: NodeNote) -> None:
+        self.append_note(note)
+
+    # -- receiving -----------------------------------------------------------------------------------------------------
+
+    def receive(self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None) -> bool:
+        """Process a frame of this peer's session, and send the answers of handlers that return at once.
+
+        Returns False if an acknowledgement must still be sent. Raises ``ProtocolViolation``.
+        """
+        concerns_us, runs = frame.receiver_session == self.session, frame.runs
+        is_plain = runs and not frame.flags and frame.notes is None and frame.repairs is None and frame.bundle is None
+        if not is_plain:
+            if concerns_us and frame.flags & FLAG_REWIND:
+                self._receive_ack(now, frame.ack, frame.limit, True)
+                if self.closed is not None:
+                    return True  # the session has ended: the peer sends the rest of the frame again
+        elif runs[0].kind is REPLY and concerns_us and frame.ack == self.sending.next_record and len(runs) == 1:
+            # Wake the requesters first: the next request leaves sooner, and carries the acknowledgement of this answer.
+            self.inbound.receive_records(now, frame, size, attachment, self)
+            self._call_soon(self._settle_answers, frame.ack, frame.limit)
+            return True
+        self._flush_scheduled = True  # ``settle`` flushes
+        try:
+            if is_plain:
+                self.inbound.receive_records(now, frame, size, attachment, self)
+            else:
+                self._receive_contents(now, frame, size, attachment)
+        finally:
+            is_settled = self.settle(now)
+        # Done last, because nothing waits for it: the answers are sent.
+        is_news = frame.ack != self.sending.acked or frame.limit != self.sending.limit
+        if concerns_us and is_news and self.closed is None:
+            self._receive_ack(now, frame.ack, frame.limit, False)
+        return is_settled
+
+    def _settle_answers(self, ack: int, limit: int) -> None:
+        """Process the acknowledgement that came with answers, after their requesters have run."""
+        if self.closed is None:
+            now = self._clock()
+            self._receive_ack(now, ack, limit, False)
+            is_due = self.inbound.state.ack_at is not None  # not if the next request has left meanwhile
+            if is_due and not self.settle(now):
+                self._table.settle_later(self)
+
+    def _receive_contents(
+        self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None
+    ) -> None:
+        flags = frame.flags
+        if not frame.runs and frame.receiver_session == self.session:  # no other process will accept this session
+            self._peer_takes_bundles = frame.bundle is not None
+            if frame.bundle is None:
+                self._bundle_end = 0
+        if flags & FLAG_PROBE:
+            self.inbound.state.probed(now, frame.first)
+        elif frame.runs:
+            if not self.inbound.receive_records(now, frame, size, attachment, self):
+                return  # a duplicate, whose notes were read the first time; or out of order, and it will be sent again
+            if flags & FLAG_ACK_NOW:
+                self.inbound.state.ack_wanted(now)
+            if frame.bundle is not None and self.closed is None and not self.inbound.takes_bundles():
+                self._send_bare(0)  # only a frame without records says so
+        if frame.notes is not None or frame.repairs is not None:
+            self._dispatcher.deliver_topic_notes(self.node_id, frame.notes or [], frame.repairs or [])
+
+    def _receive_ack(self, now: float, ack: int, limit: int, rewind: bool) -> None:
+        sending = self.sending
+        for effect in sending.receive(now, ack, limit, rewind):
+            if isinstance(effect, Resend):
+                self._resend(effect.frames)
+            elif isinstance(effect, ReplaceSession):
+                self._table.replace(self)
+                return
+        if self._receipts.waiting:
+            self._receipts.acknowledge(ack)
+        self.update_credit(sending.limit - sending.sent_bytes)
+
+    @property
+    def remote_session(self) -> int:
+        """The number of the peer's sending session; 0 before its first frame, and after the session has ended."""
+        return 0 if self.inbound.is_over else self.inbound.number
+
+    def adopt(self, remote_session: int) -> None:
+        """Begin to receive a new session of the peer. The one before, if there was one, is over."""
+        self._end_receiving()
+        was_given_up = bool(self.inbound.number) and not self.inbound.is_over
+        if self.inbound.number:
+            # Request numbers begin again in a new session. A late answer would be matched with the wrong request.
+            self._dispatcher.mailboxes.handlers.requester_lost(self)
+        self.inbound = InboundSession(remote_session, self._table, self.node_id)
+        # The numbers of a process's sessions begin with its incarnation.
+        self.remote_incarnation = max(self.remote_incarnation, remote_session)
+        self._name_origin()
+        if was_given_up:
+            self.times_forgotten += 1
+            self._dispatcher.peer_forgot(self, self.sending.acked)
+            self._table.report_renewed(self.node_id)
+
+    def _end_receiving(self) -> None:
+        self._table.ended_sessions.receiving_ended(self.origin, self.inbound.state.expected)
+
+    def _name_origin(self) -> None:
+        """Make a new origin for each session, so that messages of earlier sessions keep their ids."""
+        prefix = f"{self.node_id}:{self.inbound.number:x}:{self._runtime.node_id}:"
+        self.origin = Origin(self.node_id, prefix, clock=self._clock)
+        self.origin.outbox = self
+
+    # -- time ----------------------------------------------------------------------------------------------------------
+
+    def settle(self, now: float) -> bool:
+        """Send what is due after a batch of input. Returns False if an acknowledgement must still be sent."""
+        if self.closed is not None:
+            return True
+        if self.runs or self.notes or self.repairs or self._ack_wanted:
+            self.flush()
+        self._flush_scheduled = False
+        ack_at = self.inbound.state.ack_at
+        if ack_at is None:
+            return True
+        if now < ack_at:
+            return False
+        self._runtime.statistics.acks_sent += 1
+        self._send_bare(0)
+        return True
+
+    def handle_timeout(self, now: float) -> float:
+        """Probe the peer, or close an idle connection. Returns when to call this again; never, if the link sleeps."""
+        if self.sending.handle_timeout(now):
+            self._send_probe()
+        if self.transport.is_open and self.is_idle() and now - self._last_used > self._table.idle_link_s:
+            self.transport.close()
+            self._has_been_connected = False  # the next connection replaces none that was lost
+        is_awake = self.transport.is_open or not self.is_idle()
+        return earliest(self.sending.next_deadline(), self._last_used + self._table.idle_link_s if is_awake else None)
+
+    def is_idle(self) -> bool:
+        """Whether nothing waits to be sent or to be acknowledged."""
+        return not (self.sending.held or self.runs or self.notes or self._waiters)
+
+    # -- receipts ------------------------------------------------------------------------------------------------------
+
+    def is_sent(self, number: int) -> bool:
+        return number < self.sent_below
+
+    async def sent(self, number: int) -> None:
+        """Wait until the record has left this node. Raises ``PeerLost`` if the session ends first."""
+        if number >= self.sent_below:
+            self.check_open()
+            await self._leaving.wait(number)
+
+    def is_acknowledged(self, number: int) -> bool:
+        return number < self.sending.acked
+
+    async def acknowledged(self, number: int) -> None:
+        """Wait until the peer has the record. Raises ``PeerLost`` if the session ends first."""
+        if number >= self.sending.acked:
+            self.check_open()
+            self._ack_wanted = True
+            self.schedule_flush()
+            await self._receipts.wait(number)
+        check_refused(self, number)
+
+    def ask_after(self, number: int) -> None:
+        """Ask the peer to report when the record has been handled."""
+        self.append_note(AskOutcome(number))
+
+    async def handled(self, number: int) -> None:
+        """Wait until a handler has returned. Raises ``MessageFailed``, and ``PeerLost`` if the session ends first."""
+        await self._dispatcher.delivery_status.handled(self, number)
+
+    async def notes_taken(self) -> None:
+        """Wait until the peer has received all notes about topics. Raises ``PeerLost``."""
+        self.append_note(AskOutcome(0))  # no record has this number: only its acknowledgement is wanted
+        await self.acknowledged(self.next_record - 1)
+
+    @property
+    def received_below(self) -> int:
+        return self.inbound.state.expected
+
+    @property
+    def unacknowledged(self) -> int:
+        return self.next_record - self.sending.acked
+
+    def _unacknowledged_runs(self) -> Iterator[tuple[int, Run]]:
+        """The runs that the peer has not acknowledged, each with the number of its first record."""
+        number = self.sending.acked
+        held = (run for frame in self.sending.held for run in decode_frame(frame.parts[0]).runs)
+        for run in chain(held, self.runs):
+            yield number, run
+            number += run_length(run)
+
+    def credit_wanted(self) -> None:
+        """Ask the peer for credit, unless an acknowledgement that brings it is on its way."""
+        self.sending.want_probe(self._clock())
+        self._table.wake(self)
+
+    # -- the connection ------------------------------------------------------------------------------------------------
+
+    @property
+    def is_reachable(self) -> bool:
+        """Whether the peer is connected."""
+        return self.transport.is_connected
+
+    @property
+    def is_seeking(self) -> bool:
+        """Whether the connection was lost, and is not restored yet."""
+        return self._has_been_connected and self.transport.is_open and not self.transport.is_connected
+
+    @property
+    def owes_acknowledgement(self) -> bool:
+        """Whether records have arrived, and their acknowledgement waits for a connection that was not lost."""
+        if self.closed is not None or self.received_below <= 1 or self.is_reachable or self.is_seeking:
+            return False
+        return self.transport.is_open or self.inbound.state.ack_at is not None
+
+    def set_address(self, address: PeerAddress | None) -> None:
+        """Set the peer's address, or None if it is not known any more."""
+        if address == self._address:
+            return
+        self._address = address
+        self.transport.close()
+        if self.sending.held or self.notes or self.inbound.state.ack_at is not None:
+            self.open()
+
+    def reconnect(self) -> None:
+        """Open a new connection after a silence of the peer: TCP may not retry on the old one for seconds."""
+        if self.transport.is_open:
+            self.transport.close()
+            self.open()
+
+    def open(self) -> None:
+        self._table.wake(self)
+        if self._address is not None and not self.transport.is_open:
+            self._last_used = self._clock()
+            try:
+                self.transport.open(self._address)
+            except OSError as error:  # no descriptors are left, most likely; the next probe tries again
+                self._runtime.cannot_connect(self.node_id, error)
+
+    def connected(self) -> None:
+        self._alarms.stir()
+        for effect in self.sending.connected(self._clock()):
+            if isinstance(effect, Resend):
+                self._resend(effect.frames)
+        self._has_been_connected = True
+        for callback in self._table.on_connected:
+            callback(self.node_id)
+        self._send_bare(0)
+
+    # -- the end -------------------------------------------------------------------------------------------------------
+
+    def leave(self, error: NetworkError) -> None:
+        """End the session from this side, after a last acknowledgement to the peer."""
+        if self.closed is None and self.transport.is_connected:
+            self._send_bare(0)
+        self.close(error, FAREWELL_LINGER_MS)
+
+    def close(self, error: NetworkError, linger_ms: int = 0) -> None:
+        """End the session. Tasks that wait for an acknowledgement or an answer get ``error``."""
+        if self.closed is not None:
+            return
+        for first, count, from_agent, to_agent in messages_among(self._unacknowledged_runs()):
+            self._runtime.losses.note(
+                LossCause.PEER_LOST,
+                self.receipt_prefix,
+                first,
+                count,
+                detail=str(error),
+                to_node=self.node_id,
+                from_agent=from_agent,
+                to_agent=to_agent,
+            )
+        super().close(error)
+        self._bundle = []
+        self._receipts.fail(error)
+        self._leaving.fail(error)
+        self._dispatcher.end_session(self, error)
+        self._table.ended_sessions.sending_ended(self.receipt_prefix, self.sending.acked)
+        self._end_receiving()
+        self._dispatcher.mailboxes.handlers.requester_lost(self)
+        self.transport.close(linger_ms)
+
+
+class InboundSession:
+    """The receiving side of a peer's sending session. It outlives its link, so that nothing is delivered twice."""
+
+    __slots__ = ("_deliver", "_lent", "_node_id", "_runtime", "_table", "is_over", "number", "reassembly", "state")
+
+    def __init__(self, number: int, table: LinkTable, node_id: str) -> None:
+        self._table = table
+        self._runtime = runtime = table.runtime
+        self._deliver = table.dispatcher.deliver
+        self._node_id = node_id
+        self.number = number  # the peer's number for the session; 0 before its first frame
+        self.is_over = False  # the peer's process has ended; the session is kept to recognize its late frames
+        self.state = ReceiveSession(runtime.window_bytes)
+        self.reassembly = Reassembly(runtime.max_message_bytes)
+        self._lent: list[weakref.ref[object]] = []  # the memory of bundles that handlers got views of
+
+    def receive_records(
+        self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None, outbox: Outbox
+    ) -> bool:
+        """Deliver the records of a frame if they are the next ones of the session. Returns whether they were.
+
+        Answers go to ``outbox``. Raises ``ProtocolViolation``.
+        """
+        runs = frame.runs
+        run = runs[0]
+        part = run.part  # ``decode_frame`` has checked that such a run is alone
+        if part is not None:
+            self.reassembly.check_total(part[0])  # before it is counted as received
+        elif attachment is not None or frame.bundle is not None:
+            self._unbundle(frame, attachment or b"")
+        count = (len(run.payloads) or 1) if len(runs) == 1 else sum(map(run_length, runs))
+        state = self.state
+        verdict = state.receive(now, frame.first, count, size)
+        if verdict is not DELIVER:
+            self._count_dropped(verdict)
+            return False
+        share = size // count  # a record's part of the credit, while a handler or a queue holds it
+        if part is not None:
+            state.consumed(now, size - self._deliver_part(frame, share, attachment or b"", outbox))
+            return True
+        if len(runs) > 1 or frame.age_ms:
+            held = self._deliver_runs(now, frame, size, share, outbox)
+        else:
+            held = share * self._deliver(outbox, run, frame.first, frame.timestamp, share, self)
+        state.consumed(now, size - held)
+        return True
+
+    def _deliver_runs(self, now: float, frame: ReceivedFrame, size: int, share: int, outbox: Outbox) -> int:
+        """Returns the bytes of credit that the records still hold."""
+        held, is_large = 0, size > 2 * FRAME_BYTES
+        for run, first in _urgent_first(frame):
+            if is_large:  # else a mailbox would count its large messages as small, because other agents got many such
+                share = sum(map(len, run.payloads)) // len(run.payloads) + 1
+            # The run may have waited for a connection, and for the handlers of the runs before it in the frame.
+            has_ttl = run.ttl_ms and not REPLY <= run.kind <= FAILURE  # as in ``_expiry_of``
+            age_ms = frame.age_ms + int((self._runtime.clock() - now) * 1000) if has_ttl else 0
+            if not age_ms or self.is_in_time(age_ms, run, first, outbox):
+                held += share * self._deliver(outbox, run, first, frame.timestamp, share, self)
+        return held
+
+    def _unbundle(self, frame: ReceivedFrame, attachment: bytes | memoryview) -> None:
+        """Move the payloads from the attachment to their records. Raises ``ProtocolViolation``."""
+        sizes = frame.bundle
+        if not sizes:
+            raise ProtocolViolation("malformed_frame", "an attachment that belongs to no run")
+        if sum(sizes) != len(attachment):
+            raise ProtocolViolation("malformed_frame", "a bundle of another size than its attachment")
+        self.reassembly.check_total(max(sizes))
+        left, end, is_lent = iter(sizes), 0, False
+        for run in frame.runs:
+            payloads, wants_views = run.payloads, self._wants_views(run)
+            is_lent = is_lent or wants_views
+            for index, size in zip(range(len(payloads)), left, strict=False):
+                payload = attachment[end : (end := end + size)]
+                payloads[index] = payload if wants_views else bytes(payload)  # type: ignore[assignment]  # any buffer
+        if is_lent and isinstance(attachment, memoryview):
+            self._lent.append(weakref.ref(attachment.obj))
+
+    def takes_bundles(self) -> bool:
+        """Whether the peer may send bundles: not while handlers keep views of several."""
+        if self._lent:
+            self._lent = [memory for memory in self._lent if memory() is not None]
+        return len(self._lent) < KEPT_BUNDLES
+
+    def _wants_views(self, run: Run) -> bool:
+        mailbox = self._table.dispatcher.mailboxes.get(run.to_agent)
+        return mailbox is not None and mailbox.takes_views and run.kind <= REQUEST and run.message_type < SEALED
+
+    def is_in_time(self, age_ms: int, run: Run, first: int, outbox: Outbox) -> bool:
+        """Subtract the age from the run's ttl. Returns False, and notes the loss, if the ttl has run out."""
+        if not run.ttl_ms or run.ttl_ms > age_ms:
+            run.ttl_ms = max(0, run.ttl_ms - age_ms)
+            return True
+        self._runtime.losses.note(
+            LossCause.EXPIRED,
+            outbox.origin.id_prefix,
+            first,
+            run_length(run),
+            detail=f"its ttl of {run.ttl_ms} ms ran out: it waited {age_ms} ms for a connection, or on this node",
+            from_node=self._node_id,
+            from_agent=run.from_agent,
+            to_agent=run.to_agent,
+            ids=run.ids or (),
+        )
+        return False
+
+    def release(self, size: int) -> None:
+        """Take back ``size`` bytes of credit from a handler or a queue, perhaps after the link was closed."""
+        self.state.consumed(self._runtime.clock(), size)
+        link = self._table.by_node.get(self._node_id)
+        if link is not None and link.inbound is self:
+            self._table.settle_later(link)
+
+    def _count_dropped(self, verdict: Verdict) -> None:
+        statistics = self._runtime.statistics
+        if verdict is Verdict.DUPLICATE:
+            statistics.dropped_duplicate += 1
+        else:
+            statistics.dropped_gap += 1
+
+    def _deliver_part(self, frame: ReceivedFrame, share: int, attachment: bytes | memoryview, outbox: Outbox) -> int:
+        """Add a chunk, and deliver the message if it is complete. Returns the bytes of credit still used."""
+        run = frame.runs[0]
+        total, offset = run.part or (0, 0)
+        payload = self.reassembly.receive(total, offset, attachment)
+        if payload is None or not self.is_in_time(frame.age_ms, run, frame.first, outbox):
+            return 0
+        if not isinstance(payload, bytes) and not self._wants_views(run):
+            payload = bytes(payload)
+        run.payloads = [payload]  # type: ignore[list-item]  # of agents that take views, any buffer
+        # The credit of its earlier chunks was returned when they arrived. The whole message uses credit until it is
+        # handled.
+        share = max(share, len(payload))
+        return share * self._deliver(outbox, run, frame.first, frame.timestamp, share, self)
+
+
+def _urgent_first(frame: ReceivedFrame) -> list[tuple[Run, int]]:
+    """The frame's runs, urgent messages first, and the number each run begins with."""
+    numbered: list[tuple[Run, int]] = []
+    number, urgent = frame.first, 0
+    for run in frame.runs:
+        if run.priority >= HIGH and run.kind <= REQUEST:
+            numbered.insert(urgent, (run, number))
+            urgent += 1
+        else:
+            numbered.append((run, number))
+        number += len(run.payloads)
+    return numbered
+
+
+class LinkTable:
+    """The links of a node, one to each peer. A closed link is replaced on next use, by one with a new session."""
+
+    def __init__(
+        self,
+        runtime: NodeRuntime,
+        dispatcher: RecordDispatcher,
+        *,
+        idle_link_s: float,
+        find: Callable[[str], None],
+        peer_disconnected: Callable[[str], None],
+    ) -> None:
+        """``find`` asks for the address of a node, which arrives through ``set_peer``."""
+        self.runtime, self._alarms = runtime, runtime.alarms
+        self.dispatcher = dispatcher
+        self.statistics = runtime.statistics
+        self.idle_link_s = idle_link_s
+        self.ended_sessions = EndedSessions()
+        self.by_node: dict[str, Link] = {}  # others may read it, but only this class changes it
+        self._finder = AddressFinder(find, runtime.clock)
+        self._peer_disconnected = peer_disconnected
+        self._addresses: dict[str, PeerAddress] = {}
+        self._incarnations: dict[str, int] = {}  # as the membership knows them
+        self._awake: dict[Link, None] = {}  # links that are connected, or have something to do: ``tick`` looks at these
+        self._unsettled: dict[Link, None] = {}  # links that must send an acknowledgement within a millisecond
+        self._ack_timer: asyncio.TimerHandle | None = None
+        self._inbound: dict[str, InboundSession] = {}  # of links that were closed, by peer
+        self._last_session = runtime.incarnation - 1
+        self._ahead_ms: dict[str, int] = {}  # by peer: how far its clock is ahead of this one's, if it is wrong
+        self.on_link: list[Callable[[str], None]] = []  # called with a node when a new session with it begins
+        # Called with a node when either side has given up its session, and both go on. Each side has then forgotten
+        # what it kept for the other, and must ask again. It is called before any record of the new session is read.
+        self.on_renewed: list[Callable[[str], None]] = []
+        self.on_connected: list[Callable[[str], None]] = []  # when this node connects to it, each time
+        self.on_disconnected: list[Callable[[str], None]] = []  # when the connection to it is lost
+
+    def get(self, node_id: str) -> Link | None:
+        return self.by_node.get(node_id)
+
+    def all(self) -> list[Link]:
+        return list(self.by_node.values())
+
+    def link_to_incarnation(self, node_id: str, incarnation: int) -> Link:
+        """The link to this incarnation of a peer, made on first use. A link to an older incarnation is closed."""
+        link = self.by_node.get(node_id)
+        if link is not None and link.remote_incarnation == 0:
+            link.remote_incarnation = incarnation  # the link was made before the incarnation was known
+        if link is not None and link.remote_incarnation >= incarnation:
+            return link
+        if link is not None:
+            self.close(node_id, f"node {node_id} has restarted")
+        return self._new_link(node_id, incarnation)
+
+    def link_to_node(self, node_id: str) -> Link:
+        """The link to a node, whatever its incarnation, made on first use. The node's address may not be known yet."""
+        return self.by_node.get(node_id) or self._new_link(node_id, self._incarnations.get(node_id, 0))
+
+    def _new_link(self, node_id: str, incarnation: int) -> Link:
+        # Do not take this number from the clock. If the clock were then set back, this node's next process could begin
+        # below numbers already used.
+        self._last_session += 1
+        inbound = self._inbound.get(node_id)
+        if inbound is not None and inbound.number < incarnation:
+            inbound.is_over = True
+        address = self._addresses.get(node_id)
+        link = Link(self, node_id, incarnation, self._last_session, address, inbound)
+        self.by_node[node_id] = link
+        if inbound is not None and inbound.number and not inbound.is_over:
+            link.append_note(AskOutcome(0))  # any record shows the peer the new session, and is sent until it arrives
+            self.report_renewed(node_id)
+        for callback in self.on_link:
+            callback(node_id)
+        return link
+
+    def renew(self, node_id: str) -> None:
+        """Tell a peer that is up that this node has given up their session, if it has. The peer may not know."""
+        inbound = self._inbound.get(node_id)
+        if inbound is not None and not inbound.is_over and inbound.number >= self._incarnations.get(node_id, 0):
+            self.link_to_node(node_id)
+
+    def report_renewed(self, node_id: str) -> None:
+        for callback in self.on_renewed:
+            callback(node_id)
+
+    def set_peer(self, node_id: str, incarnation: int, address: PeerAddress | None) -> None:
+        """Note a peer's incarnation, and its address if that is known."""
+        if self._incarnations.get(node_id) != incarnation:
+            self._incarnations[node_id] = incarnation
+            self._addresses.pop(node_id, None)  # of the process before this one
+        if address is not None:
+            self._addresses[node_id] = address
+            self._finder.forget(node_id)
+        if node_id in self.by_node:  # else the link is made when there is something to send
+            self.link_to_incarnation(node_id, incarnation).set_address(self._addresses.get(node_id))
+
+    def peer_returned(self, node_id: str) -> None:
+        """Reconnect to a peer that was considered dead, but whose process is heard again."""
+        link = self.by_node.get(node_id)
+        if link is not None:
+            link.reconnect()
+
+    def find_address(self, node_id: str) -> float:
+        """Ask for the address of a node. Repeated calls ask less and less often: returns when the next one does."""
+        return self._finder.want(node_id)
+
+    def link_disconnected(self, node_id: str) -> None:
+        """Report that the connection to a node was lost, which is a hint for the membership."""
+        self._alarms.stir()
+        self._peer_disconnected(node_id)
+        for callback in self.on_disconnected:
+            callback(node_id)
+
+    # -- receiving -----------------------------------------------------------------------------------------------------
+
+    def receive_frame(self, node_id: str, data: bytes, attachment: bytes | memoryview | None) -> None:
+        """Process a frame from the peer authenticated as ``node_id``. Raises ``ProtocolViolation``."""
+        if not self._alarms.is_stirred:
+            self._alarms.stir()
+        frame = decode_frame(data)
+        size = len(data) if attachment is None else len(data) + len(attachment)
+        statistics = self.statistics
+        statistics.frames_received += 1
+        statistics.bytes_received += size
+        link = self.by_node.get(node_id)
+        if link is None or frame.sender_session != link.inbound.number or frame.flags & FLAG_RESET:
+            link = self._link_of(str(node_id), frame)
+            if link is None:
+                return
+        now = self.runtime.clock()
+        try:
+            is_settled = link.receive(now, frame, size, attachment)
+        except ProtocolViolation as violation:
+            if violation.reason == OVERSIZE:
+                link.refuse_session(frame.sender_session)  # it would be sent again and again
+            raise
+        if not is_settled:
+            self.settle_later(link)
+
+    def refuse(self, node_id: str, violation: ProtocolViolation) -> None:
+        """Count a forbidden frame, and report it once."""
+        self.runtime.refuse(node_id, violation)
+
+    def _link_of(self, node_id: str, frame: Frame) -> Link | None:
+        """The link a frame belongs to; None for a frame of a session that is over (docs/spec/03, section 3)."""
+        link = self.link_to_node(node_id)
+        sender, inbound = frame.sender_session, link.inbound
+        if frame.flags & FLAG_RESET:
+            if frame.receiver_session == link.session:
+                inbound.is_over = inbound.is_over or inbound.number < sender
+                self.replace(link)
+            return None
+        session_match = match_session(
+            link.session, inbound.number, sender, frame.receiver_session, is_over=inbound.is_over
+        )
+        if session_match is SessionMatch.CURRENT:
+            return link
+        if session_match is SessionMatch.NEW_PROCESS:
+            link = self.replace(link)
+            session_match = SessionMatch.FIRST
+        if session_match is SessionMatch.FIRST:
+            link.adopt(sender)
+            self._compare_clocks(node_id, frame)
+            return link
+        self.statistics.dropped_stale += 1
+        if session_match is SessionMatch.FORGOTTEN:
+            link.refuse_session(sender)
+        return None
+
+    def _compare_clocks(self, node_id: str, frame: Frame) -> None:
+        """Report a wrong clock, here or at a peer. Both nodes get a first frame, so both report it."""
+        age_ms = frame.age_ms if isinstance(frame, ReceivedFrame) else 0
+        ahead_ms = frame.timestamp + age_ms - self.runtime.wall_ms()
+        if abs(ahead_ms) <= CLOCKS_APART_MS:
+            return
+        self._ahead_ms[node_id] = ahead_ms
+        alike = [name for name, other_ms in self._ahead_ms.items() if abs(other_ms - ahead_ms) <= CLOCKS_APART_MS]
+        where, span = "ahead of" if ahead_ms > 0 else "behind", show_span(abs(ahead_ms))
+        if len(alike) == 1:
+            advice = "set the wrong one, or certificates will end too early or too late"
+            text = f"the clock of {node_id} is {span} {where} that of this machine: {advice}"
+            self.runtime.incidents.report(IncidentKind.WRONG_CLOCK, source=node_id, reason=text)
+        elif len(alike) == 2:
+            text = (
+                f"the clocks of {' and '.join(alike)} are {span} {where} that of this machine, which is wrong: set it"
+            )
+            self.runtime.incidents.report(IncidentKind.WRONG_CLOCK, source=self.runtime.node_id, reason=text)
+
+    def settle_later(self, link: Link) -> None:
+        """Schedule the link's acknowledgement, which must leave within a millisecond."""
+        self._unsettled[link] = None
+        if self._ack_timer is None:
+            self._ack_timer = self.runtime.loop.call_later(ACK_TICK_S, self._send_acks)
+
+    def _send_acks(self) -> None:
+        self._ack_timer = None
+        unsettled, self._unsettled = self._unsettled, {}
+        now = self.runtime.clock()
+        for link in unsettled:
+            if link.closed is None and not link.settle(now):
+                self.settle_later(link)
+
+    # -- time ----------------------------------------------------------------------------------------------------------
+
+    def wake(self, link: Link) -> None:
+        """Include a link in ``tick``: it has something to send and no connection, or waits for something."""
+        self._awake[link] = None
+        self._alarms.stir()
+        if link.node_id not in self._addresses:
+            self._finder.want(link.node_id)
+
+    def awake(self) -> list[Link]:
+        """The links that are connected, or have something to do."""
+        return list(self._awake)
+
+    def tick(self, now: float) -> float:
+        """Returns when to call this again. Links that sleep cost nothing."""
+        first = inf
+        for link in self.awake():
+            due = link.handle_timeout(now) if link.closed is None else inf
+            if due == inf:
+                self._awake.pop(link, None)
+            elif link.node_id not in self._addresses:
+                due = min(due, self._finder.want(link.node_id))
+            first = min(first, due)
+        return first
+
+    # -- the end -------------------------------------------------------------------------------------------------------
+
+    def close(self, node_id: str, reason: str) -> None:
+        """Close the link to a peer, and report what the peer has not acknowledged."""
+        link = self.by_node.pop(node_id, None)
+        if link is not None:
+            self._alarms.stir()
+            self._awake.pop(link, None)
+            self._inbound[node_id] = link.inbound  # so that nothing is delivered twice if the peer returns
+            link.close(PeerLost(reason))
+            self._unsettled.pop(link, None)
+
+    def forget_peer(self, node_id: str, reason: str) -> None:
+        """Close the link to a peer, and forget its address: nothing may be sent to it any more."""
+        self.forget_sessions(node_id, reason)
+        self._addresses.pop(node_id, None)
+        self._incarnations.pop(node_id, None)
+
+    def forget_sessions(self, node_id: str, reason: str) -> None:
+        """Forget the sessions of a peer whose clock was set back: its new sessions have lower numbers."""
+        self.close(node_id, reason)
+        self._inbound.pop(node_id, None)
+
+    def replace(self, link: Link) -> Link:
+        """Replace a link whose session the peer has refused, and report what was not acknowledged."""
+        self.close(
+            link.node_id,
+            f"node {link.node_id} has refused this session: it has restarted, or a message was larger than it accepts",
+        )
+        return self._new_link(link.node_id, 0)  # 0: of whichever incarnation answers
+
+    def renumber(self, reason: str) -> None:
+        """Close all links. New sessions are numbered from this node's new, greater incarnation."""
+        self._last_session = max(self._last_session, self.runtime.incarnation - 1)
+        for node_id in list(self.by_node):
+            self.close(node_id, reason)
+            self.renew(node_id)
+
+    def leave(self) -> None:
+        """End all sessions, and open no more connections."""
+        if self._ack_timer is not None:
+            self._ack_timer.cancel()
+        for link in self.all():
+            link.leave(PeerLost("this node has left the mesh"))
+        self.by_node.clear()
+        self._awake.clear()
+        self._addresses.clear()  # links that are made from now on open no socket
+
+
+ASK_AGAIN: Final = Backoff(1.0, 16.0)  # an introduction takes milliseconds, or fails after 4 s
+
+
+class AddressFinder:
+    """Asks the control plane for the addresses of peers, once there is something to send to them.
+
+    In a wide mesh, the addresses of most members are not known at first. A link without an address may call ``want`` as
+    often as it likes: the control plane is asked at once, again after a second, and then less often. A link that has
+    nothing more to send just stops calling.
+    """
+
+    def __init__(self, find: Callable[[str], None], clock: Callable[[], float]) -> None:
+        """``find`` asks the control plane, which answers by a notice with an address, or not at all."""
+        self._find = find
+        self._clock = clock
+        self._asked: dict[str, _AddressSearch] = {}
+
+    def want(self, node_id: str) -> float:
+        """Ask for the address of a node, unless that was done recently. Returns when it would ask again."""
+        now = self._clock()
+        search = self._asked.setdefault(node_id, _AddressSearch(now, 0.0))
+        if now >= search.again_at:
+            search.wait_s = ASK_AGAIN.longer(search.wait_s)
+            search.again_at = now + search.wait_s
+            self._find(node_id)
+        return search.again_at
+
+    def forget(self, node_id: str) -> None:
+        """Let the next ``want`` ask at once: the address is known now, or the node has restarted."""
+        self._asked.pop(node_id, None)
+
+
+class _AddressSearch(Struct):
+    again_at: float
+    wait_s: float

@@ -1,0 +1,262 @@
+"""Messages between agents of one node: the next turn of the event loop delivers them, without encoding them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import suppress
+from math import inf
+from typing import Final
+
+from msgspec import Struct
+
+from zmesh.base.limits import FRAME_BYTES, RECORD_OVERHEAD_BYTES
+from zmesh.base.model import MessagePriority
+from zmesh.errors import MessageFailed, NetworkError
+from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.links.dispatcher import RecordDispatcher
+from zmesh.messaging.links.receipts import check_refused
+from zmesh.messaging.mailboxes.handlers import OVERDRAWN
+from zmesh.messaging.outbox import AckWaiters, Label, Origin, Outbox, Route
+from zmesh.messaging.protocol.frames import NodeNote, OutcomeNote, Run
+from zmesh.messaging.protocol.loss_log import LossCause
+
+HIGH: Final = int(MessagePriority.HIGH)
+LOCAL_WINDOW_BYTES: Final = 1024 * 1024  # that may wait in this process before a sender must let handlers run
+MODEST_BYTES: Final = LOCAL_WINDOW_BYTES // 4  # an agent that holds less gets messages while others hold the window
+
+
+class _Account(Struct, eq=False):
+    """The credit that one agent holds. It is the creditor of the agent's messages."""
+
+    outbox: LocalOutbox
+    agent_id: int
+    size: int = 0
+
+    def release(self, size: int) -> None:
+        self.outbox.take_back(self, size)
+
+
+class LocalOutbox(Outbox):
+    """Delivers to this node's own mailboxes, in the order of sending, from a callback of the loop.
+
+    It never delivers from within the sender's own call: a handler that sends would recurse, and would run inside its
+    sender's task. All agents share one window, but slow ones that hold all of it make only their own senders wait.
+    """
+
+    __slots__ = ("_accounts", "_dispatched", "_dispatcher", "_held_bytes", "_receipts", "_runtime", "_waiting_for")
+
+    def __init__(self, runtime: NodeRuntime, dispatcher: RecordDispatcher) -> None:
+        prefix = f"{runtime.node_id}:{runtime.incarnation:x}:{runtime.node_id}:"
+        super().__init__(runtime.loop, LOCAL_WINDOW_BYTES, Origin(runtime.node_id, prefix, clock=runtime.clock), prefix)
+        self.origin.outbox = self
+        self._runtime = runtime
+        self._dispatcher = dispatcher
+        self._dispatched = 1  # every record below this has been handed to its agent
+        self._held_bytes = 0
+        self._accounts: dict[int, _Account] = {}  # of the agents that hold credit
+        self._waiting_for: Counter[int | None] = Counter()  # senders, by the agent that they send to
+        self._receipts = AckWaiters(runtime.loop)
+        runtime.alarms.add(self._look)
+
+    def flush_soonest(self) -> None:
+        """Deliver in the next turn of the loop: a handler must not run inside its sender's call."""
+        self.schedule_flush()
+
+    def flush(self) -> None:
+        """Do nothing: the next turn of the loop delivers all records."""
+
+    def schedule_flush(self) -> None:
+        """Deliver all records in the next turn of the loop."""
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
+            self._call_soon(self._dispatch)
+
+    def _dispatch(self) -> None:
+        self._flush_scheduled = False
+        if not self._runtime.alarms.is_stirred:
+            self._runtime.alarms.stir()
+        runs = self.take_runs()
+        number, timestamp = self._dispatched, self._runtime.wall_ms()
+        # Set before any handler runs, because a handler may send: its records are numbered behind these.
+        self._dispatched = self.next_record
+        self._runtime.statistics.messages_sent += self._dispatched - number
+        for run, first in _urgent_first(runs, number):
+            share = sum(map(len, run.payloads)) // len(run.payloads) + RECORD_OVERHEAD_BYTES
+            account = self._accounts.get(run.to_agent) or _Account(self, run.to_agent)
+            if held := self._dispatcher.deliver(self, run, first, timestamp, share, account):  # it may release others
+                self._count(account, share * held)
+        self.refill(LOCAL_WINDOW_BYTES)  # nothing is pending now; what is held counts from here on
+        self.update_credit(LOCAL_WINDOW_BYTES - self._held_bytes)
+        self._receipts.acknowledge(self._dispatched)
+        if self._waiting_for:
+            self._let_pass()
+
+    def may_pass(self, mailbox: int | None, *, is_woken: bool) -> bool:
+        """Whether other agents hold the window. A new sender does not overtake those that wait for the same agent."""
+        is_next = is_woken or self._waiting_for[mailbox] == 1
+        return is_next and self._is_modest(mailbox) and self._base <= 0 and self.pending_bytes < FRAME_BYTES
+
+    def _is_modest(self, agent_id: int | None) -> bool:
+        account = None if agent_id is None else self._accounts.get(agent_id)
+        return agent_id is not None and (account is None or account.size < MODEST_BYTES)
+
+    def _look(self, now: float) -> float:
+        self._let_pass()
+        return now if self._waiting_for else inf
+
+    def _let_pass(self) -> None:
+        """Wake a frame's worth of senders whose agents hold little, while others hold the window."""
+        if self._base > 0 or not self._waiters:
+            return
+        modest = {agent_id for agent_id in self._waiting_for if self._is_modest(agent_id)}
+        modest.difference_update(self.full_mailboxes)
+        room, passing = FRAME_BYTES - self.pending_bytes, []
+        for waiter in self._waiters if modest else ():
+            if room <= 0:
+                break
+            if waiter.mailbox in modest and not waiter.is_over():
+                passing.append(waiter)
+                room -= waiter.size + RECORD_OVERHEAD_BYTES
+        for waiter in passing:
+            self._waiters.discard(waiter.priority, waiter)
+            waiter.future.set_result(None)
+
+    @property
+    def unacknowledged(self) -> int:
+        """Records that the next turn of the loop delivers."""
+        return self.next_record - self._dispatched
+
+    def answer_large(self, route: Route, payload: bytes, correlation: int) -> None:
+        """Add an answer of any size up to ``max_message_bytes``."""
+        if self.refuses_answer(route, len(payload), correlation, self._runtime.max_message_bytes):
+            return
+        self.append(route, payload, correlation)
+
+    async def send_large(
+        self, route: Route, payload: bytes, label: Label | None = None, correlation: int | None = None
+    ) -> int:
+        """Add a record of any size: there are no frames here."""
+        await self.wait_for_room(len(payload), route.priority, route.mailbox)
+        if label is not None:
+            return self.append_labelled(route, payload, label)
+        return self.append(route, payload, correlation)
+
+    async def wait_for_room(
+        self, size: int, priority: int = MessagePriority.NORMAL, mailbox: int | None = None
+    ) -> None:
+        """Wait for room. A handler may send one message without room, because it may itself hold the missing credit.
+
+        Before its next message it waits until that one has been handled.
+        """
+        before = OVERDRAWN.get()
+        if self.budget > 0:
+            return
+        if before is None:
+            await self._wait_in_line(size, priority, mailbox)
+            return
+        self.check_open()
+        if before and priority < HIGH:
+            with suppress(MessageFailed):
+                await self.handled(before)
+        self.end_run()  # else a request may get another number
+        OVERDRAWN.set(self.next_record)
+
+    async def _wait_in_line(self, size: int, priority: int, mailbox: int | None) -> None:
+        self._waiting_for[mailbox] += 1
+        self._runtime.alarms.stir()
+        try:
+            await super().wait_for_room(size, priority, mailbox)
+        finally:
+            self._waiting_for[mailbox] -= 1
+            if not self._waiting_for[mailbox]:
+                del self._waiting_for[mailbox]
+
+    async def send_item(self, route: Route, payload: bytes, correlation: int) -> None:
+        """Add an item at once. The stream has its own credit, and its request may hold all the room there is."""
+        self.check_open()
+        self.append(route, payload, correlation)
+
+    def is_acknowledged(self, number: int) -> bool:
+        """Whether the record has been delivered to its agent."""
+        return number < self._dispatched
+
+    async def acknowledged(self, number: int) -> None:
+        """Wait until the record has been delivered."""
+        if number >= self._dispatched:
+            self.check_open()
+            await self._receipts.wait(number)
+        check_refused(self, number)
+
+    def is_sent(self, number: int) -> bool:
+        """Whether the record has been delivered, which is the same within a node."""
+        return number < self._dispatched
+
+    async def sent(self, number: int) -> None:
+        """Wait until the record has been delivered."""
+        await self.acknowledged(number)
+
+    def tell(self, note: NodeNote) -> None:
+        """Give the note to this node itself."""
+        self._dispatcher.deliver_note(self, note)
+
+    def ask_after(self, number: int) -> None:
+        """Report the outcome to the receipt, once the record has been delivered."""
+        delivery_status = self._dispatcher.delivery_status
+
+        def tell(outcome: str, detail: str) -> None:
+            delivery_status.receive_outcome(self, OutcomeNote(number, outcome, detail))
+
+        def ask() -> None:
+            delivery_status.watch(self.origin, number, tell)
+
+        if number < self._dispatched:
+            ask()
+        else:
+            self._call_soon(ask)  # behind the dispatch, which is scheduled
+
+    async def handled(self, number: int) -> None:
+        """Wait until a handler has returned. Raises ``MessageFailed``."""
+        await self._dispatcher.delivery_status.handled(self, number)
+
+    @property
+    def received_below(self) -> int:
+        """All records numbered below this have been delivered."""
+        return self._dispatched
+
+    def credit_wanted(self) -> None:
+        """Do nothing: the next delivery makes room, or the handlers that hold messages do."""
+
+    def take_back(self, account: _Account, size: int) -> None:
+        """Take back ``size`` bytes from a handler or a queue."""
+        self._count(account, -size)
+        self.update_credit(LOCAL_WINDOW_BYTES - self._held_bytes)
+
+    def _count(self, account: _Account, size: int) -> None:
+        self._held_bytes += size
+        account.size += size
+        if account.size:
+            self._accounts[account.agent_id] = account
+        elif self._accounts.get(account.agent_id) is account:
+            del self._accounts[account.agent_id]
+
+    def close(self, error: NetworkError) -> None:
+        """Drop and count what is not delivered, because the node leaves."""
+        super().close(error)
+        if lost := self.unacknowledged:
+            self._runtime.losses.note(
+                LossCause.AGENT_CLOSED, self.receipt_prefix, self._dispatched, lost, detail=str(error)
+            )
+        self.take_runs()
+        self._receipts.fail(error)
+        self._dispatcher.end_session(self, error)
+
+
+def _urgent_first(runs: list[Run], number: int) -> list[tuple[Run, int]]:
+    """The runs, urgent ones first, and the number that each begins with. The first one given begins with ``number``."""
+    numbered = []
+    for run in runs:
+        numbered.append((run, number))
+        number += len(run.payloads)
+    if len(runs) > 1:
+        numbered.sort(key=lambda numbered_run: numbered_run[0].priority < HIGH)
+    return numbered

@@ -1,0 +1,380 @@
+"""Receipts: whether a message has left, has arrived, and has been handled.
+
+``Receipt`` is what a sender holds. ``DeliveryStatus`` asks the receiver's node whether a message has been handled, and
+answers when other nodes ask. ``EndedSessions`` remembers the last numbers of sessions that are over.
+
+Nothing is stored for a message unless its outcome is wanted. A message has been handled unless it waits in a mailbox,
+a handler works on it, or it is in the loss ledger.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from functools import partial
+from math import inf
+from typing import Final, Protocol, TypeVar
+from weakref import ref
+
+import msgspec
+
+from zmesh.base.model import MessageState, is_number
+from zmesh.base.process.loop import LoopThread
+from zmesh.errors import MessageFailed, MessageRefused, NetworkError, RequestTimeout, UsageError
+from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.links.access_check import MessageGate
+from zmesh.messaging.losses import HANDLED, Tell
+from zmesh.messaging.mailboxes.mailbox import Mailboxes
+from zmesh.messaging.outbox import Origin, Outbox
+from zmesh.messaging.protocol.frames import MAX_ASKED, AskOutcome, OutcomeNote, RefusalNote
+from zmesh.messaging.protocol.loss_log import LossCause
+
+T = TypeVar("T")
+FORGOTTEN: Final = "forgotten"
+MAX_REFUSED: Final = 10_000  # refused messages of one session; the oldest are forgotten
+MAX_SESSIONS: Final = 1000  # sessions that are over whose last numbers are remembered
+
+
+class Receipt(msgspec.Struct, frozen=True, gc=False):
+    """Tells how far a sent message has come. Every send returns one, which costs nothing until it is used."""
+
+    _sender: DeliveryProgress
+    _number: int
+    _given_id: str = ""
+    _outcome: str = ""  # the result of ``handled``
+
+    @property
+    def message_id(self) -> str:
+        """The id under which the receiver sees the message."""
+        return self._given_id or f"{self._sender.receipt_prefix}{self._number:x}"
+
+    @property
+    def is_delivered(self) -> bool:
+        """Whether every node it went to has acknowledged it."""
+        return self._sender.is_acknowledged(self._number)
+
+    @property
+    def state(self) -> MessageState:
+        """How far the message has come, as far as this node knows. HANDLED only after ``handled`` has returned."""
+        if self.cause:
+            return MessageState.FAILED
+        if self._outcome == HANDLED:
+            return MessageState.HANDLED
+        if self._sender.is_acknowledged(self._number):
+            return MessageState.DELIVERED
+        return MessageState.SENT if self._sender.is_sent(self._number) else MessageState.QUEUED
+
+    @property
+    def cause(self) -> str:
+        """Why the message has failed, as far as this node knows: a ``LossCause``, or empty if it has not."""
+        if self._outcome and self._outcome != HANDLED:
+            return self._outcome
+        return str(self._sender.cause_of(self._number))  # a plain text, not a ``LossCause``
+
+    async def sent(self, timeout_s: float | None = None) -> None:
+        """Wait until the message has left this node. Raises the errors of ``delivered``."""
+        await self._within(timeout_s, self._sender.sent, "not sent")
+
+    async def delivered(self, timeout_s: float | None = None) -> None:
+        """Wait until every node that the message went to has acknowledged it; a durable message is on its disk then.
+
+        Raises ``PeerLost`` if the node went away first (it may or may not have acted on the message), ``MessageFailed``
+        if the node has refused the message, and ``RequestTimeout`` after ``timeout_s`` seconds, when the message itself
+        is still on its way. Raises ``UsageError`` for an invalid ``timeout_s``.
+        """
+        if timeout_s is None:
+            await self._sender.acknowledged(self._number)
+            return
+        await self._within(timeout_s, self._sender.acknowledged, "not acknowledged")
+
+    async def handled(self, timeout_s: float | None = None) -> None:
+        """Wait until the receiving agent's handler has returned or, without a handler, until the message was read.
+
+        A durable message that is read is handled when its reader asks for the next one. Raises ``MessageFailed``, with
+        the cause, if the message will not be handled; ``PeerLost`` if the node went away, so that the outcome is
+        unknown; ``RequestTimeout`` after ``timeout_s`` seconds, while the message continues; ``UsageError`` for a
+        published message.
+        """
+        try:
+            await self._within(timeout_s, self._sender.handled, "not handled")
+        except MessageFailed as failed:
+            msgspec.structs.force_setattr(self, "_outcome", failed.cause)
+            raise
+        msgspec.structs.force_setattr(self, "_outcome", HANDLED)
+
+    async def _within(self, timeout_s: float | None, wait: Callable[[int], Awaitable[None]], what: str) -> None:
+        if timeout_s is not None and (not is_number(timeout_s) or not 0 <= timeout_s < inf):
+            raise UsageError(
+                f"timeout_s={timeout_s!r:.60} must be a number of seconds, not negative; None is for no limit"
+            )
+        try:
+            async with asyncio.timeout(timeout_s):
+                await wait(self._number)
+        except TimeoutError:
+            raise RequestTimeout(f"message {self.message_id} was {what} within {timeout_s:g} s") from None
+
+    def __repr__(self) -> str:
+        return f"Receipt({self.message_id!r}, is_delivered={self.is_delivered})"
+
+
+class DeliveryProgress(Protocol):
+    """Where a ``Receipt`` gets its answers: an outbox, a topic, or a durable message."""
+
+    receipt_prefix: str
+
+    def is_sent(self, number: int) -> bool:
+        """Whether the message has left."""
+
+    def sent(self, number: int) -> Awaitable[None]:
+        """Wait until it has."""
+
+    def is_acknowledged(self, number: int) -> bool:
+        """Whether every receiving node has the message."""
+
+    def acknowledged(self, number: int) -> Awaitable[None]:
+        """Wait until it has."""
+
+    def handled(self, number: int) -> Awaitable[None]:
+        """Wait until a handler has returned."""
+
+    def cause_of(self, number: int) -> str:
+        """The cause if the message has failed, as far as this node knows; else empty."""
+
+
+class Follower(Protocol):
+    """Wants the outcomes of many messages, without a task or a future for each: see ``DeliveryStatus.ask``."""
+
+    def told(self, outbox: Outbox, numbers: range, outcome: str, detail: str) -> None:
+        """Take the outcome of these messages, which may be those of others."""
+
+    def failed(self, outbox: Outbox, error: NetworkError) -> None:
+        """Take note that the session is over."""
+
+    def unanswered(self, outbox: Outbox) -> Iterable[int]:
+        """The numbers of the messages whose outcome is still wanted."""
+
+
+class DeliveryStatus:
+    """Finds out whether messages have been handled: for receipts of this node, and for other nodes that ask."""
+
+    def __init__(self, runtime: NodeRuntime, mailboxes: Mailboxes, gate: MessageGate) -> None:
+        self._runtime = runtime
+        self._gate = gate
+        self._mailboxes = mailboxes
+        self._thread = LoopThread(runtime.loop)
+        self.waiting: dict[Outbox, dict[int, list[asyncio.Future[None]]]] = {}
+        self.followers: list[Follower] = []
+        self._takes_counts: dict[
+            Outbox, bool
+        ] = {}  # False until its node has shown it, which earlier versions never do
+        self._untold: dict[Outbox, list[int]] = {}  # handled in this turn of the loop, and asked for with a count
+
+    # -- the sender --------------------------------------------------------------------------------------------------
+
+    async def handled(self, outbox: Outbox, number: int) -> None:
+        """Wait until a message sent over ``outbox`` has been handled. Raises ``MessageFailed``, ``PeerLost``."""
+        check_refused(outbox, number)
+        outbox.check_open()
+        self._thread.check()
+        future: asyncio.Future[None] = self._runtime.loop.create_future()
+        asked = self.waiting.setdefault(outbox, {})
+        futures = asked.setdefault(number, [])
+        futures.append(future)
+        if len(futures) == 1:
+            outbox.ask_after(number)
+        try:
+            await future
+        finally:
+            futures.remove(future)
+            if not futures and asked.get(number) is futures:  # else others have asked since
+                del asked[number]
+
+    def ask(self, outbox: Outbox, numbers: Iterable[int]) -> None:
+        """Ask after these messages, with one note for all that follow each other. The ``followers`` get the answers."""
+        if outbox not in self._takes_counts:
+            self._takes_counts[outbox] = False
+            outbox.tell(AskOutcome(0, 1))  # no record has this number, so the answer comes at once
+        if not self._takes_counts[outbox]:
+            for number in numbers:
+                outbox.ask_after(number)
+        elif outbox.origin.node_id == self._runtime.node_id:
+            for span in _spans(numbers):  # behind the delivery, which is scheduled
+                self._runtime.loop.call_soon(self._answer_for, outbox, span)
+        else:
+            for span in _spans(numbers):
+                outbox.tell(AskOutcome(span.start, len(span)))
+
+    def receive_outcome(self, outbox: Outbox, note: OutcomeNote) -> None:
+        """Resolve the receipts that wait for the messages whose outcome the receiver has reported."""
+        if note.count and outbox in self._takes_counts:
+            self._takes_counts[outbox] = True
+        numbers = range(note.number, note.number + (note.count or 1))
+        for follower in self.followers:
+            follower.told(outbox, numbers, note.outcome, note.detail)
+        asked = self.waiting.get(outbox, {})
+        for number in numbers if asked else ():
+            for future in asked.pop(number, ()):
+                if future.done():
+                    continue
+                if note.outcome == HANDLED:
+                    future.set_result(None)
+                else:
+                    future.set_exception(failure_of(outbox, number, note.outcome, note.detail))
+
+    def refused(self, outbox: Outbox, note: RefusalNote) -> None:
+        """Record messages that the receiver has refused."""
+        end = min(note.number + note.count, outbox.next_record)
+        for number in range(note.number, end):
+            outbox.refused[number] = (note.outcome, note.detail)
+            self.receive_outcome(outbox, OutcomeNote(number, note.outcome, note.detail))
+        while len(outbox.refused) > MAX_REFUSED:
+            del outbox.refused[next(iter(outbox.refused))]
+
+    def ask_again(self, outbox: Outbox) -> None:
+        """Repeat the open questions, which the peer has forgotten."""
+        for number in self.waiting.get(outbox, ()):
+            outbox.ask_after(number)
+        if not self._takes_counts.get(outbox, True):
+            del self._takes_counts[outbox]
+        for follower in self.followers:
+            if numbers := list(follower.unanswered(outbox)):
+                self.ask(outbox, numbers)
+
+    def fail(self, outbox: Outbox, error: NetworkError) -> None:
+        """Fail the receipts that wait, because the session is over."""
+        self._takes_counts.pop(outbox, None)
+        for follower in self.followers:
+            follower.failed(outbox, error)
+        for futures in self.waiting.pop(outbox, {}).values():
+            for future in futures:
+                if not future.done():
+                    future.set_exception(type(error)(*error.args))
+
+    # -- the receiver ------------------------------------------------------------------------------------------------
+
+    def asked(self, outbox: Outbox, note: AskOutcome) -> None:
+        """Answer a peer that asks after a message that it has sent here."""
+        number = note.number
+        if note.count:
+            self._answer_for(outbox, range(number, number + note.count))
+            return
+
+        def tell(outcome: str, detail: str) -> None:
+            if outbox.closed is None:
+                outbox.append_note(OutcomeNote(number, outcome, detail))
+
+        self.watch(outbox.origin, number, tell)
+
+    def _answer_for(self, outbox: Outbox, numbers: range) -> None:
+        """Tell at once which of these messages were handled, and the outcomes of the others when they are known."""
+        origin, losses = outbox.origin, self._runtime.losses
+        if not numbers.start:
+            _tell_handled(outbox, [0])
+        elif self._gate.is_empty and losses.ledger.is_clear_from(origin.id_prefix, numbers.start):
+            are_open = self._mailboxes.handlers.open_among(origin, numbers)
+            _tell_handled(outbox, [number for number in numbers if number not in are_open])
+            for number in sorted(are_open):
+                if (origin, number) not in losses.watched:  # one answer is enough, however often a peer asks
+                    losses.watched.add(origin, number, partial(self._tell_one, outbox, number))
+        else:
+            for number in numbers:
+                if (origin, number) not in losses.watched:
+                    self.watch(origin, number, partial(self._tell_one, outbox, number))
+
+    def _tell_one(self, outbox: Outbox, number: int, outcome: str, detail: str) -> None:
+        if outcome != HANDLED:
+            if outbox.closed is None:
+                outbox.tell(OutcomeNote(number, outcome, detail, 1))
+        elif (untold := self._untold.get(outbox)) is not None:
+            untold.append(number)
+        else:
+            self._untold[outbox] = [number]
+            self._runtime.loop.call_soon(lambda: _tell_handled(outbox, sorted(self._untold.pop(outbox))))
+
+    def watch(self, origin: Origin, number: int, tell: Tell) -> None:
+        """Call ``tell`` with the outcome of a message, now or once it has been handled or lost."""
+        ledger = self._runtime.losses.ledger
+        loss = ledger.find(origin.id_prefix, number)
+        if loss is not None:
+            tell(loss.cause, loss.detail)
+        elif self._gate.holds(origin, number, lambda: self.watch(origin, number, tell)):
+            return
+        elif self.place_of(origin, number):
+            self._runtime.losses.watched.add(origin, number, tell)
+        elif ledger.may_have_forgotten(origin.id_prefix, number):
+            tell(FORGOTTEN, "it was handled or lost, so long ago that its node no longer knows which")
+        else:
+            tell(HANDLED, "")
+
+    def place_of(self, origin: Origin, number: int) -> str:
+        """Where a message waits or is being handled, in words; empty for one that was handled or lost."""
+        if self._gate.holds(origin, number):
+            return "held until this node knows the agent that sent it"
+        return self._mailboxes.handlers.place_of(origin, number)
+
+
+def _tell_handled(outbox: Outbox, numbers: Iterable[int]) -> None:
+    if outbox.closed is None:
+        for span in _spans(numbers):
+            outbox.tell(OutcomeNote(span.start, HANDLED, "", len(span)))
+
+
+def _spans(numbers: Iterable[int]) -> Iterator[range]:
+    """The numbers as ranges, each of at most ``MAX_ASKED``."""
+    start = stop = 0
+    for number in numbers:
+        if number != stop or stop - start == MAX_ASKED:
+            if stop > start:
+                yield range(start, stop)
+            start = number
+        stop = number + 1
+    if stop > start:
+        yield range(start, stop)
+
+
+def failure_of(outbox: Outbox, number: int, outcome: str, detail: str) -> MessageFailed:
+    """The error that a receipt raises."""
+    return message_failure(f"{outbox.receipt_prefix}{number:x}", outcome, detail)
+
+
+def message_failure(message_id: str, cause: str, detail: str) -> MessageFailed:
+    """The error for a message that was not handled, and never will be."""
+    return (MessageRefused if cause == LossCause.REFUSED else MessageFailed)(message_id, cause, detail)
+
+
+def check_refused(outbox: Outbox, number: int) -> None:
+    """Raise ``MessageFailed`` if the receiver has refused the message."""
+    if number in outbox.refused:
+        raise failure_of(outbox, number, *outbox.refused[number])
+
+
+class EndedSessions:
+    """The last numbers of sessions that are over, by the prefix of their message ids."""
+
+    def __init__(self) -> None:
+        self._sent: dict[str, int] = {}  # every number below was acknowledged
+        # Every number below has arrived. The origin lives for as long as one of its messages waits or is being handled.
+        self._received: dict[str, tuple[int, ref[Origin]]] = {}
+
+    def sending_ended(self, prefix: str, acknowledged_below: int) -> None:
+        """Record how far a session from this node has come."""
+        _remember(self._sent, prefix, acknowledged_below)
+
+    def receiving_ended(self, origin: Origin, received_below: int) -> None:
+        """Record how far a session to this node has come."""
+        _remember(self._received, origin.id_prefix, (received_below, ref(origin)))
+
+    def sent_below(self, prefix: str) -> int:
+        """The number below which all messages of the session were acknowledged; 0 if the session is not known."""
+        return self._sent.get(prefix, 0)
+
+    def received(self, prefix: str) -> tuple[int, Origin | None]:
+        """The number below which all messages of the session have arrived, and their origin while one is here."""
+        below, origin = self._received.get(prefix, (0, None))
+        return below, origin() if origin is not None else None
+
+
+def _remember(sessions: dict[str, T], prefix: str, value: T) -> None:
+    sessions[prefix] = value
+    if len(sessions) > MAX_SESSIONS:
+        del sessions[next(iter(sessions))]

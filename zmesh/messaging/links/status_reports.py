@@ -1,0 +1,167 @@
+"""Reports on messages by their ids: this node's own, and those of other nodes.
+
+Nothing is stored for a report: it follows from the message's number, the sessions, the mailboxes and the loss ledger.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from zmesh.base.model import MessageState
+from zmesh.errors import JournalError
+from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.links.dispatcher import Questions, RecordDispatcher
+from zmesh.messaging.links.link import LinkTable
+from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, AskMessageReport, MessageReport
+from zmesh.messaging.protocol.loss_log import Loss
+
+UNKNOWN: Final = "unknown"
+UNKNOWN_ID: Final = (
+    "this node has no message of this id in its journal or among its losses; "
+    "a message whose id its sender chose is forgotten once it was handled"
+)
+
+
+class MessageReports:
+    """Reports what this node knows of a message, by its id, and asks other nodes for their reports."""
+
+    def __init__(self, runtime: NodeRuntime, dispatcher: RecordDispatcher, links: LinkTable, local: Outbox) -> None:
+        """``local`` is the outbox for messages within this node."""
+        self._runtime = runtime
+        self._delivery_status = dispatcher.delivery_status
+        self._links = links
+        self._local = local
+        dispatcher.register_note(AskMessageReport, self.asked)
+        self.questions = Questions(runtime, dispatcher, MessageReport)
+        self.sources: list[Callable[[str], Awaitable[MessageReport | None]]] = []  # asked first; the journal is one
+        self.topics: list[Callable[[MessageIdParts, str], MessageReport | None]] = []  # report published messages
+
+    # -- over the mesh -----------------------------------------------------------------------------------------------
+
+    async def ask(self, outbox: Outbox, message_id: str) -> MessageReport:
+        """Ask the node at the other end of ``outbox`` what it knows. Raises ``PeerLost``."""
+        return await self.questions.ask(outbox, lambda ticket: AskMessageReport(ticket, message_id))
+
+    def asked(self, outbox: Outbox, note: AskMessageReport) -> None:
+        """Answer another node that asks."""
+        self._runtime.tasks.spawn(self._answer(outbox, note))
+
+    async def _answer(self, outbox: Outbox, note: AskMessageReport) -> None:
+        report = await self.find(note.message_id)
+        if outbox.closed is None:
+            outbox.append_note(replace(report, ticket=note.ticket, detail=report.detail[:MAX_DETAIL_CHARS]))
+
+    # -- of this node ------------------------------------------------------------------------------------------------
+
+    async def find(self, message_id: str) -> MessageReport:
+        """This node's report on a message, also from its journal."""
+        await asyncio.sleep(0)  # messages sent in this turn of the loop are known once they are flushed
+        return replace(await self._find(message_id), trace_id=self._runtime.tracing.trace_of(message_id))
+
+    async def _find(self, message_id: str) -> MessageReport:
+        if parse_message_id(message_id) is None:
+            try:
+                for source in self.sources:
+                    if (found := await source(message_id)) is not None:
+                        return found
+            except JournalError as error:
+                return report_with(UNKNOWN, f"the journal cannot be read: {error}")
+        return self.report_of(message_id)
+
+    def report_of(self, message_id: str) -> MessageReport:
+        """This node's report on a message, without its journal."""
+        identity = parse_message_id(message_id)
+        ledger = self._runtime.losses.ledger
+        if identity is None:
+            loss = ledger.find("", 0, message_id)
+            return _lost(loss) if loss is not None else report_with(UNKNOWN, UNKNOWN_ID)
+        prefix = message_id[: message_id.rindex(":") + 1]
+        loss = ledger.find(prefix, identity.number, is_published=True)
+        if loss is not None:
+            return _lost(loss)
+        here = self._runtime.node_id
+        for published in self.topics:
+            if (found := published(identity, prefix)) is not None:
+                return found
+        if identity.sender == here and identity.receiver != here:
+            return self._as_sender(identity, prefix)
+        if identity.receiver == here:
+            return self._as_receiver(identity, prefix)
+        return report_with(UNKNOWN, "the message was neither from this node nor to it")
+
+    def _as_sender(self, identity: MessageIdParts, prefix: str) -> MessageReport:
+        link = self._links.by_node.get(identity.receiver)
+        number = identity.number
+        if link is None or link.receipt_prefix != prefix:
+            if number < self._links.ended_sessions.sent_below(prefix):
+                return report_with(MessageState.DELIVERED, "acknowledged, in a session that is over now")
+            return report_with(UNKNOWN, "it belongs to a session that is over, and this node no longer knows it")
+        if number >= link.next_record:
+            return report_with(UNKNOWN, "no message of this number was sent in that session")
+        if link.is_acknowledged(number):
+            return report_with(MessageState.DELIVERED, f"node {identity.receiver} has acknowledged it")
+        if link.is_sent(number):
+            return report_with(MessageState.SENT, f"node {identity.receiver} has not acknowledged it yet")
+        why = "waits to be sent" if link.is_reachable else f"waits for a connection to node {identity.receiver}"
+        return report_with(MessageState.QUEUED, why)
+
+    def _as_receiver(self, identity: MessageIdParts, prefix: str) -> MessageReport:
+        outbox: Outbox | None = self._links.by_node.get(identity.sender)
+        if identity.sender == self._runtime.node_id:
+            outbox = self._local
+        received, origin = self._links.ended_sessions.received(prefix)
+        if outbox is not None and outbox.origin.id_prefix == prefix:
+            received, origin = outbox.received_below, outbox.origin
+        if origin is not None and (place := self._delivery_status.place_of(origin, identity.number)):
+            return report_with(MessageState.DELIVERED, place)
+        if identity.number >= received:
+            text = "it has not arrived here" if received else "this node does not know it, or no longer"
+            return report_with(UNKNOWN, text)
+        if self._runtime.losses.ledger.may_have_forgotten(prefix, identity.number):
+            text = "it arrived here; after many losses since, this node no longer knows whether it was handled or lost"
+            return report_with(UNKNOWN, text)
+        return report_with(MessageState.HANDLED, "it was handled, or taken by a reader")
+
+
+def report_with(state: str, detail: str) -> MessageReport:
+    return MessageReport(0, state, "", 0, detail)
+
+
+def _lost(loss: Loss) -> MessageReport:
+    return MessageReport(0, MessageState.FAILED, loss.cause, loss.when_ms, loss.detail[:MAX_DETAIL_CHARS])
+
+
+class MessageIdParts(NamedTuple):
+    """The parts of a message id: sender, session, receiver (a node, or a topic) and number."""
+
+    sender: str
+    session: str
+    receiver: str
+    number: int
+
+
+_DURABLE_ID: Final = re.compile(r"[0-9a-f]{12}:[0-9a-f]+:[0-3]:[0-9a-f]+")  # journal, agent, priority, number
+
+
+def is_durable_id(message_id: str) -> bool:
+    """Whether an id looks like one that a journal gave."""
+    return _DURABLE_ID.fullmatch(message_id) is not None
+
+
+def parse_message_id(message_id: str) -> MessageIdParts | None:
+    """The parts of an id that a node made. None for an id that a user chose, or that belongs to a durable message."""
+    parts = message_id.split(":")
+    if len(parts) < 4 or is_durable_id(message_id):
+        return None
+    try:
+        number, session = int(parts[-1], 16), int(parts[1], 16)
+    except ValueError:
+        return None
+    # Session numbers are at least as large as a clock in milliseconds. Other ids were chosen by users.
+    return MessageIdParts(parts[0], parts[1], ":".join(parts[2:-1]), number) if session >> 32 else None

@@ -1,0 +1,1298 @@
+"""An agent's mailbox: the messages for its handler, or for tasks that iterate over the agent.
+
+``Mailbox.deliver`` starts a handler for each message at once. What a handler returns to a request is its answer.
+Messages that cannot be handled yet wait in the ``Backlog``. ``RunningHandlers`` tracks the handlers of the whole node
+that wait for something, so that they can be cancelled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import sys
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterator
+from functools import partial
+from math import inf
+from typing import Any, Final
+
+import msgspec
+
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.limits import ATTACHMENT_BYTES, INITIAL_CREDIT_BYTES
+from zmesh.base.model import AgentMessage, Overflow
+from zmesh.base.process.timers import Alarms
+from zmesh.base.statistics import Counters
+from zmesh.errors import HandledElsewhere, PeerLost
+from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.losses import Losses
+from zmesh.messaging.mailboxes.batches import FREE, Batch, Creditor, WaitingBatches
+from zmesh.messaging.mailboxes.handlers import (
+    CANCELLED,
+    NOT_RESUMABLE,
+    AgentFailures,
+    Answer,
+    EagerStarter,
+    Handler,
+    ReadMessages,
+    ResponseSender,
+    UnansweredRequests,
+    check_no_answer,
+    describe_error,
+    describe_expected,
+    for_log,
+    is_coroutine_function,
+    is_resumable,
+    is_streamed,
+    joined_items,
+)
+from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, ResponseOptions
+from zmesh.messaging.pending_requests import DEADLINE, MAILBOX_FULL, REFUSED, UNKNOWN_AGENT
+from zmesh.messaging.protocol.backpressure import MailboxPressure, PriorityQueue, SenderPace
+from zmesh.messaging.protocol.frames import Kind, PaceNote, RefusalNote, Run, decode_credit, decode_watch
+from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.tracing import NO_TRACE, OWN_TRACES, Tracing
+from zmesh.security.policy.enforcer import explain_refusal, explain_refused_message
+from zmesh.security.policy.rules import Act
+
+logger = logging.getLogger("zmesh.handlers")
+CANCEL: Final = Kind.CANCEL
+CREDIT: Final = Kind.CREDIT
+MIN_PROGRESS_INTERVAL_S: Final = 0.02  # between two PROGRESS records of a handler, even if its requester wants more
+DEFAULT_LIMIT: Final = 10_000  # messages; most mailboxes reach the limit of bytes first
+PARKED_WINDOWS: Final = 4  # per link: several agents may be slow at once, while another window is on its way to them
+# Handlers that begin to wait in one turn of the loop. Those with short waits then end before the next ones begin. A
+# thousand at once would outlive the garbage collector's young generations, which doubles their cost.
+STARTS_IN_TURN: Final = 48
+START_S: Final = 20e-6  # about the time to start one
+BLOCK, DROP_OLDEST, FAIL = Overflow.BLOCK, Overflow.DROP_OLDEST, Overflow.FAIL
+
+
+class Mailbox:
+    """The messages of one agent on this node."""
+
+    def __init__(
+        self,
+        agent_id: int,
+        handler: Handler | None,
+        handlers: RunningHandlers,
+        statistics: Counters,
+        losses: Losses,
+        concurrency: int,
+        terms: MailboxLimits,
+        clock: Callable[[], float],
+        tracing: Tracing,
+        most_bytes: int = ATTACHMENT_BYTES,
+        *,
+        takes_views: bool = False,
+    ) -> None:
+        self.agent_id = agent_id
+        self.takes_views = takes_views  # of large payloads, in place of copies
+        self._handler = handler
+        self._handlers = handlers
+        self._starter, self._alarms = handlers.starter, handlers.alarms
+        self._statistics = statistics
+        self._watched = losses.watched
+        self._concurrency = concurrency
+        self.clock = clock
+        self._tracing = tracing
+        self._most_bytes = most_bytes
+        self.delivered = 0  # messages received
+        self._waiting = 0  # handlers that continue as tasks
+        self._in_hand = terms.in_hand
+        self._held_bytes = 0  # link credit that the other messages being handled use
+        self.drops = terms.overflow is not BLOCK  # then published and local messages come with the creditor ``FREE``
+        self._free_bytes = 0  # of messages being handled that use no credit, because this mailbox drops
+        self._most_free_bytes = terms.parked_bytes.window_bytes
+        self._progress_at: float | None = None  # set by ``review``, and reset when a handler returns
+        self._is_busy = False  # no more handlers may start
+        self._is_shared = False
+        self._paused_at: float | None = None
+        self._on_turn: Callable[[], None] | None = None
+        self._is_start_due = False  # of the backlog, in the next turn of the loop
+        self._current: Batch | None = None  # the batch whose handlers are being started
+        self._readers: deque[asyncio.Future[None]] = deque()
+        self._answers = ResponseSender(agent_id, self._load, most_bytes)
+        self.failures = AgentFailures(clock, losses.wall_ms)
+        self._failures = FailureReporter(
+            agent_id, self._answers, statistics, losses, tracing, self.failures, is_resumable=is_resumable(handler)
+        )
+        self._batches: PriorityQueue[Batch] = PriorityQueue()  # only the backlog changes it
+        self.backlog: Backlog = Backlog(agent_id, terms, self._failures, self._batches, handlers.waiting)
+        self._readings = ReadMessages(self.reply, self._answers.failure)
+        self._unanswered = UnansweredRequests()
+        self._always_awaitable = is_coroutine_function(handler)
+        self.closed = False
+
+    @property
+    def running(self) -> int:
+        """How many handlers have begun and not returned."""
+        return self._waiting
+
+    @property
+    def queued(self) -> int:
+        """How many messages wait for a handler, or to be read."""
+        return self.backlog.queued
+
+    @property
+    def is_occupied(self) -> bool:
+        """Whether a new message would have to wait."""
+        if self.backlog:
+            return True
+        return self._is_busy if self._handler is not None else all(reader.done() for reader in self._readers)
+
+    def call_at_next_turn(self, callback: Callable[[], None]) -> None:
+        """Call back once, when a reader asks for a message or a handler that has waited returns."""
+        self._on_turn = callback
+
+    def _tell_turn(self) -> None:
+        callback, self._on_turn = self._on_turn, None
+        if callback is not None:
+            callback()
+
+    def _load(self) -> int:
+        return self._waiting + self.backlog.load if self._batches.length else self._waiting
+
+    def is_starting(self, origin: Origin, number: int) -> bool:
+        """Whether a message is in the batch whose handlers are being called."""
+        current = self._current
+        return current is not None and current.origin is origin and current.first <= number < current.end
+
+    def deliver(self, batch: Batch) -> int:
+        """Accept a batch. Returns how many of its messages still hold credit, which is released later, one by one."""
+        if not self._alarms.is_stirred:
+            self._alarms.stir()
+        self.delivered += batch.left
+        self._statistics.messages_delivered += batch.left
+        if self._handler is None or self._batches.length > 0 or self._is_busy:
+            in_hand = self.backlog.put(batch)
+            self._wake_reader()
+        else:
+            count, in_hand = batch.left, self._start(batch)
+            if self._batches.length:
+                self.backlog.apply_limit(batch)
+            elif self.backlog.held:
+                self.backlog.passed(batch, count)
+        return 0 if batch.creditor is FREE else in_hand
+
+    def _start(self, batch: Batch, most: int = STARTS_IN_TURN) -> int:
+        """Start handlers for a batch, until ``most`` of them wait. Returns how many messages still hold credit."""
+        in_hand, messages, count = 0, batch.messages, batch.left
+        self._current, self._handlers.starting = batch, self
+        begin = self._run if batch.answers_to is None else self._answer
+        if self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans):
+            begin = partial(self._trace, begin)
+        if batch.deadline is not None and batch.answers_to is None:
+            batch.messages = self._failures.in_time(batch.messages, batch.deadline, self.clock)
+        while (task := self._starter.step(begin(batch, work := RunningHandler(batch.answers_to)))) is not None:
+            work.task = task
+            in_hand += self._hold(batch, work)
+            most -= 1
+            if (self._is_busy or (not most and self._pause())) and not self.closed:
+                self._current = None
+                batch.messages = messages  # the rest is not checked before its turn comes
+                self.backlog.put_back(batch)
+                if self._watched.tells:
+                    self._review(batch, count)
+                return in_hand + batch.left
+        self._current = None
+        batch.left = 0
+        if self._watched.tells:
+            self._review(batch, count)
+        return in_hand
+
+    def _pause(self) -> bool:
+        """Leave the rest of a batch to the next turn of the loop, unless waiting could make this mailbox drop it."""
+        if self.drops:
+            return False
+        self._paused_at = self.clock()
+        self._start_soon()
+        return True
+
+    def _start_soon(self) -> None:
+        if not self._is_start_due:
+            self._is_start_due = True
+            self._starter.call_soon(self._start_backlog)
+
+    def _hold(self, batch: Batch, work: RunningHandler) -> int:
+        """Count the handler that has just begun to wait. Returns 1 if its message keeps its credit, else 0.
+
+        Other agents of this node need the credit of the link too. So it is returned early, for as many messages as
+        there is room for in the ``ParkedBytes``. After that, an agent may hold some of the credit that is left, and
+        must finish messages before it starts others.
+        """
+        if work.answers_to is None:
+            self._handlers.unlisted[work] = None
+        else:
+            self._handlers.began(work)
+        self._waiting += 1
+        if (batch.is_of_link or self._is_shared) and (room := self._in_hand.park(batch.creditor, batch.share)):
+            work.is_lent = True
+            if room > batch.share and self._waiting < self._concurrency and not self._free_bytes:
+                return 0  # the usual case: the next handler may start
+        elif batch.is_of_link:
+            self._held_bytes += batch.share
+            self._in_hand.hold(batch.creditor, batch.share)
+        elif batch.creditor is FREE:
+            self._free_bytes += batch.share
+        self._is_busy = self._has_enough(batch)
+        return 0 if work.is_lent else 1
+
+    def _finished(self, batch: Batch, work: RunningHandler) -> None:
+        """Release what a message has held whose handler had waited, and start the next waiting message."""
+        if work.key is None:
+            del self._handlers.unlisted[work]
+        else:
+            self._handlers.ended(work, work.key)
+        if self._watched.tells:
+            self._watched.ended(work.message)
+        self._waiting -= 1
+        self._progress_at = None
+        if work.is_lent:
+            self._in_hand.free(batch.creditor, batch.share)
+        else:
+            if batch.is_of_link:
+                self._held_bytes -= batch.share
+                self._in_hand.hold(batch.creditor, -batch.share)
+            elif batch.creditor is FREE:
+                self._free_bytes -= batch.share
+            self.backlog.return_credit(batch, 1)
+        if self._is_busy:
+            self._is_busy = self._has_enough(batch)
+        if self._batches.length and not self._is_start_due:
+            self._start_soon()
+        if self._on_turn is not None:
+            self._tell_turn()
+
+    def _has_enough(self, batch: Batch) -> bool:
+        """Whether a handler must return before another may start. The next message is taken to be as large as this."""
+        if self._waiting >= self._concurrency or self._free_bytes >= self._most_free_bytes:
+            return True
+        if not self._waiting or not batch.is_of_link:
+            return False
+        return self._in_hand.is_scarce(batch.creditor, self._held_bytes + batch.share)
+
+    def _review(self, batch: Batch, before: int) -> None:
+        """Report what was handled since the batch had ``before`` messages, to the senders that wait for that."""
+        origin, find, numbers = batch.origin, self._handlers.find, range(batch.end - before, batch.end - batch.left)
+        self._watched.review(origin, numbers, lambda number: find(origin, number) is not None)
+
+    async def _trace(
+        self, begin: Callable[[Batch, RunningHandler], Coroutine[Any, Any, None]], batch: Batch, work: RunningHandler
+    ) -> None:
+        """Run ``begin``, which is ``_run`` or ``_answer``, in the trace of each message, and with its span."""
+        if batch.trace and (scope := self._tracing.without_spans(batch.trace)) is not None:
+            if batch.trace is OWN_TRACES:
+                batch.take_each(self._tracing.enter)
+            with scope:
+                await begin(batch, work)
+            return
+        for message in batch.messages:
+            batch.take_alone(message)
+            with self._tracing.handling(message, is_request=batch.answers_to is not None and not batch.is_durable):
+                await begin(batch, work)
+            if work.task is not None:
+                return
+
+    async def _run(self, batch: Batch, work: RunningHandler) -> None:
+        """Handle the messages of a batch, one after the other.
+
+        If a handler waits, this coroutine becomes the task of that handler alone, and another one continues with the
+        batch: then ``work`` has a task.
+        """
+        handler, always_awaitable = self._handler, self._always_awaitable
+        if handler is None:
+            return
+        for message in batch.messages:
+            try:
+                result = handler(message)
+                if always_awaitable or (result is not None and inspect.isawaitable(result)):
+                    work.message = message
+                    result = await result  # type: ignore[misc]  # awaitable, as just seen
+                if result is not None:
+                    check_no_answer(message, result)
+            except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
+                self._stopped(batch, message, error, work)
+            except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
+                self._raised(batch, message, error, work)
+            if work.task is not None:
+                self._finished(batch, work)
+                return
+
+    async def _answer(self, batch: Batch, work: RunningHandler) -> None:  # noqa: C901  # one more call would slow every request
+        """Like ``_run``, for a batch of requests: skip those that were given up, and send the answers."""
+        handler, answers_to, deadline = self._handler, batch.answers_to, batch.deadline
+        if handler is None or answers_to is None:
+            return
+        message, always_awaitable, answer = None, self._always_awaitable, self._answers.answer
+        clock, in_time_until = self.clock, -inf if batch.is_stream else inf if deadline is None else deadline
+        token = DEADLINE.set(deadline) if always_awaitable else None  # once for the batch
+        try:
+            for request in batch.messages:
+                request._deadline, now = deadline, clock()
+                is_usual = batch.cancelled is None and batch.lost is None and batch.response_options is None
+                if not ((is_usual and now <= in_time_until) or self._failures.admit(batch, request, now)):
+                    continue
+                message = work.message = request
+                try:
+                    result: Any = handler(message)
+                    if always_awaitable:
+                        result = await result
+                    if batch.is_stream or (type(result) is not bytes and result is not None):
+                        result = await self._complete(batch, answers_to, message, result, work)
+                    if not batch.is_stream and not work.is_orphan:
+                        answer(answers_to, message, result)
+                except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
+                    self._stopped(batch, message, error, work)
+                except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
+                    self._raised(batch, message, error, work)
+                if work.task is not None:
+                    self._finished(batch, work)
+                    return
+        finally:
+            if token is not None and work.task is None:  # else the context is that of one handler alone
+                DEADLINE.reset(token)
+        if message is not None and deadline is not None and self.clock() > deadline:
+            self.failures.answered_late()  # its handler has never waited, so nothing could cancel it
+
+    async def _complete(
+        self, batch: Batch, answers_to: Outbox, message: ReceivedMessage, result: Any, work: RunningHandler
+    ) -> Any:
+        """Await what a plain function has returned, and send the items of a stream, or return them joined."""
+        token = DEADLINE.set(batch.deadline)
+        try:
+            if not self._always_awaitable and inspect.isawaitable(result):
+                result = await result
+            if batch.is_stream:
+                return await self._answers.stream(answers_to, message, result)
+            return await joined_items(result, self._most_bytes) if is_streamed(result) else result
+        finally:
+            if work.task is None:
+                DEADLINE.reset(token)
+
+    def _start_backlog(self) -> None:
+        turn_s = 0.0 if self._paused_at is None else self.clock() - self._paused_at
+        most = max(STARTS_IN_TURN, int(turn_s / START_S))  # so a loop with long turns gives handlers half of its time
+        self._is_start_due, self._paused_at = False, None
+        while self.backlog and not (self._is_busy or self._is_start_due or self.closed) and self._handler is not None:
+            batch = self.backlog.take()
+            before, in_hand = batch.left, 0
+            if batch.deadline is not None and self.clock() > batch.deadline:
+                self._failures.expired(batch)
+            else:
+                in_hand = self._start(batch, most)
+            self.backlog.return_credit(batch, before - in_hand)
+            self.backlog.stop_counting(batch, before)  # only now: the rest is back, and the mailbox may still be full
+
+    def review(self, now: float) -> float:
+        """Drop what has expired or was given up. Returns how long messages have waited without a handler returning."""
+        mortal = (each for each in self.backlog if each.deadline is not None or each.answers_to is not None)
+        for batch in [batch for batch in mortal if not batch.is_durable and batch.is_useless(now)]:
+            count = batch.left
+            self.backlog.discard(batch)
+            if batch.deadline is not None and now > batch.deadline:
+                self._failures.expired(batch)
+            else:
+                for message in batch.messages:
+                    self._failures.admit(batch, message, now)  # none is admitted, and each is reported
+            self._remove(batch, count)
+        if self._progress_at is None or not (self._waiting and self.backlog):
+            self._progress_at = now
+        return now - self._progress_at
+
+    def _was_stopped(self, work: RunningHandler) -> bool:
+        """Whether the handler that has just ended was cancelled on purpose."""
+        return work.task is not None and (work.is_given_up or self._starter.is_closing)
+
+    def _raised(self, batch: Batch, message: ReceivedMessage, error: BaseException, work: RunningHandler) -> None:
+        """Report what a handler raised. Its requester does not hear of errors that it raised after it was cancelled."""
+        if not self._was_stopped(work):
+            self._failures.failed(batch, message, error)
+        else:
+            logger.error(
+                "agent %d: the handler of %s raised after it was cancelled",
+                self.agent_id,
+                for_log(message),
+                exc_info=error,
+            )
+            self._failures.cancelled(batch, message, work)
+
+    def _stopped(self, batch: Batch, message: ReceivedMessage, error: BaseException, work: RunningHandler) -> None:
+        """Handle the cancellation of a handler, or of something that it awaited, or the end of the program."""
+        if isinstance(error, GeneratorExit):  # its event loop has ended, so nothing can be sent
+            raise error
+        if self._was_stopped(work) and isinstance(error, asyncio.CancelledError):
+            self._failures.cancelled(batch, message, work)
+        else:
+            self._failures.failed(batch, message, error)
+        if work.task is not None:
+            self._finished(batch, work)
+            raise error
+        if not isinstance(error, asyncio.CancelledError):
+            raise error
+
+    # -- requests that were given up ---------------------------------------------------------------------------------
+
+    def cancel(self, outbox: Outbox, numbers: dict[int, None]) -> None:
+        """Mark requests that were given up. Those that wait here are dropped when their turn comes."""
+        among = self._handlers.waiting.among
+        batches = {batch: None for number in numbers for batch, _ in among(outbox.origin, range(number, number + 1))}
+        for batch in batches:
+            if batch.answers_to is outbox and batch.agent_id == self.agent_id:
+                self.failures.given_up(batch.deadline, batch.cancel(numbers))
+        for message in self._unanswered.cancel(outbox, numbers):
+            self.failures.given_up(message._deadline)
+
+    def response_options_of(self, outbox: Outbox, number: int) -> ResponseOptions | None:
+        """The options of a request that waits here, or was read but not answered; None for any other."""
+        for batch, _ in self._handlers.waiting.among(outbox.origin, range(number, number + 1)):
+            if batch.answers_to is outbox and batch.agent_id == self.agent_id:
+                return batch.response_options_of(number)
+        return self._unanswered.response_options_of(outbox, number)
+
+    def abandon(self, outbox: Outbox, told: str) -> None:
+        """Mark the requests that came over ``outbox``, whose node is gone: they are dropped when their turn comes."""
+        for batch in self.backlog:
+            if batch.answers_to is outbox:
+                batch.lost = told
+        self._unanswered.abandon(outbox)
+
+    # -- iteration ---------------------------------------------------------------------------------------------------
+
+    def reply(self, message: ReceivedMessage, payload: Answer) -> Coroutine[Any, Any, None] | None:
+        """Answer a request that was read. For a stream, returns the coroutine that sends its items."""
+        outbox, message._answers_to = message._answers_to, None
+        if outbox is not None and message._is_stream and not message.is_cancelled:
+            return self._unanswered.until_ended(message, self._stream(outbox, message, payload))
+        self._unanswered.end(message)
+        if message.is_cancelled:
+            self._statistics.unwanted_replies += 1
+        elif outbox is not None:
+            self._answers.answer(outbox, message, payload)
+        return None
+
+    async def _stream(self, outbox: Outbox, message: ReceivedMessage, items: Answer) -> None:
+        try:
+            await self._answers.stream(outbox, message, items)
+        except (Exception, asyncio.CancelledError) as error:
+            if not message._is_cancelled:  # else the requester would wait until its timeout
+                self._answers.failure(outbox, message, *(describe_expected(error) or describe_error(error)))
+            raise
+
+    async def next_message(self) -> AgentMessage | None:
+        """The next message for an iterating reader; None once the agent is closed."""
+        self._readings.finish()
+        self._tell_turn()
+        while True:
+            while self.backlog:
+                batch = self.backlog.first()
+                message = self._take_from(batch)
+                if message is None or not batch.left:
+                    self.backlog.remove(batch)
+                if message is not None:
+                    if self.backlog:
+                        self._wake_reader()  # several messages arrived at once, and woke this reader alone
+                    return message
+            if self.closed:
+                return None
+            if self._handler is not None:
+                logger.warning(
+                    "agent %d has a handler, which gets all its messages: iterating over it gets none", self.agent_id
+                )
+            reader: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._readers.append(reader)
+            try:
+                await reader
+            except asyncio.CancelledError:
+                if not reader.cancelled():
+                    self._wake_reader()  # it was woken for a message that another reader can have
+                raise
+
+    def _take_from(self, batch: Batch) -> AgentMessage | None:
+        if batch.deadline is not None and self.clock() > batch.deadline:
+            self._remove(batch, self._failures.expired(batch))
+        for message in batch.messages:
+            batch.left -= 1
+            self._remove(batch, 1)
+            if batch.answers_to is not None and not self._failures.admit(batch, message, self.clock()):
+                continue
+            message._answers_to = batch.answers_to
+            if batch.is_durable:
+                self._readings.begin(message)
+            elif batch.answers_to is not None:
+                self._unanswered.begin(message)
+            if self._watched.tells:
+                self._watched.ended(message)
+            return message
+        return None
+
+    def _remove(self, batch: Batch, count: int) -> None:
+        self.backlog.return_credit(batch, count)  # first, because ``stop_counting`` may park the rest of the batch
+        self.backlog.stop_counting(batch, count)
+
+    def _wake_reader(self) -> None:
+        while self._readers:
+            reader = self._readers.popleft()
+            if not reader.done():
+                reader.set_result(None)
+                return
+
+    def refuse(self, is_allowed: Callable[[ReceivedMessage], bool]) -> None:
+        """Drop waiting messages that the changed policy of the mesh no longer allows."""
+        self.backlog.refuse(is_allowed)
+
+    def share(self) -> None:
+        """Let the agent stand for many, such as keyed agents: only their bytes limit the handlers that wait.
+
+        These handlers return the credit of this node's own messages early too, as they do with that of a link.
+        """
+        self._concurrency, self._is_shared = sys.maxsize, True
+
+    def stop_starting(self) -> None:
+        """Start no more handlers, because the node leaves. New messages wait."""
+        self._concurrency, self._is_busy = 0, True
+
+    def fail_unanswered(self) -> None:
+        """Tell the requesters of messages that were read: no answer can come once the agent is closed."""
+        for message in self._unanswered.take_all():
+            if message._answers_to is not None:
+                text = f"agent {self.agent_id} was closed before it answered"
+                self._answers.failure(message._answers_to, message, CANCELLED, text)
+
+    def close(self) -> None:
+        """Drop and count the messages that wait, tell their requesters, and end the readers."""
+        self.closed = True
+        if self._handlers.starting is self:
+            self._handlers.starting = None
+        for message in self._readings.take_all():
+            self._failures.tell_closed(message, message._answers_to)
+        if self._current is not None:
+            self._failures.closed(self._current)  # one of its handlers closed the agent; ``_start`` returns the credit
+        for batch in self.backlog.close():
+            self.backlog.return_credit(batch, self._failures.closed(batch))
+        while self._readers:
+            self._wake_reader()
+
+
+class Backlog:
+    """Messages that wait in one mailbox, by priority. Its limit ignores durable ones, which the journal limits."""
+
+    def __init__(
+        self,
+        agent_id: int,
+        terms: MailboxLimits,
+        failures: FailureReporter,
+        queue: PriorityQueue[Batch],
+        waiting: WaitingBatches,
+    ) -> None:
+        self._agent_id, self._waiting = agent_id, waiting
+        self._overflow = terms.overflow
+        self._parked_bytes = terms.parked_bytes
+        self._failures = failures
+        self._queue = queue
+        self._pressure: MailboxPressure[Outbox] = MailboxPressure(terms.limit, terms.limit_bytes)
+        self._limit, self._limit_bytes = terms.limit, terms.limit_bytes
+        self.held = self._pressure.held  # sources that must wait
+
+    def __bool__(self) -> bool:
+        return self._queue.length > 0
+
+    def __len__(self) -> int:
+        return len(self._queue)
+
+    def __iter__(self) -> Iterator[Batch]:
+        return iter(self._queue)
+
+    @property
+    def load(self) -> int:
+        """About ``queued``, without a look at each batch."""
+        return max(len(self._queue), self._pressure.queued) if self._queue else 0
+
+    @property
+    def queued(self) -> int:
+        return sum(batch.left for batch in self._queue)
+
+    # -- in ------------------------------------------------------------------------------------------------------------
+
+    def put(self, batch: Batch) -> int:
+        """Add a batch. Returns how many of its messages hold credit from now on."""
+        batch.agent_id = self._agent_id
+        self._waiting.add(batch)
+        if batch.is_durable:
+            self._queue.put(batch.priority, batch)
+            return batch.left
+        source = batch.origin.outbox if batch.origin is not None and self._overflow is BLOCK else None
+        self._tell_senders(
+            self._pressure.arrived(
+                source,
+                batch.left,
+                batch.left * batch.share,
+                batch.priority,
+                is_crowded=self._parked_bytes.is_crowded(batch.creditor),
+            )
+        )  # this may park batches that wait here
+        self._queue.put(batch.priority, batch)
+        if self._overflow is not BLOCK:
+            self._drop(batch)
+        if batch.is_of_link or (source is not None and self._pressure.is_held(source)):
+            batch.parked = self._parked_bytes.park(batch.creditor, batch.left * batch.share) > 0
+        return 0 if batch.parked else batch.left
+
+    def put_back(self, batch: Batch) -> None:
+        """Queue the rest of a batch as a batch of its own, because all handlers are busy.
+
+        The rest may be parked or dropped. The messages that are being handled keep the credit that they hold.
+        """
+        if not batch.count_left():
+            return
+        rest = batch.rest()
+        rest.agent_id = self._agent_id
+        self._waiting.add(rest)
+        self._queue.put_back(batch.priority, rest)
+        if not batch.is_durable:
+            self._pressure.arrived(None, batch.left, batch.left * batch.share, batch.priority)
+        if batch.is_of_link and not batch.parked:
+            self._parked_bytes.move(rest)
+
+    def apply_limit(self, batch: Batch) -> None:
+        """Drop messages, or make their sender wait, if the rest of a new batch has filled the mailbox."""
+        if self._overflow is not BLOCK:
+            self._drop(None)
+        elif batch.origin is not None and not batch.is_durable:
+            self._tell_senders(self._pressure.arrived(batch.origin.outbox, 0, 0))
+
+    def passed(self, batch: Batch, count: int) -> None:
+        """Count messages that went straight to handlers, and tell held senders how much more they may send."""
+        if batch.origin is not None and batch.origin.outbox is not None:
+            self._tell_senders(self._pressure.passed(batch.origin.outbox, count))
+
+    # -- out -----------------------------------------------------------------------------------------------------------
+
+    def take(self) -> Batch:
+        """Take the next batch. It still holds its credit, and counts until ``stop_counting``."""
+        self._waiting.remove(batch := self._queue.take())
+        return batch
+
+    def discard(self, batch: Batch) -> None:
+        """Like ``take``, for any batch that waits."""
+        self._queue.discard(batch.priority, batch)
+        self._waiting.remove(batch)
+
+    def first(self) -> Batch:
+        """The next batch, which stays in the backlog."""
+        return self._queue.next()
+
+    def remove(self, batch: Batch) -> None:
+        """Remove an empty batch, which is the first of its priority."""
+        self._waiting.remove(self._queue.take_from(batch.priority))
+
+    def stop_counting(self, batch: Batch, count: int) -> None:
+        """Stop counting messages that no longer wait, and tell senders that they may send more."""
+        if count and not batch.is_durable:
+            self._tell_senders(self._pressure.departed(count, count * batch.share, batch.priority))
+
+    def return_credit(self, batch: Batch, count: int) -> None:
+        """Return the credit of these messages to their sender, or stop counting them as parked."""
+        self._parked_bytes.release(batch, count * batch.share)
+
+    def refuse(self, is_allowed: Callable[[ReceivedMessage], bool]) -> None:
+        """Drop the batches that are no longer allowed. All messages of a batch have the same sender."""
+        for batch in list(self._queue):
+            rest = list(batch.messages)
+            batch.messages = iter(rest)
+            if rest and not is_allowed(rest[0]):
+                self.discard(batch)
+                self.stop_counting(batch, len(rest))
+                self.return_credit(batch, self._failures.refused(batch))
+
+    def close(self) -> list[Batch]:
+        """Take all batches, and release all held senders."""
+        self._tell_senders(self._pressure.free())
+        for batch in self._queue:
+            self._waiting.remove(batch)
+        return self._queue.clear()
+
+    # -- beyond the limit ----------------------------------------------------------------------------------------------
+
+    def _tell_senders(self, full_mailboxes: list[SenderPace[Outbox]]) -> None:
+        for pace in full_mailboxes:
+            outbox = pace.source
+            if outbox.closed is not None:
+                self._pressure.forget(outbox)
+                continue
+            if pace.allowance == 0:
+                self._park(outbox)
+            outbox.tell(PaceNote(self._agent_id, pace.priority, pace.allowance))
+
+    def _park(self, outbox: Outbox) -> None:
+        """Park the messages of a held sender, so that it has credit for messages to other agents."""
+        for batch in self._queue:
+            if batch.origin is not None and batch.origin.outbox is outbox and not batch.is_durable and not batch.parked:
+                self._parked_bytes.move(batch)
+
+    def _drop(self, newest: Batch | None) -> None:
+        """Drop messages above the limit, those of the lowest priority first. ``newest`` holds no credit yet."""
+        pressure = self._pressure
+        while pressure.queued > self._limit or (pressure.queued_bytes > self._limit_bytes and pressure.queued > 1):
+            victim = self._victim()
+            size = max(1, victim.share)
+            excess = max(pressure.queued - self._limit, -((self._limit_bytes - pressure.queued_bytes) // size))
+            count = min(max(1, excess), victim.left, pressure.queued)
+            dropped = victim.drop(count, from_its_end=self._overflow is not DROP_OLDEST)
+            pressure.departed(count, count * victim.share, victim.priority)
+            if victim is not newest:
+                self.return_credit(victim, count)
+            if not victim.left:
+                self.discard(victim)
+            self._failures.overflowed(victim, dropped, is_told=self._overflow is FAIL)
+
+    def _victim(self) -> Batch:
+        """The batch to drop from: the oldest or the newest of the lowest priority."""
+        oldest = self._overflow is DROP_OLDEST
+        return next(batch for batch in self._queue.lowest_first(newest=not oldest) if not batch.is_durable)
+
+
+class MailboxLimits:
+    """How much a mailbox may hold, and what happens to messages beyond that."""
+
+    __slots__ = ("in_hand", "limit", "limit_bytes", "overflow", "parked_bytes")
+
+    def __init__(self, limit: int, overflow: Overflow, parked_bytes: ParkedBytes, in_hand: ParkedBytes) -> None:
+        self.limit = limit
+        self.overflow = overflow
+        self.parked_bytes = parked_bytes
+        self.in_hand = in_hand  # the same for messages whose handlers wait
+        # A slow agent must leave most of a window to the others on its node, whether it holds senders back or drops.
+        self.limit_bytes = parked_bytes.window_bytes // 4
+
+
+class ParkedBytes:
+    """Counts messages that wait in mailboxes without using credit: up to ``PARKED_WINDOWS`` for each link.
+
+    If they used credit, messages for one full mailbox would use up all credit of their link, and the node's other
+    agents would get nothing. A second instance counts the messages whose handlers wait. So a peer can make this node
+    hold nine windows: one by credit, and four in each instance.
+    """
+
+    def __init__(self, window_bytes: int) -> None:
+        self.window_bytes = window_bytes
+        self._limit = PARKED_WINDOWS * max(window_bytes, INITIAL_CREDIT_BYTES)
+        self.by_creditor: dict[Creditor, int] = {}
+        self._held: dict[Creditor, int] = {}  # credit that messages use for which there was no room
+
+    def park(self, creditor: Creditor, size: int) -> int:
+        """Count ``size`` more bytes, unless there is no room. Returns the room before. The last may exceed it."""
+        parked = self.by_creditor.get(creditor, 0)
+        if parked >= self._limit:
+            return 0
+        if size:
+            self.by_creditor[creditor] = parked + size
+        return self._limit - parked
+
+    def hold(self, creditor: Creditor, size: int) -> None:
+        """Add ``size`` bytes, which may be negative, to the credit that messages use because there is no room here."""
+        held = self._held.pop(creditor, 0) + size
+        if held:
+            self._held[creditor] = held
+
+    def is_scarce(self, creditor: Creditor, size: int) -> bool:
+        """Whether there is no room here, and ``size`` bytes are more than a quarter of the credit that is left.
+
+        So some credit is left however many agents are slow.
+        """
+        if self.by_creditor.get(creditor, 0) < self._limit:
+            return False
+        return size > (self.window_bytes - self._held.get(creditor, 0)) // 4
+
+    def is_crowded(self, creditor: Creditor) -> bool:
+        """Whether half of the room is used. Senders must then wait for every agent that has messages waiting."""
+        return self.by_creditor.get(creditor, 0) >= self._limit // 2
+
+    def move(self, batch: Batch) -> None:
+        """Park a batch that holds credit, and give its credit back."""
+        size = batch.left * batch.share
+        if self.park(batch.creditor, size):
+            batch.parked = True
+            batch.creditor.release(size)
+
+    def release(self, batch: Batch, size: int) -> None:
+        """Give back what a batch holds: its place here, or credit."""
+        if not batch.parked:
+            batch.creditor.release(size)
+            return
+        self.free(batch.creditor, size)
+
+    def free(self, creditor: Creditor, size: int) -> None:
+        """Count ``size`` bytes less."""
+        if not size:
+            return
+        left = self.by_creditor[creditor] - size
+        if left:
+            self.by_creditor[creditor] = left
+        else:
+            del self.by_creditor[creditor]
+
+
+class FailureReporter:
+    """Counts the messages of one agent that no handler has finished, records the causes, and reports them."""
+
+    def __init__(
+        self,
+        agent_id: int,
+        answers: ResponseSender,
+        statistics: Counters,
+        losses: Losses,
+        tracing: Tracing,
+        failures: AgentFailures,
+        *,
+        is_resumable: bool,
+    ) -> None:
+        """``is_resumable``: whether the agent's handler can begin a stream at an offset."""
+        self._agent_id = agent_id
+        self._is_resumable = is_resumable
+        self._failures = failures
+        self._answers = answers
+        self._statistics = statistics
+        self._losses = losses
+        self._tracing = tracing
+
+    def failed(self, batch: Batch, message: ReceivedMessage, error: BaseException) -> None:
+        if self._tracing.is_on:
+            self._tracing.failed(error)
+        if batch.answers_to is not None and not batch.is_durable and (expected := describe_expected(error)):
+            self._answers.failure(batch.answers_to, message, *expected)
+            return
+        self._statistics.handlers_failed += 1
+        if isinstance(error, PeerLost) and batch.answers_to is not None and batch.answers_to.closed is not None:
+            logger.info("agent %d: the requester of a stream is gone: %s", self._agent_id, error)
+            return
+        self._failures.raised(*describe_error(error))
+        if isinstance(error, HandledElsewhere):
+            logger.warning("agent %d: the handler of %s has failed: %s", self._agent_id, for_log(message), error)
+        else:
+            logger.error("agent %d: the handler of %s raised", self._agent_id, for_log(message), exc_info=error)
+        if batch.answers_to is not None:
+            self._answers.failure(batch.answers_to, message, *describe_error(error))
+        elif not batch.is_durable:
+            self._lose(LossCause.HANDLER_ERROR, [message], ": ".join(describe_error(error)))
+
+    def cancelled(self, batch: Batch, message: ReceivedMessage, work: RunningHandler) -> None:
+        """Report a handler that was cancelled because its request was given up, or because this node leaves the mesh.
+
+        A node that leaves reports nothing to requesters: they see it leave, and may ask another agent. A durable
+        message is handed out again from the journal.
+        """
+        self._statistics.handlers_cancelled += 1
+        if batch.answers_to is None:
+            self._lose(LossCause.AGENT_CLOSED, [message], "its node left the mesh while its handler was at work")
+        self._failures.given_up(message._deadline)
+        self._refuse_request(message, batch.answers_to, REFUSED if work.is_refused else CANCELLED, work.reason)
+
+    def admit(self, batch: Batch, message: ReceivedMessage, now: float) -> bool:
+        """Whether to handle this request. If not, note the loss and tell the requester why."""
+        deadline = message._deadline = batch.deadline
+        if deadline is not None and now > deadline:
+            self._failures.given_up(deadline, int(batch.is_wanted(message)))  # else it was counted when it was given up
+            self._lose(LossCause.EXPIRED, [message], "its deadline passed in its agent's mailbox")
+            return False
+        if batch.response_options is not None:
+            message._response_options = batch.response_options.pop(message._number, None)
+        if message._offset and not self._is_resumable:
+            self._refuse_request(message, batch.answers_to, NOT_RESUMABLE, "its handler cannot resume from an offset")
+            return False
+        if (batch.cancelled is None and batch.lost is None) or batch.is_wanted(message):
+            return True
+        self._lose(LossCause.CANCELLED, [message], batch.lost or "its requester no longer waits")
+        self._refuse_request(message, batch.answers_to, CANCELLED, batch.lost)
+        return False
+
+    def expired(self, batch: Batch) -> int:
+        """Drop a batch whose ttl has run out. Returns how many messages it had."""
+        left, batch.left = batch.left, 0
+        if left:
+            messages = list(batch.messages)
+            if batch.answers_to is not None:
+                self._failures.given_up(batch.deadline, sum(map(batch.is_wanted, messages)))
+            self._lose(LossCause.EXPIRED, messages, "its ttl ran out in its agent's mailbox")
+        return left
+
+    def in_time(
+        self, messages: Iterator[ReceivedMessage], deadline: float, clock: Callable[[], float]
+    ) -> Iterator[ReceivedMessage]:
+        """Yield the messages that have not expired when their turn comes."""
+        for message in messages:
+            if clock() > deadline:
+                self._lose(LossCause.EXPIRED, [message], "its ttl ran out before its handler could get it")
+            else:
+                yield message
+
+    def overflowed(self, batch: Batch, messages: list[ReceivedMessage], *, is_told: bool) -> None:
+        """Report messages that a full mailbox has dropped: to requesters, and with ``is_told`` to other senders too."""
+        if not messages:
+            return
+        text = f"the mailbox of agent {self._agent_id} was full"
+        self._lose(LossCause.OVERFLOW, messages, text)
+        for message in messages:
+            self._refuse_request(message, batch.answers_to, MAILBOX_FULL, text)
+        outbox = batch.origin.outbox if batch.origin is not None else None
+        if is_told and batch.answers_to is None and outbox is not None and outbox.closed is None:
+            outbox.tell(RefusalNote(messages[0]._number, len(messages), LossCause.OVERFLOW, text))
+
+    def closed(self, batch: Batch) -> int:
+        """Drop the rest of a batch, because the agent is closed. Returns how many messages there were."""
+        rest, answers_to = list(batch.messages), batch.answers_to
+        if rest and not batch.is_durable:
+            self._lose(LossCause.AGENT_CLOSED, rest, "it waited in the mailbox of its agent, which was closed")
+        for message in rest:
+            self.tell_closed(message, answers_to)
+        return len(rest)
+
+    def refused(self, batch: Batch) -> int:
+        """Report a batch that the policy no longer allows. Returns how many messages it had."""
+        rest = list(batch.messages)
+        who, group = rest[0].sender_node or "", rest[0].group
+        text = explain_refusal(who, Act.PUBLISH, group) if group else explain_refused_message(who, self._agent_id)
+        if not batch.is_durable:  # a durable message goes back to the journal, which judges it
+            self._lose(LossCause.REFUSED, rest, text)
+        for message in rest:
+            self._refuse_request(message, batch.answers_to, REFUSED, text)
+        return len(rest)
+
+    def tell_closed(self, message: ReceivedMessage, answers_to: Outbox | None) -> None:
+        text = f"agent {self._agent_id} was closed before it got to the request"
+        self._refuse_request(message, answers_to, UNKNOWN_AGENT, text)
+
+    def _refuse_request(
+        self, message: ReceivedMessage, answers_to: Outbox | None, error_type: str, text: str | None
+    ) -> None:
+        """Answer a request with an error. Does nothing for other messages, or without a text."""
+        if answers_to is not None and text:
+            self._answers.failure(answers_to, message, error_type, text)
+
+    def _lose(self, cause: LossCause, messages: list[ReceivedMessage], detail: str) -> None:
+        self._losses.note_received(cause, messages, self._agent_id, detail)
+
+
+class RunningHandlers:
+    """The handlers of a node that have begun and wait for something. They can be cancelled and looked up.
+
+    A handler that returns without waiting is never listed, and costs nothing. Nor is a plain function, because it
+    cannot be cancelled. If a requester cancels or watches a request before its handler begins, the request's batch
+    remembers that.
+    """
+
+    def __init__(
+        self, starter: EagerStarter, mailboxes: dict[int, Mailbox], clock: Callable[[], float], alarms: Alarms
+    ) -> None:
+        self.starter, self.alarms = starter, alarms
+        self.clock = clock
+        self._mailboxes = mailboxes
+        self.waiting = WaitingBatches()  # for their handlers to begin, or to be read
+        self.starting: Mailbox | None = None  # the last that has begun to call handlers
+        self.unlisted: dict[RunningHandler, None] = {}  # of plain messages, until somebody looks one up: few do
+        self._running: dict[RunningHandler, None] = {}  # in order: a simulation repeats itself
+        self._works: dict[tuple[Origin | None, int], RunningHandler] = {}  # a published message may have several more
+        self.watched: dict[tuple[Origin | None, int], RunningHandler] = {}  # their requesters want PROGRESS records
+        self._earliest_deadline = inf  # no handler has an earlier deadline
+        self._earliest_progress = inf  # no PROGRESS record is due earlier
+
+    def began(self, work: RunningHandler) -> None:
+        """Add a handler, which waits and continues as a task."""
+        message = work.message
+        self._running[work] = None
+        work.key = key = message._origin, message._number
+        self._works[key] = work
+        if work.answers_to is None:
+            return
+        if message._response_options is not None:
+            self.watch(work)
+        if message._deadline is not None and message._deadline < self._earliest_deadline:
+            self._earliest_deadline = message._deadline
+            self.alarms.stir()
+
+    def _list_all(self) -> None:
+        for work in self.unlisted:
+            self.began(work)
+        self.unlisted.clear()
+
+    def ended(self, work: RunningHandler, key: tuple[Origin | None, int]) -> None:
+        """Remove a handler that has returned."""
+        self._running.pop(work, None)
+        self._works.pop(key, None)
+        if self.watched:
+            self.watched.pop(key, None)
+
+    def find(self, origin: Origin | None, number: int) -> RunningHandler | None:
+        """The handler that works on a message, if one has begun and waits."""
+        if self.unlisted:
+            self._list_all()
+        return self._works.get((origin, number))
+
+    def open_among(self, origin: Origin, numbers: range) -> set[int]:
+        """Those of these messages that wait in a mailbox, or whose handlers wait. Not for calls from a handler."""
+        self._list_all()
+        works = self._works
+        found = {number for number in numbers if (origin, number) in works} if works else set()
+        for _, waiting in self.waiting.among(origin, numbers):
+            found.update(waiting)
+        return found
+
+    def place_of(self, origin: Origin, number: int) -> str:
+        """Where a message waits or is being handled, in words; empty for one that is not here."""
+        if (work := self.find(origin, number)) is not None:
+            agent_id = work.message.to_agent
+            return f"being handled by agent {agent_id}{'' if agent_id in self._mailboxes else ', which is closed'}"
+        if self.starting is not None and self.starting.is_starting(origin, number):
+            return f"next for the handler of agent {self.starting.agent_id}"
+        for batch, _ in self.waiting.among(origin, range(number, number + 1)):
+            queued = self._mailboxes[batch.agent_id].backlog.load if batch.agent_id in self._mailboxes else batch.left
+            return f"in the mailbox of agent {batch.agent_id}, where {queued} messages wait"
+        return ""
+
+    async def close(self, sparing: asyncio.Task[Any] | None) -> None:
+        """Cancel all handlers except that of the task ``sparing``. A second call does not wait for them again."""
+        self._list_all()
+        tasks = [work.task for work in self._running if work.task is not None and work.task is not sparing]
+        self._running = {work: None for work in self._running if work.task is sparing}
+        await self.starter.close(sparing, tasks)
+
+    # -- records about requests --------------------------------------------------------------------------------------
+
+    def deliver(self, outbox: Outbox, run: Run, _share: int, _creditor: object) -> int:
+        """Process CANCEL, CREDIT and WATCH records about requests that came over ``outbox``. They hold no credit.
+
+        Raises ``ProtocolViolation``.
+        """
+        numbers, kind = run.correlations or [], run.kind
+        if kind is CANCEL:
+            self._cancel(outbox, run.to_agent, numbers)
+            return 0
+        for number, payload in zip(numbers, run.payloads, strict=True):
+            response_options = self._response_options_of(outbox, run.to_agent, number)
+            if kind is CREDIT:
+                credit = decode_credit(payload)
+                if response_options is not None:
+                    response_options.granted(credit.items, credit.size)
+            else:
+                interval_s = max(decode_watch(payload) / 1000, MIN_PROGRESS_INTERVAL_S)
+                if response_options is not None:
+                    response_options.interval_s = interval_s
+                    self.watch(self.find(outbox.origin, number))
+        return 0
+
+    def _cancel(self, outbox: Outbox, to_agent: int, numbers: list[int]) -> None:
+        waiting = [number for number in numbers if not self._give_up(self.find(outbox.origin, number))]
+        mailbox = self._mailboxes.get(to_agent)
+        if waiting and mailbox is not None:
+            mailbox.cancel(outbox, dict.fromkeys(waiting))
+
+    def _response_options_of(self, outbox: Outbox, to_agent: int, number: int) -> ResponseOptions | None:
+        """The options of a request that is being handled, waits or was read; None for any other."""
+        work = self.find(outbox.origin, number)
+        if work is None:
+            mailbox = self._mailboxes.get(to_agent)
+            return mailbox.response_options_of(outbox, number) if mailbox is not None else None
+        if work.message._response_options is None:
+            work.message._response_options = ResponseOptions()
+        return work.message._response_options
+
+    def _give_up(self, work: RunningHandler | None, told: str = "") -> bool:
+        """Cancel a handler, once. Its ``finally`` blocks run. Returns whether there is a handler."""
+        if work is not None and work.task is not None and not work.is_given_up:
+            work.is_given_up, work.reason = True, told
+            work.message._is_cancelled = True
+            work.task.cancel()
+        return work is not None
+
+    def requester_lost(self, outbox: Outbox, told: str = "") -> None:
+        """Cancel the handlers of requests that came over ``outbox``, because its node is gone.
+
+        ``told`` is the reason that the requesters get if the node returns. It is empty if the session is over for good.
+        """
+        for work in [work for work in self._works.values() if work.answers_to is outbox]:
+            self._give_up(work, told)
+            work.is_orphan |= not told
+        for mailbox in self._mailboxes.values():
+            mailbox.abandon(outbox, told)
+
+    def refuse(self, is_allowed: Callable[[ReceivedMessage], bool], explain: Callable[[str, int], str]) -> None:
+        """End the streams of requesters that the policy no longer allows. Other handlers may finish."""
+        for work in list(self._works.values()):
+            message = work.message
+            if work.answers_to is None or message._response_options is None or is_allowed(message):
+                continue
+            work.is_refused = True
+            self._give_up(work, explain(message.sender_node or "", message.to_agent or 0))
+
+    def stop(self, origin: Origin | None, number: int, told: str) -> None:
+        """Cancel the handler of a message, if it waits. ``told`` is the reason."""
+        self._give_up(self.find(origin, number), told)
+
+    # -- time --------------------------------------------------------------------------------------------------------
+
+    def watch(self, work: RunningHandler | None) -> None:
+        """Send the requester signs of work from now on."""
+        response_options = work.message._response_options if work is not None else None
+        if work is None or response_options is None or response_options.interval_s == inf:
+            return
+        response_options.progress_at = self.clock() + response_options.interval_s
+        self.watched[work.message._origin, work.message._number] = work
+        self._earliest_progress = min(self._earliest_progress, response_options.progress_at)
+        self.alarms.stir()
+
+    def handle_timeout(self, now: float) -> float:
+        """Cancel the handlers whose deadline has passed, and send signs of work. Returns when the next is due."""
+        if now > self._earliest_deadline:
+            self._stop_late(now)
+        if now >= self._earliest_progress:
+            self._earliest_progress = inf
+            for work in self.watched.values():
+                self._send_progress_if_due(work, now)
+        return min(self._earliest_deadline, self._earliest_progress)
+
+    def _send_progress_if_due(self, work: RunningHandler, now: float) -> None:
+        response_options, outbox = work.message._response_options, work.answers_to
+        if response_options is None or outbox is None or work.is_given_up:
+            return
+        if now >= response_options.progress_at:
+            response_options.progress_at = now + response_options.interval_s
+            outbox.append_progress(work.message)
+        self._earliest_progress = min(self._earliest_progress, response_options.progress_at)
+
+    def _stop_late(self, now: float) -> None:
+        self._earliest_deadline = inf
+        for work in list(self._works.values()):
+            deadline = work.message._deadline
+            if deadline is None or work.is_given_up:
+                continue
+            if deadline < now:
+                self._give_up(work)
+            elif deadline < self._earliest_deadline:
+                self._earliest_deadline = deadline
+
+
+class RunningHandler(msgspec.Struct, eq=False):
+    """The handlers of a batch, as they are called in turn; once one of them waits, that one alone."""
+
+    answers_to: Outbox | None  # None unless it is a request
+    message: ReceivedMessage = None  # type: ignore[assignment]  # set before a handler can wait
+    task: asyncio.Task[Any] | None = None  # None until it waits
+    key: tuple[Origin | None, int] | None = None  # of the message, once it is listed
+    is_lent: bool = False  # its credit was returned early
+    is_given_up: bool = False  # the request was given up, and the task cancelled
+    reason: str = ""  # the reason that the requester gets if it comes back
+    is_orphan: bool = False  # the requester's session is over: an answer would be matched with another request
+    is_refused: bool = False  # the policy no longer allows the request
+
+
+UNKNOWN_S: Final = 5.0  # for a node's record: heartbeats bring it within 1 s, in a large mesh within 3 s
+JUDGE_AGAIN_S: Final = 0.25
+REVIEW_S: Final = 0.1  # between two searches for waiting messages that have expired
+STUCK_S: Final = 30.0  # without a handler returning, while messages wait
+
+
+class Mailboxes(dict[int, Mailbox]):
+    """The mailboxes of this node, by agent."""
+
+    def __init__(self, runtime: NodeRuntime) -> None:
+        super().__init__()
+        self._runtime = runtime
+        self.parked_bytes, self.in_hand = ParkedBytes(runtime.window_bytes), ParkedBytes(runtime.window_bytes)
+        self.handlers = RunningHandlers(EagerStarter(runtime.loop), self, runtime.clock, runtime.alarms)
+        # after a change of the policy, while the records of some senders are missing
+        self._judge_at = self._judge_until = inf
+        self._undecided: dict[tuple[str, int], None] | None = None  # by node and agent; None for all
+        self._review_at = 0.0
+        self._stuck: dict[int, None] = {}  # agents
+        runtime.alarms.add(self._judge_again)
+        runtime.alarms.add(self._review)
+
+    def _review(self, now: float) -> float:
+        if now < self._review_at:
+            return self._review_at
+        self._review_at = now + REVIEW_S + len(self) * 1e-4  # 10,000 mailboxes take some milliseconds
+        incidents, before, self._stuck = self._runtime.incidents, self._stuck, {}
+        behind = [(agent_id, mailbox) for agent_id, mailbox in self.items() if mailbox.backlog]
+        for agent_id, mailbox in behind:
+            if mailbox.backlog and (waited_s := mailbox.review(now)) >= STUCK_S:
+                self._stuck[agent_id] = None
+                reason = (
+                    f"agent {agent_id} runs as many handlers as it may ({mailbox.running}), and none has returned for "
+                    f"{waited_s:.0f} s while messages wait: give their work a timeout, or raise its concurrency"
+                )
+                incidents.begin(IncidentKind.HANDLERS_STUCK, source=f"agent {agent_id}", reason=reason)
+        for agent_id in before:
+            if agent_id not in self._stuck:
+                incidents.end(IncidentKind.HANDLERS_STUCK, source=f"agent {agent_id}")
+        return self._review_at if behind else inf
+
+    def open(
+        self,
+        agent_id: int,
+        handler: Handler | None,
+        concurrency: int,
+        limit: int,
+        overflow: Overflow,
+        *,
+        takes_views: bool = False,
+    ) -> Mailbox:
+        runtime = self._runtime
+        runtime.alarms.stir()
+        mailbox = self[agent_id] = Mailbox(
+            agent_id,
+            handler,
+            self.handlers,
+            runtime.statistics,
+            runtime.losses,
+            concurrency,
+            MailboxLimits(limit, overflow, self.parked_bytes, self.in_hand),
+            runtime.clock,
+            runtime.tracing,
+            runtime.max_message_bytes,
+            takes_views=takes_views,
+        )
+        return mailbox
+
+    async def stop_handlers(self, sparing: asyncio.Task[Any] | None) -> None:
+        """Start no more handlers, and cancel the running ones except that of the task ``sparing``."""
+        for mailbox in self.values():
+            mailbox.stop_starting()
+        await self.handlers.close(sparing)
+
+    def policy_changed(self) -> None:
+        """Drop the waiting messages, and end the streams, that the new policy forbids."""
+        now = self._runtime.clock()
+        self._judge_at, self._judge_until = now, now + self._runtime.patient(UNKNOWN_S)
+        self._runtime.alarms.stir()
+        self._undecided = None
+        self._judge_again(now)
+
+    def _judge_again(self, now: float) -> float:
+        """Apply a new policy, and apply it again to senders whose records are missing, for ``UNKNOWN_S``.
+
+        A sender that is still unknown then loses its streams. Its messages stay, since its agent may just have ended.
+        """
+        if now < self._judge_at:
+            return self._judge_at
+        access, is_last = self._runtime.access, now >= self._judge_until
+        open_before, undecided = self._undecided, dict[tuple[str, int], None]()
+        self._judge_at, self._undecided = inf, undecided
+
+        def is_allowed(message: ReceivedMessage, if_unknown: bool = True) -> bool:
+            node_id, to_agent = message.sender_node or "", message.to_agent
+            if open_before is not None and (node_id, message.from_agent) not in open_before:
+                return True
+            if message.group is None and to_agent is not None:
+                verdict = access.may_send(node_id, message.from_agent, to_agent)
+            else:
+                verdict = access.may_publish(node_id, message.group, message.from_agent)
+            if verdict is None and not is_last:
+                undecided[node_id, message.from_agent] = None
+                self._judge_at = now + JUDGE_AGAIN_S
+            return if_unknown if verdict is None else verdict
+
+        self.handlers.refuse(partial(is_allowed, if_unknown=not is_last or access.is_suspended), access.explain_ended)
+        for mailbox in self.values():
+            mailbox.refuse(is_allowed)
+        return self._judge_at

@@ -1,0 +1,391 @@
+"""The open requests of a node: their answers, deadlines, progress reports and items.
+
+An open request is stored in its outbox, by number, and nowhere else. So an answer costs one lookup and leaves nothing
+behind. Expired requests are found by a scan of the open requests of an outbox, but only once the earliest deadline
+since the last scan has passed. In a steady stream that is the deadline of a request answered long ago, so there is one
+scan in each timeout, which takes some 50 ns for each open request.
+
+A deadline travels: each request carries the time that is left, which also limits the requests that its handler makes.
+Only durations are sent, so clocks need not agree. In a process a deadline is a time of the carrier's clock, kept in the
+context variable ``DEADLINE`` while a handler runs, so that the tasks that the handler starts have it too. It is set
+before a coroutine is awaited, and reset if that has ended without waiting (0.25 us a request together). A handler that
+is no coroutine cannot await the answer of another, and needs no deadline.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from asyncio import Future
+from collections import deque
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from math import ceil, inf
+from typing import Final, TypeVar
+
+from zmesh.base.limits import MAX_TTL_MS
+from zmesh.base.model import AgentMessage
+from zmesh.base.statistics import Counters, DurationCounter
+from zmesh.errors import (
+    HandlerFailed,
+    InvalidArguments,
+    MailboxFull,
+    NetworkError,
+    ProtocolViolation,
+    Refused,
+    RequestTimeout,
+    UnknownAgent,
+)
+from zmesh.messaging.outbox import OpenRequest, Outbox, ReceivedMessage, Route, received_messages
+from zmesh.messaging.protocol.frames import (
+    Kind,
+    Progress,
+    Run,
+    decode_failure,
+    decode_progress,
+    encode_credit,
+    encode_watch,
+    failure_details,
+)
+from zmesh.messaging.protocol.streams import StreamSink
+
+logger = logging.getLogger("zmesh.requests")
+TOO_LATE: Final = "the deadline of the request that is being handled has passed: its requester no longer waits"
+MAILBOX_FULL: Final = "MailboxFull"  # the error type of a FAILURE where the agent is too slow
+UNKNOWN_AGENT: Final = "UnknownAgent"  # and where the node does not have the agent
+REFUSED: Final = "Refused"  # and where the policy of the mesh does not allow the request
+EXPECTED: Final = "expected:"  # begins the error type where the request is at fault, and not the agent
+INVALID_ARGUMENTS: Final = f"{EXPECTED}zmesh.InvalidArguments"
+LONGEST_S: Final = (MAX_TTL_MS - (MAX_TTL_MS >> 5)) / 1000  # above this, a ttl is too long for the wire
+FAILURE: Final = Kind.FAILURE  # looked up once: it is on the hot path
+CANCEL: Final = Kind.CANCEL
+ITEM: Final = Kind.ITEM
+WATCH: Final = Kind.WATCH
+STALL_S: Final = 0.5  # a loop that is late by more has stood still
+STALL_LOOK_S: Final = 0.1  # between two looks while silence is timed, so that the length of a stall is known
+WORDS_IN_SILENCE: Final = 4  # signs of work that a handler's node sends within ``idle_timeout_s``: some may be late
+T = TypeVar("T")
+OnProgress = Callable[[Progress], object]
+DEADLINE: Final[ContextVar[float | None]] = ContextVar("zmesh_deadline", default=None)
+
+
+class Requests:
+    """The requests of a node that are not answered yet."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, statistics: Counters, clock: Callable[[], float]) -> None:
+        self._loop = loop
+        self.times = DurationCounter()  # from a request to its answer
+        self.clock = clock
+        self.create_future = loop.create_future
+        self._stall = -inf, 0.0  # when this process last stood still: the end, and the seconds
+        self._statistics = statistics
+        self._outboxes: dict[Outbox, None] = {}  # those with a finite ``earliest_deadline``
+        self._followed: dict[OpenRequest, FollowedRequest] = {}
+        # Requests and others that wait for a node, with their outbox, or with the error that has closed it.
+        self._waiting: dict[asyncio.Timeout, Outbox | NetworkError] = {}
+
+    async def begin(self, route: Route, waiting: Awaitable[T], timeout_s: float) -> T:
+        """Wait until there is room for a request. Raises ``RequestTimeout``, ``PeerLost``."""
+        try:
+            return await self.unless_dead(route.outbox, waiting, timeout_s)
+        except TimeoutError:
+            self._statistics.requests_timed_out += 1
+            raise no_answer(route.to_agent, timeout_s) from None
+
+    async def unless_dead(self, outbox: Outbox, waiting: Awaitable[T], timeout_s: float | None = None) -> T:
+        """Wait for the node behind ``outbox``. Raises ``PeerLost`` when it is declared dead, and ``TimeoutError``."""
+        scope = asyncio.timeout(timeout_s)
+        self._waiting[scope] = outbox
+        try:
+            async with scope:
+                return await waiting
+        except TimeoutError:
+            lost = self._waiting[scope]
+            if isinstance(lost, NetworkError):
+                raise lost from None
+            raise
+        finally:
+            del self._waiting[scope]
+
+    def within_deadline(self, timeout_s: float) -> float:
+        """The timeout, or what is left of the current handler's deadline if that is less. Raises ``RequestTimeout``."""
+        deadline = DEADLINE.get()
+        if deadline is None:
+            return timeout_s
+        left_s = deadline - self.clock()
+        if left_s <= 0:
+            self._statistics.requests_timed_out += 1
+            raise RequestTimeout(TOO_LATE)
+        return min(timeout_s, left_s)
+
+    def expect(
+        self, route: Route, timeout_s: float, followed: FollowedRequest | None = None, spent_s: float = 0.0
+    ) -> OpenRequest:
+        """A request that the caller adds to its outbox now. A caller that stops waiting must call ``give_up``.
+
+        ``spent_s`` of the ``timeout_s`` have passed in waiting for credit. The future raises ``RequestTimeout``,
+        ``HandlerFailed``, ``UnknownAgent`` or ``PeerLost``. ``followed`` gets progress and items, until ``unfollow``.
+        """
+        now, outbox = self.clock(), route.outbox
+        request = OpenRequest(self.create_future(), route, now + timeout_s - spent_s, timeout_s)
+        if followed is not None:
+            self._followed[request] = followed
+            request.deadline = followed.deadline(now)
+            request.offset, request.options = followed.offset, followed.begin()
+        if request.deadline < outbox.earliest_deadline:
+            outbox.earliest_deadline = request.deadline
+            self._outboxes[outbox] = None
+        return request
+
+    def give_up(self, request: OpenRequest) -> None:
+        """Forget a request whose caller has stopped waiting, and cancel its handler, unless it has ended."""
+        self.unfollow(request)
+        outbox = request.route.outbox
+        if outbox.requests.pop(outbox.number_of(request), None) is not None:
+            self._statistics.requests_cancelled += 1
+            outbox.append_about(CANCEL, request.route, request.number)
+
+    def fail(self, outbox: Outbox, error: NetworkError) -> None:
+        """Fail all requests that were sent over this outbox. Answers that still arrive are counted as late."""
+        for scope in [scope for scope, waits_for in self._waiting.items() if waits_for is outbox]:
+            self._waiting[scope] = type(error)(*error.args)
+            if not scope.expired():
+                scope.reschedule(self._loop.time())
+        outbox.end_run()
+        requests, outbox.requests = outbox.requests, {}
+        for number, request in requests.items():
+            outbox.append_about(CANCEL, request.route, number)  # a suspended peer need not start the handler
+            if not request.future.done():
+                request.future.set_exception(type(error)(*error.args))
+
+    def fail_below(self, outbox: Outbox, below: int, error: NetworkError) -> None:
+        """Fail the requests below this number, which the peer has received and forgotten."""
+        for number in [number for number in outbox.requests if number < below]:
+            future = outbox.requests.pop(number).future
+            if not future.done():
+                future.set_exception(type(error)(*error.args))
+
+    def note_delay(self, now: float, late_s: float) -> None:
+        """Note how late the loop has run a timer."""
+        if late_s > STALL_S:
+            self._stall = now, late_s
+
+    def expire(self, now: float) -> float:
+        """End the requests whose deadline has passed. Returns when to call this again."""
+        for outbox in [outbox for outbox in self._outboxes if outbox.earliest_deadline <= now]:
+            self._expire(outbox, now)
+        due = min((outbox.earliest_deadline for outbox in self._outboxes), default=inf)
+        return min(due, now + STALL_LOOK_S) if self._followed else due
+
+    def _expire(self, outbox: Outbox, now: float) -> None:
+        outbox.end_run()
+        requests = outbox.requests
+        for request in [request for request in requests.values() if request.deadline <= now]:
+            del requests[request.number]
+            outbox.append_about(CANCEL, request.route, request.number)
+            if not request.future.done():
+                self._statistics.requests_timed_out += 1
+                to, followed = request.route.to_agent, self._followed.get(request)
+                error = no_answer(to, request.timeout_s) if followed is None else self.silence(to, followed)
+                request.future.set_exception(error)
+        outbox.earliest_deadline = min((request.deadline for request in requests.values()), default=inf)
+        if not requests:
+            del self._outboxes[outbox]
+
+    def deliver(self, outbox: Outbox, run: Run, first: int, timestamp: int) -> None:
+        """Hand a run of answers to the requesters."""
+        requests = outbox.requests
+        failed = run.kind is FAILURE
+        if not failed:
+            outbox.loads[run.from_agent], run.ttl_ms = run.ttl_ms, 0  # in the place of a ttl, an answer has a load
+        replies = received_messages(run, first, timestamp, outbox.origin)
+        request = None
+        for correlation, reply in zip(run.correlations or (), replies, strict=True):
+            try:
+                request = requests.pop(correlation)
+                if failed:
+                    request.future.set_exception(_failure(reply))
+                else:
+                    request.future.set_result(reply)
+            except (KeyError, asyncio.InvalidStateError):  # it has ended, or its caller is cancelled
+                self._statistics.late_replies += 1
+        if request is not None and request not in self._followed:
+            # One measurement stands for the whole run, because reading the clock costs as much as an answer.
+            self.times.add(self.clock() - request.deadline + request.timeout_s, len(run.payloads))
+
+    # -- requests that are followed while they are open ----------------------------------------------------------------
+
+    def until(self, timeout_s: float | None) -> float:
+        """The deadline of a request that is made now: no later than that of the handler that makes it."""
+        inherited = DEADLINE.get()
+        asked = inf if timeout_s is None else self.clock() + timeout_s
+        return asked if inherited is None else min(asked, inherited)
+
+    def silence(self, to: int, followed: FollowedRequest) -> RequestTimeout:
+        """The error of a request that timed out: after too long a silence, or at its deadline."""
+        if self.clock() < followed.until:
+            ended_at, stall_s = self._stall
+            if stall_s > followed.idle_s / 2 and self.clock() - ended_at < followed.idle_s:
+                return RequestTimeout(
+                    f"this process stood still for {stall_s:.1f} s, and so heard nothing from agent {to} within "
+                    f"{followed.idle_s:g} s: it was suspended, or something has blocked its event loop"
+                )
+            return RequestTimeout(f"agent {to} was silent for {followed.idle_s:g} s: no answer, and no sign of work")
+        if followed.timeout_s is None:
+            return RequestTimeout(TOO_LATE)
+        return no_answer(to, followed.timeout_s)
+
+    def unfollow(self, request: OpenRequest) -> None:
+        """Stop following a request, which has ended."""
+        self._followed.pop(request, None)
+
+    @property
+    def followed_count(self) -> int:
+        """How many requests are followed now."""
+        return len(self._followed)
+
+    def receive_items(self, outbox: Outbox, run: Run, _share: int, _creditor: object) -> int:
+        """Process a run of PROGRESS or ITEM records; they hold no credit. Raises ``ProtocolViolation``."""
+        now = self.clock()
+        followed, last, is_item = None, -1, run.kind is ITEM
+        for number, payload in zip(run.correlations or (), run.payloads, strict=True):
+            if number != last:
+                request, last = outbox.requests.get(number), number
+                followed = None if request is None else self._followed.get(request)
+                if request is not None and followed is not None:
+                    request.deadline = followed.deadline(now)  # the silence begins anew
+            if followed is None:
+                self._statistics.late_replies += is_item
+            elif not is_item:
+                followed.report(decode_progress(payload))
+            elif followed.sink is not None:
+                followed.sink.receive(len(payload))
+                followed.items.append(payload)
+                followed.wake()
+        return 0
+
+
+class FollowedRequest:
+    """A request whose requester wants more than an answer: progress, signs of work, or the items of a stream."""
+
+    __slots__ = ("idle_s", "items", "on_progress", "sink", "timeout_s", "until", "waiter")
+
+    def __init__(
+        self,
+        until: float,
+        idle_s: float,
+        on_progress: OnProgress | None = None,
+        sink: StreamSink | None = None,
+        timeout_s: float | None = None,
+    ) -> None:
+        """The request ends at ``until``, which is ``timeout_s`` after it began, or after ``idle_s`` of silence."""
+        self.until = until
+        self.timeout_s = timeout_s  # None: the request has the deadline of the handler that makes it, or none
+        self.idle_s = idle_s
+        self.on_progress = on_progress
+        self.sink = sink  # of a stream
+        self.items: deque[bytes] = deque()  # received, and not taken
+        self.waiter: Future[None] | None = None  # of the task that waits for an item, or for the end
+
+    def deadline(self, now: float) -> float:
+        """When the request ends if nothing more arrives."""
+        return min(self.until, now + self.idle_s)
+
+    @property
+    def offset(self) -> int | None:
+        """How many items of the stream have arrived; None if this is no stream."""
+        return None if self.sink is None else self.sink.offset
+
+    def begin(self) -> tuple[tuple[Kind, bytes], ...]:
+        """The records that ask the handler's node for signs of work, and for items."""
+        options: tuple[tuple[Kind, bytes], ...] = ()
+        if self.idle_s < inf:
+            interval_ms = max(1, int(min(self.idle_s * 1000 / WORDS_IN_SILENCE, MAX_TTL_MS)))
+            options += ((WATCH, encode_watch(interval_ms)),)
+        if self.sink is not None:
+            granted = self.sink.begin()
+            options += ((Kind.CREDIT, encode_credit(granted.items, granted.size)),)
+        return options
+
+    def report(self, progress: Progress | None) -> None:
+        """Call ``on_progress``, if there is one."""
+        if progress is None or self.on_progress is None:
+            return
+        try:
+            self.on_progress(progress)
+        except (Exception, asyncio.CancelledError):  # nothing here waits, so it is the callback's own
+            logger.exception("on_progress raised; the request continues")
+
+    def wake(self, ended: Future[AgentMessage] | None = None) -> None:
+        """Wake the waiting task: an item has arrived, or the request has ``ended``."""
+        if ended is not None and not ended.cancelled():
+            ended.exception()  # retrieved here, because a consumer that has stopped does not ask for it
+        if self.waiter is not None and not self.waiter.done():
+            self.waiter.set_result(None)
+
+
+def ttl_of(timeout_s: float) -> tuple[int, float, float]:
+    """The ``ttl_ms`` of a request with this timeout, and the range of timeouts (above, up to) that have the same.
+
+    The ttl is rounded up, by a sixteenth at most. So requests that a handler makes one after the other, each with a
+    little less time, share their route and their run. A timeout that is too long for the wire has 0, which is no limit.
+    """
+    wanted_ms = ceil(min(timeout_s, 2 * LONGEST_S) * 1000)  # a huge float would overflow
+    step = 1 << max(0, wanted_ms.bit_length() - 5)
+    ttl_ms = -(-wanted_ms // step) * step
+    if ttl_ms > MAX_TTL_MS:
+        return 0, LONGEST_S, inf
+    step = 1 << max(0, (ttl_ms - 1).bit_length() - 5)
+    return ttl_ms, (ttl_ms - step) / 1000, ttl_ms / 1000
+
+
+@contextmanager
+def without_deadline() -> Generator[None]:
+    """Lift the deadline that a handler has from its requester, for work that must be finished in any case.
+
+    ::
+
+        async def handler(message):
+            await asyncio.shield(bookkeeping(message))     # continues when this handler is cancelled
+
+        async def bookkeeping(message):
+            with zmesh.without_deadline():
+                await agent.request(AUDITOR, message.payload, timeout_s=30)
+    """
+    token = DEADLINE.set(None)
+    try:
+        yield
+    finally:
+        DEADLINE.reset(token)
+
+
+def no_answer(agent_id: int, timeout_s: float) -> RequestTimeout:
+    """The error that a requester gets when its deadline passes."""
+    shown_s = round(timeout_s, 3 if timeout_s < 10 else 1) or timeout_s  # a first request may wait for news of agents
+    return RequestTimeout(f"agent {agent_id} did not answer within {shown_s:g} s")
+
+
+def _failure(reply: ReceivedMessage) -> NetworkError:
+    try:
+        error_type, error_text = decode_failure(reply.payload)
+    except ProtocolViolation as violation:
+        return violation
+    if error_type == UNKNOWN_AGENT:
+        return UnknownAgent(error_text)
+    if error_type == MAILBOX_FULL:
+        return MailboxFull(error_text)
+    if error_type == REFUSED:
+        return Refused(error_text)
+    if error_type == INVALID_ARGUMENTS:
+        return InvalidArguments(error_text, is_of_call=True)
+    is_expected = error_type.startswith(EXPECTED)
+    failure = HandlerFailed(error_type.removeprefix(EXPECTED), error_text, reply.from_agent, is_expected)
+    if is_expected:
+        failure.details = failure_details(reply.payload)
+    return failure
+
+
+def is_callers_error(error: BaseException) -> bool:
+    """Whether an agent has answered with this error on purpose. Any other agent would answer the same."""
+    return isinstance(error, InvalidArguments) or (isinstance(error, HandlerFailed) and error.is_expected)

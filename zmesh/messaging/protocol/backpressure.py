@@ -1,0 +1,330 @@
+"""Queues and losses: priority queues, full mailboxes and the loss ledger (docs/design/06).
+
+In a ``PriorityQueue`` higher priorities overtake lower ones. A full mailbox makes its senders wait: ``MailboxPressure``
+is the receiver's half of that, ``FullMailbox`` the sender's. ``LossLedger`` records messages that were not delivered or
+not handled.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Hashable, Iterator
+from typing import Final, Generic, Protocol, TypeVar
+
+from msgspec import Struct
+
+from zmesh.errors import check
+
+PRIORITIES: Final = 4
+SHARE: Final = 8  # every eighth turn belongs to a lower priority, as for the Posts of durable messages
+
+T = TypeVar("T")
+
+
+class PriorityQueue(Generic[T]):
+    """A queue in which higher priorities overtake lower ones, without starving them. Within a priority the order holds.
+
+    The highest priority goes first, except in every eighth turn, which belongs to the lower priority that was served
+    least recently.
+    """
+
+    __slots__ = ("_lanes", "_last", "_served", "_turn", "length")
+
+    def __init__(self) -> None:
+        self._lanes: tuple[deque[T], ...] = tuple(deque[T]() for _ in range(PRIORITIES))
+        self.length = 0  # hot paths read it, because ``bool`` and ``len`` would call a method
+        self._last = 0  # the only priority with items when ``choose`` last looked
+        self._turn = 0
+        self._served = [0] * PRIORITIES  # by priority: the turn in which it was last served as a lower one
+
+    def __len__(self) -> int:
+        return self.length
+
+    def __bool__(self) -> bool:
+        return self.length > 0
+
+    def __iter__(self) -> Iterator[T]:
+        """All items, higher priorities first, each in order."""
+        for lane in reversed(self._lanes):
+            yield from lane
+
+    def put(self, priority: int, item: T) -> None:
+        """Add an item behind those of its priority."""
+        self._lanes[priority].append(item)
+        self.length += 1
+
+    def put_back(self, priority: int, item: T) -> None:
+        """Return an item that was taken, as the first of its priority."""
+        self._lanes[priority].appendleft(item)
+        self.length += 1
+
+    def choose(self) -> int:
+        """The priority whose turn it is now. Raises ``IndexError`` if the queue is empty."""
+        if len(self._lanes[self._last]) == self.length:
+            return self._last  # the usual case: all items have one priority
+        waiting = [priority for priority, lane in enumerate(self._lanes) if lane]
+        if len(waiting) == 1:
+            self._last = waiting[0]
+            return self._last
+        highest = waiting.pop()
+        self._turn += 1
+        if self._turn % SHARE:
+            return highest
+        lower = min(waiting, key=self._served.__getitem__)
+        self._served[lower] = self._turn
+        return lower
+
+    def first(self, priority: int) -> T | None:
+        lane = self._lanes[priority]
+        return lane[0] if lane else None
+
+    def next(self) -> T:
+        """The item whose turn it is. It stays in the queue, but its turn is used. Raises ``IndexError``."""
+        return self._lanes[self.choose()][0]
+
+    def take_from(self, priority: int) -> T:
+        """Take the first item of a priority. Raises ``IndexError``."""
+        item = self._lanes[priority].popleft()
+        self.length -= 1
+        return item
+
+    def take(self) -> T:
+        """Take the item whose turn it is. Raises ``IndexError`` if the queue is empty."""
+        return self.take_from(self.choose())
+
+    def discard(self, priority: int, item: T) -> None:
+        """Remove an item of a priority, wherever it stands. Raises ``ValueError`` if it is not there."""
+        lane = self._lanes[priority]
+        if lane and lane[-1] is item:  # a full mailbox may drop its newest, for each message
+            lane.pop()
+        else:
+            lane.remove(item)
+        self.length -= 1
+
+    def lowest_first(self, *, newest: bool) -> Iterator[T]:
+        """All items, lower priorities first, each from its newest or its oldest."""
+        for lane in self._lanes:
+            yield from reversed(lane) if newest else lane
+
+    def clear(self) -> list[T]:
+        """Remove and return all items, in the order of iteration."""
+        items = list(self)
+        for lane in self._lanes:
+            lane.clear()
+        self.length = 0
+        return items
+
+
+class Ticketed(Protocol):
+    """An item with a ticket number, which shows the order of arrival."""
+
+    @property
+    def ticket(self) -> int: ...
+
+
+W = TypeVar("W", bound=Ticketed)
+
+
+class TicketQueue(PriorityQueue[W]):
+    """A queue that accepts items back: their tickets give them their old place."""
+
+    __slots__ = ()
+
+    def put(self, priority: int, item: W) -> None:
+        """Insert an item before all of its priority that have later tickets."""
+        lane = self._lanes[priority]
+        place = len(lane)
+        if lane and lane[-1].ticket > item.ticket:
+            place = bisect_right(lane, item.ticket, key=lambda other: other.ticket)
+        lane.insert(place, item)
+        self.length += 1
+
+
+class Waiting(Protocol):
+    """A waiting sender."""
+
+    def is_over(self) -> bool:
+        """Whether the sender has stopped waiting, for whatever reason."""
+
+
+Waiter = TypeVar("Waiter", bound=Waiting)
+
+
+class FullMailbox(Generic[Waiter]):
+    """The sender's half of back-pressure: messages from one node to an agent whose mailbox is full wait here."""
+
+    def __init__(self) -> None:
+        self.level = -1  # messages with a priority up to this wait
+        self._left = 0  # messages that the receiver still allows
+        self._waiting: PriorityQueue[Waiter] = PriorityQueue()
+
+    def update_allowance(self, priority: int, allowance: int) -> list[Waiter]:
+        """Process the receiver's new allowance. Returns the senders that may continue, in order."""
+        self.level = priority
+        self._left += allowance
+        return self._release_senders()
+
+    def may_send(self, priority: int) -> bool:
+        """Whether a message may be sent at once. If so, it counts against the allowance."""
+        if priority > self.level:
+            return True
+        if self._waiting or not self._left:
+            return False
+        self._left -= 1
+        return True
+
+    def wait(self, priority: int, who: Waiter) -> None:
+        self._waiting.put(priority, who)
+
+    def give_back(self) -> list[Waiter]:
+        """Return the allowance of a sender that sent nothing. Returns the senders that may continue instead."""
+        self._left += 1
+        return self._release_senders()
+
+    def free(self) -> list[Waiter]:
+        """Release all senders: the mailbox is no longer full. Returns them."""
+        return self._waiting.clear()
+
+    def _release_senders(self) -> list[Waiter]:
+        gone = []
+        while self._waiting:
+            priority = self._waiting.choose() if self._left else self._passing()
+            if priority is None:
+                break
+            who = self._waiting.take_from(priority)
+            if who.is_over():
+                continue
+            self._left -= priority <= self.level
+            gone.append(who)
+        return gone
+
+    def _passing(self) -> int | None:
+        """The highest waiting priority that the receiver no longer holds back."""
+        urgent = (priority for priority in range(3, self.level, -1) if self._waiting.first(priority) is not None)
+        return next(urgent, None)
+
+
+NORMAL: Final = 1
+CRITICAL: Final = 3
+
+S = TypeVar("S", bound=Hashable)
+
+
+class SenderPace(Struct, Generic[S], frozen=True):
+    """Tell a sender to hold messages up to ``priority`` after ``allowance`` more. None: it need not hold any."""
+
+    source: S
+    priority: int
+    allowance: int | None
+
+
+class _HeldSource(Struct):
+    level: int
+    granted: int  # messages that it may still send, as far as this node knows
+
+
+class MailboxPressure(Generic[S]):
+    """The receiver's half of back-pressure: tells the senders of one full mailbox to wait, and when to continue.
+
+    The window of a link limits what a whole node takes in. Without more, messages for one slow agent would fill it and
+    block those for all other agents. So the senders to a full mailbox are told to hold their messages for it. Messages
+    already on their way are still accepted. Once the mailbox is half empty, its room is shared equally among these
+    senders. A sender that has not used half of its share when the mailbox is empty is released. (If all were released
+    at the half, each could send a whole window, and the mailbox would swing between empty and full.)
+
+    HIGH and CRITICAL messages are held back only if they alone fill a quarter of the mailbox.
+
+    Every input returns the messages for the senders, in order.
+    """
+
+    def __init__(self, limit: int, limit_bytes: int) -> None:
+        self._limit = limit
+        self._limit_bytes = limit_bytes
+        self.queued = 0
+        self.queued_bytes = 0
+        self._urgent = self._urgent_bytes = 0  # the part with a priority above NORMAL
+        self._size = 1  # average size of the messages that waited when the last one came
+        # the senders that have been told to wait; others may read it, only this class changes it
+        self.held: dict[S, _HeldSource] = {}
+
+    @property
+    def is_full(self) -> bool:
+        return self.queued >= self._limit or self.queued_bytes >= self._limit_bytes
+
+    def is_held(self, source: S) -> bool:
+        """Whether the source has been told to wait, and not been released since."""
+        return source in self.held
+
+    def arrived(
+        self, source: S | None, count: int, size: int, priority: int = NORMAL, *, is_crowded: bool = False
+    ) -> list[SenderPace[S]]:
+        """Add ``count`` messages of ``size`` bytes in total. ``source`` is None if there is no sender to notify."""
+        self.queued += count
+        self.queued_bytes += size
+        if size:
+            self._size = max(1, self.queued_bytes // self.queued)
+        if priority > NORMAL:
+            self._urgent += count
+            self._urgent_bytes += size
+        if source is None:
+            return []
+        held = self.held.get(source)
+        if held is not None:
+            held.granted = max(0, held.granted - count)
+        if not self.is_full and not is_crowded:
+            return []
+        level = CRITICAL if self._is_full_of_urgent else NORMAL
+        if held is None:
+            held = self.held[source] = _HeldSource(level, 0)
+        elif held.level >= level:
+            return []
+        held.level = level
+        return [SenderPace(source, level, 0)]
+
+    def departed(self, count: int, size: int, priority: int = NORMAL) -> list[SenderPace[S]]:
+        """Remove messages that no longer wait here."""
+        self.queued -= count
+        self.queued_bytes -= size
+        if priority > NORMAL:
+            self._urgent -= count
+            self._urgent_bytes -= size
+        if self.queued < 0 or self.queued_bytes < 0:
+            check(False, "more messages let go of than had come")
+        if not self.held:
+            return []
+        if self.queued > self._limit // 2 or self.queued_bytes > self._limit_bytes // 2:
+            return []
+        return self.share_out()
+
+    def passed(self, source: S, count: int) -> list[SenderPace[S]]:
+        """Note ``count`` messages that went straight to a handler: their source may have no more messages to hold."""
+        return [*self.arrived(source, count, 0), *self.departed(count, 0)] if source in self.held else []
+
+    def free(self) -> list[SenderPace[S]]:
+        """Release all senders: the mailbox is closed."""
+        told = [SenderPace(source, CRITICAL, None) for source in self.held]
+        self.held.clear()
+        return told
+
+    def forget(self, source: S) -> None:
+        self.held.pop(source, None)
+
+    @property
+    def _is_full_of_urgent(self) -> bool:
+        return self._urgent * 4 >= self._limit or self._urgent_bytes * 4 >= self._limit_bytes
+
+    def share_out(self) -> list[SenderPace[S]]:
+        """Share out the free room. A sender that still has more than half of its share is told nothing."""
+        room = min(self._limit - self.queued, (self._limit_bytes - self.queued_bytes) // self._size)
+        share = max(1, room // len(self.held))
+        told: list[SenderPace[S]] = []
+        for source, held in list(self.held.items()):
+            if not self.queued and held.granted * 2 > share:
+                del self.held[source]
+                told.append(SenderPace(source, CRITICAL, None))
+            elif held.granted * 2 <= share or held.level > NORMAL:
+                more = max(0, share - held.granted)
+                held.granted, held.level = held.granted + more, NORMAL
+                told.append(SenderPace(source, NORMAL, more))
+        return told

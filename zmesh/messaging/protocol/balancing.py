@@ -1,0 +1,422 @@
+"""Choosing among the agents with a capability, and retrying when one fails (docs/design/05-routing.md).
+
+``Chooser`` implements the strategies, ``Breaker`` skips agents that fail, ``AckTimer`` says when a node is late, and
+``RequestPlan`` asks a second agent where that is allowed. Nothing here sends or waits. Randomness and time are
+arguments.
+"""
+
+from __future__ import annotations
+
+import enum
+from bisect import bisect_right
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from hashlib import blake2b
+from itertools import accumulate
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+from msgspec import Struct
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.model import Choice
+from zmesh.errors import check
+
+if TYPE_CHECKING:
+    import random
+
+
+FAILURES_IN_A_ROW: Final = 5
+WINDOW_S: Final = 10.0
+LEAST_OUTCOMES: Final = 20  # a failure rate of fewer says nothing
+FAILED_SHARE: Final = 0.5
+COOL_DOWN: Final = Backoff(1.0, 30.0)
+JITTER: Final = 0.1  # share of the cool-down: nodes whose breakers opened together must not retry together
+
+
+class BreakerState(enum.Enum):
+    """Whether the agent gets work."""
+
+    CLOSED = "closed"
+    OPEN = "open"
+    HALF_OPEN = "half-open"  # one request at a time
+
+
+CLOSED, OPEN, HALF_OPEN = BreakerState  # an enumeration's attribute costs 100 ns in CPython 3.11
+
+
+class Breaker:
+    """The circuit breaker of one agent (M. Nygard, Release It!): an agent that keeps failing gets no work for a while.
+
+    Five failures in a row open it, and so does a failure rate of one half among at least 20 requests within 10 s. While
+    the breaker is open, its agent is skipped. After the cool-down it is half-open: one request at a time may try. If
+    that succeeds, the breaker closes; if not, it opens for twice as long. ``jitter`` is a random number from 0 to 1.
+    """
+
+    __slots__ = ("_cool_down_s", "_in_a_row", "_is_open", "_is_probing", "_retry_at", "_window")
+
+    def __init__(self) -> None:
+        self._is_open = False
+        self._is_probing = False
+        self._in_a_row = 0
+        self._cool_down_s = COOL_DOWN.first_s
+        self._retry_at = 0.0
+        self._window = _Window()
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the agent gets work as usual."""
+        return not self._is_open
+
+    @property
+    def retry_at(self) -> float:
+        """When an open breaker lets a request try."""
+        return self._retry_at
+
+    def state(self, now: float) -> BreakerState:
+        if not self._is_open:
+            return CLOSED
+        return OPEN if now < self._retry_at else HALF_OPEN
+
+    def admits(self, now: float) -> bool:
+        """Whether its agent may get a request."""
+        return not self._is_open or (now >= self._retry_at and not self._is_probing)
+
+    def begin(self) -> bool:
+        """Begin a request, and call ``ended`` later. Returns whether it is a probe, whose outcome decides the state."""
+        if not self._is_open or self._is_probing:
+            return False
+        self._is_probing = True
+        return True
+
+    def ended(self, now: float, has_failed: bool | None, *, was_probe: bool, jitter: float = 0.0) -> bool:
+        """Process a request's end; None: outcome unknown. Returns whether that has opened or closed the breaker."""
+        if was_probe:
+            return self._probe_ended(now, has_failed, jitter)
+        if self._is_open or has_failed is None:
+            return False  # it began earlier, so its outcome is older than the failures that opened the breaker
+        self._in_a_row = self._in_a_row + 1 if has_failed else 0
+        if not self._window.count(now, has_failed) and self._in_a_row < FAILURES_IN_A_ROW:
+            return False
+        self._open(now, COOL_DOWN.first_s, jitter)
+        return True
+
+    def _probe_ended(self, now: float, has_failed: bool | None, jitter: float) -> bool:
+        self._is_probing = False
+        if has_failed is None:
+            return False
+        if has_failed:
+            # otherwise it was asked because there was no other agent: the cool-down continues
+            if now >= self._retry_at:
+                self._open(now, COOL_DOWN.longer(self._cool_down_s), jitter)
+            return False
+        self._is_open = False
+        self._in_a_row = 0
+        self._window = _Window()
+        return True
+
+    def _open(self, now: float, cool_down_s: float, jitter: float) -> None:
+        self._is_open = True
+        self._cool_down_s = cool_down_s
+        self._retry_at = now + cool_down_s * (1.0 + JITTER * jitter)
+
+
+class _Window:
+    """Outcomes of the last 5 to 10 s, in two halves: the present one and the one before."""
+
+    __slots__ = ("_ends_at", "_failed", "_total")
+
+    def __init__(self) -> None:
+        self._ends_at = 0.0
+        self._total = [0, 0]
+        self._failed = [0, 0]
+
+    def count(self, now: float, has_failed: bool) -> bool:
+        """Count an outcome. Returns whether the failure rate is too high."""
+        if now >= self._ends_at:
+            is_next = now < self._ends_at + WINDOW_S / 2
+            self._total = [0, self._total[0] if is_next else 0]
+            self._failed = [0, self._failed[0] if is_next else 0]
+            self._ends_at = now + WINDOW_S / 2
+        total, failed = self._total, self._failed
+        total[0] += 1
+        if has_failed:
+            failed[0] += 1
+        elif not (failed[0] or failed[1]):
+            return False
+        return sum(total) >= LEAST_OUTCOMES and sum(failed) >= FAILED_SHARE * sum(total)
+
+
+class Target:
+    """An agent on a node. Targets are compared by identity."""
+
+    __slots__ = ("agent_id", "breaker", "distance", "load", "node_id", "outstanding", "weight")
+
+    def __init__(self, agent_id: int, node_id: str, weight: int = 1, distance: int = 0) -> None:
+        self.agent_id = agent_id
+        self.node_id = node_id
+        self.weight = weight  # its share under WEIGHTED
+        self.distance = distance  # 0: on this node; 1: on this machine; 2: in this zone; 3: elsewhere
+        self.outstanding = 0  # requests and messages from this node that it has not answered or acknowledged
+        self.load = 0  # as last reported: its waiting messages and running handlers
+        self.breaker = Breaker()
+
+    def __repr__(self) -> str:
+        return f"Target({self.agent_id} on {self.node_id})"
+
+
+GOLDEN: Final = 0.6180339887498949  # the fractional parts of its multiples are spread as evenly as possible
+MAX_SESSIONS: Final = 10_000  # remembered sticky sessions of a capability; the least recently used one is forgotten
+MAX_REMEMBERED: Final = 4096  # cached results of RENDEZVOUS, which are computed again when forgotten
+
+T = TypeVar("T", bound=Target)
+
+
+def rendezvous_score(agent_id: int, key: str) -> int:
+    """An agent's score for a key: the highest wins (Thaler, Ravishankar: name-based mappings, 1996)."""
+    text = f"{agent_id}\0{key}".encode("utf-8", "surrogatepass")
+    return int.from_bytes(blake2b(text, digest_size=8).digest(), "big")
+
+
+class Chooser(Generic[T]):
+    """The strategies for one capability, and their state between choices.
+
+    Pass the candidates in the order of their agent ids, at least one, and as the same list object until they change.
+    """
+
+    def __init__(self, chance: random.Random) -> None:
+        self._chance = chance
+        self._turn = 0
+        self._share = 0.0
+        self._seen: Sequence[T] | None = None  # the candidates from which the following fields were computed
+        self._total_weights: list[int] = []
+        self._near: list[T] = []
+        self._ring: list[T] = []  # the candidates twice, so that a slice can begin with any
+        self._there: dict[T, None] = {}
+        self._chosen: dict[str, T] = {}  # by key, under RENDEZVOUS
+        self._sessions: OrderedDict[str, T] = OrderedDict()
+        self._table: dict[Choice, Callable[[Sequence[T], str], T]] = {
+            Choice.ROUND_ROBIN: self._round_robin,
+            Choice.RANDOM: self._random,
+            Choice.LEAST_OUTSTANDING: self._least_outstanding,
+            Choice.POWER_OF_TWO: self._power_of_two,
+            Choice.WEIGHTED: self._weighted,
+            Choice.RENDEZVOUS: self._rendezvous,
+            Choice.STICKY: self._sticky,
+            Choice.NEAREST: self._nearest,
+        }
+
+    def choose(self, candidates: Sequence[T], choice: Choice, key: str = "") -> T:
+        if candidates is not self._seen:
+            self._work_out(candidates)
+        return self._table[choice](candidates, key)
+
+    def _work_out(self, candidates: Sequence[T]) -> None:
+        self._seen = candidates
+        self._total_weights = list(accumulate(target.weight for target in candidates))
+        least = min(target.distance for target in candidates)
+        self._near = [target for target in candidates if target.distance == least]
+        self._there = dict.fromkeys(candidates)
+        self._ring = [*candidates, *candidates]
+        self._chosen.clear()
+
+    def _round_robin(self, candidates: Sequence[T], _key: str) -> T:
+        turn = self._turn
+        self._turn = turn + 1
+        return candidates[turn % len(candidates)]
+
+    def _random(self, candidates: Sequence[T], _key: str) -> T:
+        return candidates[int(self._chance.random() * len(candidates))]
+
+    def _least_outstanding(self, candidates: Sequence[T], _key: str) -> T:
+        """Choose among the agents with the fewest outstanding messages, in turn."""
+        start = self._turn % len(candidates)
+        self._turn += 1
+        best = candidates[start]
+        if least := best.outstanding:
+            for target in self._ring[start + 1 : start + len(candidates)]:
+                if target.outstanding < least:
+                    best, least = target, target.outstanding
+        return best
+
+    def _power_of_two(self, candidates: Sequence[T], _key: str) -> T:
+        """(Mitzenmacher: The Power of Two Choices in Randomized Load Balancing, 2001.)"""
+        random, count = self._chance.random, len(candidates)
+        if count == 1:
+            return candidates[0]
+        first = int(random() * count)
+        second = int(random() * (count - 1))
+        one, other = candidates[first], candidates[second + (second >= first)]
+        return one if one.load + one.outstanding <= other.load + other.outstanding else other
+
+    def _weighted(self, candidates: Sequence[T], _key: str) -> T:
+        self._share = (self._share + GOLDEN) % 1.0
+        totals = self._total_weights
+        return candidates[bisect_right(totals, int(self._share * totals[-1]))]
+
+    def _rendezvous(self, candidates: Sequence[T], key: str) -> T:
+        chosen = self._chosen.get(key)
+        if chosen is None:
+            chosen = max(candidates, key=lambda target: rendezvous_score(target.agent_id, key))
+            if len(self._chosen) >= MAX_REMEMBERED:
+                self._chosen.clear()
+            self._chosen[key] = chosen
+        return chosen
+
+    def _sticky(self, candidates: Sequence[T], key: str) -> T:
+        sessions = self._sessions
+        target = sessions.get(key)
+        if target is None or target not in self._there:
+            target = sessions[key] = self._least_outstanding(candidates, key)
+            if len(sessions) > MAX_SESSIONS:
+                sessions.popitem(last=False)
+        sessions.move_to_end(key)
+        return target
+
+    def _nearest(self, _candidates: Sequence[T], key: str) -> T:
+        return self._round_robin(self._near, key)
+
+
+LEAST_LATE_S: Final = 0.2  # longer than a busy event loop takes; three nodes can still be asked within a second
+LATE_ROUND_TRIPS: Final = 3
+NEW_SHARE: Final = 1 / 8  # of a measurement in the smoothed round trip, as in TCP (RFC 6298)
+
+
+class AckTimer:
+    """How long a peer has left records unacknowledged, and how long is usual for its link.
+
+    The wait begins anew with each acknowledgement, so a line that is merely full is not late.
+    """
+
+    __slots__ = ("_acked", "_least_s", "_oldest_at", "_round_trip_s", "idle_s", "late_after_s", "waited_s")
+
+    def __init__(self, least_s: float = LEAST_LATE_S) -> None:
+        self.late_after_s = self._least_s = least_s
+        self.waited_s = 0.0  # for an acknowledgement
+        self.idle_s = 0.0  # with nothing to acknowledge
+        self._round_trip_s = 0.0
+        self._acked = 1
+        self._oldest_at: float | None = None
+
+    def look(self, now: float, step_s: float, acked: int, oldest_at: float | None) -> None:
+        """Let ``step_s`` pass. ``oldest_at`` is when the oldest unacknowledged frame was sent, if there is one."""
+        if acked != self._acked:
+            self._acked, self.waited_s, self.idle_s = acked, 0.0, 0.0
+            self._measured(0.0 if self._oldest_at is None else now - self._oldest_at)
+        elif oldest_at is None:
+            self.idle_s += step_s
+        else:
+            self.waited_s, self.idle_s = self.waited_s + step_s, 0.0
+        self._oldest_at = oldest_at
+
+    def _measured(self, round_trip_s: float) -> None:
+        round_trip_s = min(round_trip_s, 2 * self.late_after_s)  # an outage says nothing about the line
+        self._round_trip_s += NEW_SHARE * (round_trip_s - self._round_trip_s)
+        self.late_after_s = max(self._least_s, LATE_ROUND_TRIPS * self._round_trip_s)
+
+
+MAX_ATTEMPTS: Final = 16  # agents asked for one request, including the first
+MAX_AT_ONCE: Final = 2  # the first, and one hedge: more would double the load just when it is high
+MAX_WHILE_LATE: Final = 4  # at once: a request whose handler blocks its loop makes each node late that it reaches
+
+
+class AttemptOutcome(enum.Enum):
+    """The outcome of one attempt. Later members are more informative to the requester."""
+
+    LOST = "lost"  # the node or the agent is gone: another one may be asked
+    TIMED_OUT = "timed_out"
+    FAILED = "failed"  # its handler raised an error, or the agent may not be asked at all
+    ANSWERED = "answered"
+
+
+_TELLING: Final = {outcome: rank for rank, outcome in enumerate(AttemptOutcome)}
+
+
+class AskAgent(Struct, frozen=True):
+    """Ask an agent that has not been asked for this request. If there is none, call ``nobody_left``."""
+
+    attempt: int
+
+
+class FinishRequest(Struct, frozen=True):
+    """Use this attempt's outcome as the request's, and cancel the others. No effect follows."""
+
+    attempt: int
+
+
+PlanEffect = AskAgent | FinishRequest
+
+
+class RequestPlan:
+    """Which agents an idempotent request goes to: another one if the first is lost or late, or a hedge if it is slow.
+
+    The first answer ends it. An error raised by a handler is an answer too, unless another agent is still working on
+    the request. Attempts are numbered from 0.
+    """
+
+    def __init__(self, hedge_after_s: float | None = None) -> None:
+        """``hedge_after_s``: how long an answer may take before a second agent is asked too."""
+        self._hedge_after_s = hedge_after_s
+        self._hedge_at: float | None = None
+        self._asked = 0
+        self._open: dict[int, None] = {}
+        self._ended: dict[int, AttemptOutcome] = {}
+        self._is_exhausted = False
+
+    def begin(self, now: float) -> Sequence[PlanEffect]:
+        return self._ask(now)
+
+    def next_deadline(self) -> float | None:
+        return self._hedge_at
+
+    def handle_timeout(self, now: float) -> Sequence[PlanEffect]:
+        """Ask a second agent if the answer is late."""
+        if self._hedge_at is None or now < self._hedge_at:
+            return ()
+        self._hedge_at = None
+        return self._ask(now) if self._may_ask() and len(self._open) < MAX_AT_ONCE else ()
+
+    def all_late(self, now: float) -> Sequence[PlanEffect]:
+        """Ask one more agent, because the nodes of all open attempts are late. Those attempts go on."""
+        if len(self._open) >= MAX_WHILE_LATE or self._asked >= MAX_ATTEMPTS:
+            return ()
+        self._is_exhausted = False
+        return self._ask(now)
+
+    def ended(self, now: float, attempt: int, outcome: AttemptOutcome) -> Sequence[PlanEffect]:
+        check(attempt in self._open, "an attempt has ended twice, or was never begun")
+        del self._open[attempt]
+        self._ended[attempt] = outcome
+        if outcome is AttemptOutcome.ANSWERED:
+            self._hedge_at = None
+            return [FinishRequest(attempt)]
+        if self._open:
+            return ()
+        if outcome is AttemptOutcome.LOST and self._may_ask():
+            return self._ask(now)
+        return self._finish()
+
+    def nobody_left(self, attempt: int) -> Sequence[PlanEffect]:
+        """Note that there is no agent left to ask for this attempt."""
+        del self._open[attempt]
+        self._asked -= 1  # ``all_late`` may try again, for an agent that has come meanwhile
+        self._is_exhausted = True
+        self._hedge_at = None
+        return () if self._open else self._finish()
+
+    def _may_ask(self) -> bool:
+        has_failed = AttemptOutcome.FAILED in self._ended.values()
+        return not has_failed and not self._is_exhausted and self._asked < MAX_ATTEMPTS
+
+    def _ask(self, now: float) -> Sequence[PlanEffect]:
+        attempt = self._asked
+        self._asked += 1
+        self._open[attempt] = None
+        if self._hedge_after_s is not None:
+            self._hedge_at = now + self._hedge_after_s if len(self._open) < MAX_AT_ONCE else None
+        return [AskAgent(attempt)]
+
+    def _finish(self) -> Sequence[PlanEffect]:
+        """Finish with the most informative outcome; with the first attempt if there was no agent at all."""
+        self._hedge_at = None
+        ended = self._ended
+        return [FinishRequest(max(ended, key=lambda attempt: (_TELLING[ended[attempt]], attempt), default=0))]

@@ -1,0 +1,1054 @@
+"""Frames of the data plane (docs/spec/03-data-plane.md).
+
+A frame carries numbered records. Records that differ only in their payloads share a *run*, whose columns are lists.
+That is why a 64-byte message needs only 66 bytes, and about 35 ns to encode or decode.
+"""
+
+from __future__ import annotations
+
+import enum
+from itertools import pairwise
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from zmesh.base.decoders import LateDecoder
+from zmesh.base.limits import (
+    MAX_NUMBER,
+    MAX_PROGRESS_CHARS,
+    MAX_TOPIC_BYTES,
+    MAX_TRACE_CHARS,
+    MAX_TRACE_HEADERS,
+    MAX_TTL_MS,
+    MESSAGE_ID_BYTES,
+    WIRE_VERSION,
+)
+from zmesh.base.model import is_number
+from zmesh.errors import ProtocolViolation, UsageError
+
+FLAG_PROBE: Final = 1  # asks for an immediate acknowledgement
+FLAG_REWIND: Final = 2  # records are missing: send again from the number ``ack`` on
+FLAG_ACK_NOW: Final = 4  # the sender waits for the ack of these records
+FLAG_RESET: Final = 8  # the sender rejects ``receiver_session``, the receiver's session: begin a new one
+KNOWN_FLAGS: Final = FLAG_PROBE | FLAG_REWIND | FLAG_ACK_NOW | FLAG_RESET
+
+_Number = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
+_Timestamp = Annotated[int, Meta(ge=-MAX_NUMBER - 1, le=MAX_NUMBER)]
+_AgentId = Annotated[int, Meta(ge=0)]  # MessagePack itself limits it to 64 bits
+SEALED: Final = 6  # added to the message type of a sealed message; only for nodes whose record has ``has_policies``
+_MessageType = Annotated[int, Meta(ge=0, le=5 + SEALED)]
+_Priority = Annotated[int, Meta(ge=0, le=3)]
+_Ttl = Annotated[int, Meta(ge=0, le=MAX_TTL_MS)]
+_Topic = Annotated[bytes, Meta(min_length=2, max_length=MAX_TOPIC_BYTES)]
+TRACEPARENT_CHARS: Final = 55
+_TraceText = Annotated[str, Meta(max_length=MAX_TRACE_CHARS)]
+TraceHeaders = Annotated[dict[_TraceText, _TraceText], Meta(max_length=MAX_TRACE_HEADERS)]  # such as "traceparent"
+
+
+class Kind(enum.IntEnum):
+    """The kind of the records in a run."""
+
+    MESSAGE = 0
+    REQUEST = 1
+    REPLY = 2  # ``correlations`` has the number of each record's request, here and in most kinds below
+    FAILURE = 3  # like REPLY; the payload is made by ``encode_failure``
+    POST = 4  # durable messages between nodes: the payload is a ``Post``, below
+    POST_NOTE = 5  # the outcome of durable messages: a ``PostNote``
+    CANCEL = 6  # the requester no longer waits for the answers to these requests
+    STREAM = 7  # a REQUEST for a stream of items; ``correlations`` has the offset at which each stream must begin
+    ITEM = 8  # one item of the answer to a STREAM; a REPLY or FAILURE ends the answer
+    PROGRESS = 9  # a handler is working on the request; the payload is empty, or made by ``encode_progress``
+    CREDIT = 10  # how many items of a STREAM may be sent; the payload is made by ``encode_credit``
+    WATCH = 11  # asks for PROGRESS while a handler works on the request; the payload is made by ``encode_watch``
+    NODE_NOTE = 12  # notes between nodes about messages: a ``NodeNote``
+    QUEUED = 13  # like MESSAGE, to one member of a queue: the payload begins with the group's name, NUL, and the key
+    TREE = 15  # broadcasts that nodes forward: ``zmesh.registry.protocol.codec``
+    STATE = 16  # shared state: the first byte names the service that the rest is for (``zmesh/state/channel.py``)
+    # published messages (``zmesh.messaging.protocol.topic_codec``); only for nodes whose record has ``parcel_bytes``
+    PARCEL = 17
+
+
+class TopicNoteKind(enum.IntEnum):
+    """The kinds of notes between a publisher and a subscriber. Each comment begins with the sender."""
+
+    SUBSCRIBED = 0  # publisher: the subscription is active, and the next message has the number ``position``
+    POSITION = 1  # subscriber: all messages below ``position`` have arrived
+    REPAIR = 2  # subscriber: the messages from ``position`` on are missing; send them again
+    TAIL = 3  # publisher: all messages below ``position`` are published; a POSITION answers
+    GONE = 4  # publisher: the messages below ``position`` that the subscriber lacks are no longer held
+    UNSUBSCRIBED = 5  # subscriber: do not wait for this node any longer
+    # subscriber: send the last ``position`` retained messages (here a count, not a number); a ``RetainedPage`` answers
+    RECALL = 6
+    RECALL_MORE = 7  # subscriber: send the retained messages from ``position`` on, which followed the last page
+
+
+class TopicNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A note about a topic. ``incarnation`` is the publisher's."""
+
+    kind: TopicNoteKind
+    topic: _Topic
+    incarnation: _Number
+    position: _Number
+
+
+class Run(msgspec.Struct, array_like=True, gc=False):
+    """Consecutive records that differ only in their columns.
+
+    A large payload, or a chunk of one, is the frame's attachment. Then ``payloads`` is empty, ``part`` is
+    ``(total_bytes, offset)``, and the frame has no other run. ``ids`` and ``timestamps`` are None unless the sender's
+    user has set them. Otherwise they are derived from the records' numbers and the frame.
+    """
+
+    kind: Kind
+    to_agent: _AgentId
+    from_agent: _AgentId
+    message_type: _MessageType
+    priority: _Priority
+    ttl_ms: _Ttl
+    payloads: list[bytes]
+    correlations: list[int] | None = None
+    ids: list[str] | None = None
+    timestamps: list[_Timestamp] | None = None
+    part: tuple[_Number, _Number] | None = None
+
+
+class TracedRun(Run):
+    """A run that may belong to a trace. The additional last element is ignored by nodes that do not support traces."""
+
+    trace: TraceHeaders | None = None
+
+
+class RunOfTraces(TracedRun):
+    """A run whose messages may each have a trace that is not sampled. Then ``parents`` has their ``traceparent``.
+
+    Nodes that do not know this element take all messages for parts of ``trace``, which is that of the first.
+    """
+
+    parents: list[Annotated[str, Meta(max_length=TRACEPARENT_CHARS)]] | None = None
+
+
+def traced(run: Run, headers: TraceHeaders) -> TracedRun:
+    """Return the same run with the headers of its trace."""
+    traced_run = TracedRun(*msgspec.structs.astuple(run))
+    traced_run.trace = headers
+    return traced_run
+
+
+def trace_of(run: Run | TopicRun | PostedMessage) -> TraceHeaders | None:
+    """The headers of the trace to which a run or a durable message belongs."""
+    return getattr(run, "trace", None)
+
+
+class Frame(msgspec.Struct, array_like=True, gc=False):
+    """One ZeroMQ message from a node to a peer.
+
+    ``first`` is the number of the first record. Without records it is 0, except in a PROBE, where it is the number of
+    the sender's next record.
+    """
+
+    version: int
+    sender_session: _Number
+    receiver_session: _Number  # as far as the sender knows it; 0 if it does not
+    first: _Number
+    ack: _Number
+    limit: _Number
+    timestamp: _Timestamp
+    flags: int
+    runs: list[Run]
+    notes: list[TopicNote] | None = None
+    repairs: list[bytes] | None = None  # encoded topic frames that are sent again, each after its topic's prefix
+
+
+class BundleFrame(Frame):
+    """A frame with all its elements. Nodes that do not support bundles read a plain ``Frame``.
+
+    ``age_ms`` is the time since it was encoded, if it had to wait or was sent again. ``bundle`` has the sizes of the
+    payloads of its first records, which are in the attachment, one behind the other. In a frame without records it is
+    empty, and says that the sender accepts bundles.
+    """
+
+    age_ms: _Number = 0
+    bundle: list[Annotated[int, Meta(ge=1)]] | None = None
+
+
+class ReceivedFrame(BundleFrame):
+    """A received frame, whose runs may belong to traces."""
+
+    runs: list[RunOfTraces]  # type: ignore[assignment]  # a list is invariant, but nothing is added to this one
+
+
+class TopicRun(msgspec.Struct, array_like=True, gc=False):
+    """Consecutive messages from one agent to a topic. ``keys`` is None if they have no keys."""
+
+    from_agent: _AgentId
+    payloads: list[bytes]
+    keys: list[str] | None = None
+
+
+class TracedTopicRun(TopicRun):
+    """Like ``TracedRun``, for a topic."""
+
+    trace: TraceHeaders | None = None
+
+
+class RankedTopicRun(TracedTopicRun):
+    """A run whose priority may not be NORMAL. All runs of a frame have the same, and earlier versions ignore it."""
+
+    priority: _Priority = 1
+    after: _Number = 0  # from HIGH on: the first number of the topic's last frame with this priority or a higher one
+
+
+class TopicFrame(msgspec.Struct, array_like=True, gc=False):
+    """A frame of the publish socket, without the topic before it."""
+
+    version: int
+    incarnation: _Number
+    first: Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
+    timestamp: _Timestamp
+    runs: list[TopicRun]
+
+
+class BroadcastTerms(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The fields of a broadcast that its user has set. Without them they are derived from its number and frame."""
+
+    message_id: Annotated[str, Meta(min_length=1, max_length=MESSAGE_ID_BYTES)]
+    timestamp: _Timestamp
+    message_type: _MessageType
+    priority: _Priority
+    ttl_ms: _Ttl
+
+
+class TopicFrameWithTerms(TopicFrame):
+    """A frame with a single message and its terms. Nodes that do not support terms read a plain ``TopicFrame``."""
+
+    terms: BroadcastTerms | None = None
+
+
+class ReceivedTopicFrame(TopicFrameWithTerms):
+    runs: list[RankedTopicRun]  # type: ignore[assignment]  # as in ``ReceivedFrame``
+
+
+class _Versioned(msgspec.Struct, array_like=True):
+    """The beginning of a frame, which is the same in all versions."""
+
+    version: int
+
+
+class _Failure(msgspec.Struct, array_like=True):
+    error_type: str
+    error_text: str
+
+
+MAX_FAILURE_DETAILS_BYTES: Final = 64 * 1024
+
+
+class _DetailedFailure(_Failure):
+    details: Annotated[bytes, Meta(max_length=MAX_FAILURE_DETAILS_BYTES)]  # of an error that a function lists
+
+
+encode = msgspec.msgpack.Encoder().encode
+_frame_decoder = msgspec.msgpack.Decoder(ReceivedFrame)
+_topic_decoder = LateDecoder(ReceivedTopicFrame)
+_version_decoder = LateDecoder(_Versioned)
+_failure_decoder = LateDecoder(_Failure)
+_details_decoder = LateDecoder(_DetailedFailure)
+_elements_decoder = LateDecoder(list[msgspec.Raw])
+_AGE: Final = BundleFrame.__struct_fields__.index("age_ms")
+
+# Whether the runs of a kind have correlations. A tuple by kind, because each frame is checked.
+_HAS_CORRELATIONS: Final = tuple(
+    Kind.REPLY <= kind <= Kind.FAILURE or Kind.CANCEL <= kind <= Kind.WATCH for kind in range(max(Kind) + 1)
+)
+_STREAM = Kind.STREAM  # looked up once: an attribute of an enumeration costs 100 ns in CPython 3.11
+
+
+def with_bundle(frame: Frame, sizes: list[int]) -> BundleFrame:
+    """Return the same frame with a bundle."""
+    bundled = BundleFrame(*msgspec.structs.astuple(frame))
+    bundled.bundle = sizes
+    return bundled
+
+
+def aged(data: bytes | memoryview, age_ms: int) -> bytes:
+    """Add the age to an encoded frame, without encoding the records again."""
+    elements = _elements_decoder.decode(data)
+    return encode([*elements[:_AGE], min(age_ms, MAX_NUMBER), *elements[_AGE + 1 :]])
+
+
+def run_length(run: Run) -> int:
+    return 1 if run.part is not None else len(run.payloads)
+
+
+def decode_frame(data: bytes | memoryview) -> ReceivedFrame:
+    """Decode a frame, and check that its parts are consistent. Raises only ``ProtocolViolation``."""
+    try:
+        frame = _frame_decoder.decode(data)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise _undecodable(data, error) from None
+    if frame.version != WIRE_VERSION:
+        _check_version(frame.version)
+    runs = frame.runs
+    if frame.flags or not runs or not frame.first or frame.bundle is not None:
+        _check_header(frame)
+    for run in runs:
+        is_plain = run.part is None and run.ids is None and run.timestamps is None and run.parents is None
+        if not (is_plain and run.payloads):
+            _check_columns(run, len(runs))
+        if run.correlations is not None or _HAS_CORRELATIONS[run.kind]:
+            _check_correlations(run)
+    return frame
+
+
+def _undecodable(data: bytes | memoryview, error: Exception) -> ProtocolViolation:
+    """Explain why a frame could not be decoded. Another version is reason enough, as its layout may differ."""
+    try:
+        _check_version(_version_decoder.decode(data).version)
+    except ProtocolViolation as violation:
+        return violation
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return ProtocolViolation("malformed_frame", str(error))
+    return ProtocolViolation("malformed_frame", str(error))
+
+
+def _check_version(version: int) -> None:
+    if version != WIRE_VERSION:
+        raise ProtocolViolation("wrong_version", f"frame of version {version}, this node speaks {WIRE_VERSION}")
+
+
+def _check_header(frame: ReceivedFrame) -> None:
+    if frame.flags & ~KNOWN_FLAGS:
+        raise ProtocolViolation("malformed_frame", f"unknown flags {frame.flags:#x}")
+    if bool(frame.runs) == bool(frame.flags & FLAG_PROBE or not frame.first):
+        raise ProtocolViolation("malformed_frame", "records without a number, or a number without records")
+    if frame.bundle or (frame.runs and frame.bundle is not None):
+        places = [payload for run in frame.runs for payload in run.payloads][: len(frame.bundle)]
+        if len(places) < len(frame.bundle) or any(places) or not places:
+            raise ProtocolViolation("malformed_frame", "a bundle that does not match the records of its frame")
+
+
+def _check_columns(run: RunOfTraces, runs: int) -> None:
+    if run.part is not None:
+        _check_part(run, runs)
+    elif not run.payloads:
+        raise ProtocolViolation("malformed_frame", "empty run")
+    for column in (run.ids, run.timestamps, run.parents):
+        if column is not None and len(column) != run_length(run):
+            raise ProtocolViolation("malformed_frame", "columns of unequal length")
+
+
+def _check_correlations(run: Run) -> None:
+    correlations = run.correlations
+    if correlations is None or not _HAS_CORRELATIONS[run.kind]:
+        raise ProtocolViolation("malformed_frame", "correlations belong to what concerns requests, and only to that")
+    if len(correlations) != (len(run.payloads) or 1):  # a run without payloads has a part
+        raise ProtocolViolation("malformed_frame", "columns of unequal length")
+    if run.kind is _STREAM and min(correlations) < 0:
+        raise ProtocolViolation("malformed_frame", "a stream that begins before its beginning")
+
+
+def _check_part(run: Run, runs: int) -> None:
+    total, offset = run.part or (0, 0)
+    if run.payloads or offset >= total:
+        raise ProtocolViolation("malformed_frame", "attachment outside of its message")
+    if runs > 1:
+        # Each run would get the attachment, so that a small frame could fill the memory.
+        raise ProtocolViolation("malformed_frame", "an attachment's run shares its frame")
+
+
+def decode_topic_frame(data: bytes | memoryview) -> ReceivedTopicFrame:
+    """Decode a frame of the publish socket, without the topic before it. Raises ``ProtocolViolation``."""
+    try:
+        frame: ReceivedTopicFrame = _topic_decoder.decode(data)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise _undecodable(data, error) from None
+    if frame.version != WIRE_VERSION:
+        _check_version(frame.version)
+    count = 0
+    for run in frame.runs:
+        if not run.payloads:
+            raise ProtocolViolation("malformed_frame", "topic frame without messages")
+        if run.keys is not None and len(run.keys) != len(run.payloads):
+            raise ProtocolViolation("malformed_frame", "columns of unequal length")
+        count += len(run.payloads)
+    if not count:
+        raise ProtocolViolation("malformed_frame", "topic frame without messages")
+    if frame.terms is not None and count != 1:
+        raise ProtocolViolation("malformed_frame", "the terms of one message, with several")
+    return frame
+
+
+def terms_of(frame: TopicFrame) -> BroadcastTerms | None:
+    """The terms of a frame's message, if its user has set any."""
+    return frame.terms if isinstance(frame, TopicFrameWithTerms) else None
+
+
+def encode_failure(error_type: str, error_text: str, details: bytes = b"") -> bytes:
+    """Encode the payload of a FAILURE record. The text is truncated to 4,096 characters."""
+    texts = encodable(error_type[:200]), encodable(error_text[:4096])
+    return encode(_DetailedFailure(*texts, details) if details else _Failure(*texts))
+
+
+def failure_details(payload: bytes) -> bytes:
+    """The details in the payload of a FAILURE record; empty if it has none."""
+    try:
+        return _details_decoder.decode(payload).details
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return b""
+
+
+def encodable(text: str) -> str:
+    """Replace each half of a surrogate pair, which UTF-8 cannot encode, by a question mark."""
+    return text.encode("utf-8", "replace").decode()
+
+
+def decode_failure(payload: bytes) -> tuple[str, str]:
+    """Decode the payload of a FAILURE record to ``(error_type, error_text)``. Raises ``ProtocolViolation``."""
+    try:
+        failure = _failure_decoder.decode(payload)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ProtocolViolation("malformed_frame", f"failure record: {error}") from None
+    return failure.error_type, failure.error_text
+
+
+# The payloads of NODE_NOTE records: notes between nodes about messages (docs/spec/03, section 11). They arrive in
+# order, and none is lost while the session lasts, so no node repeats a question.
+
+MAX_DETAIL_CHARS = 500
+
+_Word = Annotated[str, Meta(max_length=40)]
+_NodeName = Annotated[str, Meta(max_length=95)]
+_Detail = Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)]
+# Ids that nodes derive from names, sessions and numbers may be longer than those that users choose.
+_MessageId = Annotated[str, Meta(min_length=1, max_length=2 * MESSAGE_ID_BYTES)]
+MAX_ASKED: Final = 4096  # records in one question about outcomes, as many as a frame has
+
+
+class AskOutcome(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
+    """Asks for the outcome of a record of this session, once it has been handled or lost."""
+
+    number: _Number
+    count: Annotated[int, Meta(ge=0, le=MAX_ASKED)] = 0  # for so many from ``number`` on; earlier versions ignore it
+
+
+class OutcomeNote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
+    """The answer: "handled", "forgotten" if the receiver no longer knows, or the cause of the loss."""
+
+    number: _Number
+    outcome: _Word
+    detail: _Detail
+    count: Annotated[int, Meta(ge=0, le=MAX_ASKED)] = 0  # it is that of so many; only if the question had a count
+
+
+class RefusalNote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):
+    """A full mailbox has dropped ``count`` records of the session in the other direction, from ``number`` on."""
+
+    number: _Number
+    count: Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
+    outcome: _Word
+    detail: _Detail
+
+
+class PaceNote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
+    """The mailbox of ``agent`` is full: send ``allowance`` more messages with up to this ``priority``, then wait.
+
+    If ``allowance`` is None, the mailbox is no longer full.
+    """
+
+    agent: _AgentId
+    priority: _Priority
+    allowance: _Number | None
+
+
+class AskMessageReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4):
+    """Asks a node for its knowledge of the message with this id. The answer has the same ``ticket``."""
+
+    ticket: _Number
+    message_id: _MessageId
+
+
+class MessageReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
+    """A node's knowledge of a message: its state, and the cause if it failed. ``when_ms`` is 0 if unknown."""
+
+    ticket: _Number
+    state: _Word
+    cause: _Word
+    when_ms: _Timestamp
+    detail: _Detail
+    trace_id: _Word = ""  # of the OpenTelemetry trace to which it belongs, if known
+
+
+MAX_REFUSALS: Final = 100  # in one report
+MAX_POLICIES: Final = 64  # of a history, in one report
+
+
+class AskPolicy(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
+    """Asks a node for the policy that it enforces. Only for nodes whose record has ``has_policies``."""
+
+    ticket: _Number
+    # Earlier versions ignore the following fields, and those behind ``refusals`` in the next two notes.
+    wants_history: bool = False
+    wanted: _Number = 0  # the number of a policy in the history
+
+
+_Refusals = Annotated[list[tuple[_NodeName, _Detail, _Number]], Meta(max_length=MAX_REFUSALS)]
+_OwnRefusals = Annotated[list[tuple[_Detail, _Number]], Meta(max_length=MAX_REFUSALS)]
+
+
+class PolicyReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7):
+    """The answer: the policy's number, 0 for none, and for administrators the refusals with their counts."""
+
+    ticket: _Number
+    number: _Number
+    refusals: _Refusals = []
+    would_refuse: _Refusals = []  # allowed, unlike by the policy that is observed beside the one in force
+    would_allow: _Refusals = []  # refused, unlike by that policy
+    history: Annotated[list[_Number], Meta(max_length=MAX_POLICIES)] = []
+    wanted: bytes = b""  # as it was signed
+
+
+class RefusalsLeft(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=21):
+    """What the policy with this number has refused the sender's machine, from a node that leaves: acts and counts."""
+
+    number: _Number
+    refusals: _OwnRefusals
+    would_refuse: _OwnRefusals = []
+    would_allow: _OwnRefusals = []
+
+
+# Checkpoints: the ends of audit logs, which nodes countersign for each other. One has at most 4,096 bytes, usually 700.
+# Like AskPolicy, these notes are only for nodes whose record has ``has_policies``.
+
+MAX_CHECKPOINTS: Final = 12
+_LogId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
+_LogHash = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
+
+
+class AskCountersignature(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=8):
+    """Asks the receiver to sign that the sender's audit log ends with this entry. See ``CheckpointReport``."""
+
+    ticket: _Number
+    log: _LogId
+    number: _Number
+    hash: _LogHash
+
+
+class AskCheckpoints(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=9):
+    """Asks for the checkpoints of that node's audit logs that the receiver has signed. See ``CheckpointReport``."""
+
+    ticket: _Number
+    node_id: _NodeName
+    # A signed beginning of a log, taken first (``zmesh/security/auditing/reset.py``). Earlier versions ignore it.
+    beginning: Annotated[bytes, Meta(max_length=8192)] = b""
+
+
+class CheckpointReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=10):
+    """Signed checkpoints (``zmesh/security/auditing/verify.py``).
+
+    Empty if the sender keeps no log, or signed recently.
+    """
+
+    ticket: _Number
+    proofs: Annotated[list[Annotated[bytes, Meta(max_length=4096)]], Meta(max_length=MAX_CHECKPOINTS)]
+    refusal: _Detail | None = None  # why the beginning was not accepted, or ""; None if the sender has seen none
+
+
+MAX_REPORTED: Final = 100  # peers, and agents, in one report, which is one record
+
+
+class AskActivity(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=11):
+    """Asks a node for its activity. Only for nodes whose record has ``tells_activity``."""
+
+    ticket: _Number
+
+
+class ActivityReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
+    """The answer, with the names of ``Statistics``. A receiver ignores names that it does not know."""
+
+    ticket: _Number
+    numbers: Annotated[dict[_Word, _Number], Meta(max_length=256)]
+    # the total in us, and the classes
+    durations: Annotated[dict[_Word, tuple[_Number, list[_Number]]], Meta(max_length=16)]
+    sent_to: Annotated[dict[_NodeName, _Number], Meta(max_length=MAX_REPORTED)]  # records since the session began
+    # For each agent: the messages received, and how many of them are waiting or being handled.
+    agents: Annotated[dict[_AgentId, tuple[_Number, _Number]], Meta(max_length=MAX_REPORTED)] = {}
+    # Lasting faults: kind, since when, source and reason. None from a node that does not know them.
+    problems: Annotated[list[tuple[_Word, _Timestamp, _Detail, _Detail]], Meta(max_length=MAX_REPORTED)] | None = None
+    failures: Annotated[dict[_AgentId, _Number], Meta(max_length=MAX_REPORTED)] = {}
+    errors: Annotated[list[tuple[_AgentId, _Timestamp, _Detail]], Meta(max_length=MAX_REPORTED)] = []
+
+
+MAX_TOLD: Final = 1024  # memberships in one note
+
+
+class ReportedMember(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """An agent's membership in a group, or in all groups of a pattern, directly or in a queue; or its end."""
+
+    group: Annotated[str, Meta(min_length=1, max_length=MAX_TOPIC_BYTES)]
+    agent_id: _AgentId
+    queue: Annotated[str, Meta(max_length=256)] = ""
+    is_lasting: bool = True  # its program has chosen its id, so that it returns with the same one
+    is_there: bool = True
+
+
+class AskMembers(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=13):
+    """Asks which of the receiver's agents are in groups, and for later changes. Only for nodes that have policies."""
+
+
+class MembersNote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=14):
+    """The answer, in several notes if it is long, and then each change."""
+
+    members: Annotated[list[ReportedMember], Meta(max_length=MAX_TOLD)]
+    is_last: bool = True  # of an answer
+
+
+class AskDrain(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
+    """Takes the receiver out of service, with ``patience_ms`` to finish its work, or back into service.
+
+    Only for nodes whose record has ``tells_activity``.
+    """
+
+    ticket: _Number
+    is_on: bool
+    patience_ms: _Number
+
+
+class DrainReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=16):
+    """The answer, when the work is done or the time is over: the rest of the work, with the names of ``Unfinished``."""
+
+    ticket: _Number
+    left: Annotated[dict[_Word, _Number], Meta(max_length=16)]
+    refusal: Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)] = ""  # why the node refuses
+
+
+class ReportedLoss(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Messages that were not delivered or not handled, with the fields of ``Loss``."""
+
+    cause: _Word
+    when_ms: _Timestamp
+    message_id: Annotated[str, Meta(max_length=2 * MESSAGE_ID_BYTES)]
+    count: _Number
+    from_node: _NodeName | None
+    to_node: _NodeName | None
+    from_agent: _AgentId | None
+    to_agent: _AgentId | None
+    detail: _Detail
+
+
+class AskLosses(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
+    """Asks a node for the latest losses that it knows. Only for nodes whose record has ``tells_activity``."""
+
+    ticket: _Number
+
+
+class LossReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=18):
+    """The answer, newest first, as many as fit into one record. Empty if the sender may not administer the mesh."""
+
+    ticket: _Number
+    losses: Annotated[list[ReportedLoss], Meta(max_length=MAX_REPORTED)]
+
+
+class AskAudit(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=19):
+    """Searches the receiver's audit log, as with ``AuditQuery``. Only for nodes whose record has ``tells_audit``."""
+
+    ticket: _Number
+    words: Annotated[tuple[Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)], ...], Meta(max_length=16)]
+    since_ms: _Timestamp
+    until_ms: _Timestamp
+    refused: bool
+
+
+class AuditReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=20):
+    """A part of the answer: entries as JSON, newest first. Empty if the sender may not administer the mesh."""
+
+    ticket: _Number
+    entries: Annotated[list[bytes], Meta(max_length=1000)]
+    is_last: bool = True
+    trouble: _Detail = ""  # with the last part: why entries are missing
+
+
+# The next notes are only for nodes whose record has ``tells_rulings``.
+
+_Digest = Annotated[int, Meta(ge=0)]
+
+
+class AskRulings(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=22):
+    """Asks which of the authority's decisions a node has."""
+
+    ticket: _Number
+
+
+class RulingsReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=23):
+    """The answer: the digests of the rulings that are in force, and of those on the disk."""
+
+    ticket: _Number
+    digest: _Digest
+    stored: _Digest  # 0 if the file cannot be read
+    cannot_store: bool = False  # its last attempt has failed
+
+
+class AskInventory(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=24):
+    """Asks a holder of the authority for its inventory, from the entry with this index on."""
+
+    ticket: _Number
+    first: _Number
+
+
+class InventoryPage(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=25):
+    """The answer: signed entries (``security/ca/inventory.py``), and the index of the next one, or 0 at the end."""
+
+    ticket: _Number
+    entries: bytes = b""
+    next: _Number = 0
+    refusal: _Detail = ""
+
+
+class InventoryNews(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=26):
+    """Tells another holder of the authority that the sender has issued something, so that it asks."""
+
+
+class WantTurns(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=27):
+    """``from_agent`` can use so many more turns of ``agent``, and gives ``unused`` ones back (docs/spec/14)."""
+
+    agent: _AgentId
+    from_agent: _AgentId
+    turns: _Number
+    priority: _Priority
+    unused: _Number
+
+
+class TurnNote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=28):
+    """``agent`` keeps a place for the next request of ``to_agent``."""
+
+    agent: _AgentId
+    to_agent: _AgentId
+
+
+NodeNote = (
+    AskOutcome
+    | OutcomeNote
+    | RefusalNote
+    | PaceNote
+    | WantTurns
+    | TurnNote
+    | AskMessageReport
+    | MessageReport
+    | AskPolicy
+    | PolicyReport
+    | RefusalsLeft
+    | AskCountersignature
+    | AskCheckpoints
+    | CheckpointReport
+    | AskActivity
+    | ActivityReport
+    | AskMembers
+    | MembersNote
+    | AskDrain
+    | DrainReport
+    | AskLosses
+    | LossReport
+    | AskAudit
+    | AuditReport
+    | AskRulings
+    | RulingsReport
+    | AskInventory
+    | InventoryPage
+    | InventoryNews
+)
+
+
+_decoder = LateDecoder(NodeNote)
+
+
+def encode_node_note(note: NodeNote) -> bytes:
+    return encode(note)
+
+
+def decode_node_note(data: bytes) -> NodeNote:
+    """Decode the payload of a NODE_NOTE record. Raises only ``ProtocolViolation``."""
+    try:
+        note: NodeNote = _decoder.decode(data)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ProtocolViolation("malformed_note", str(error)) from None
+    return note
+
+
+# The payloads of POST and POST_NOTE records: durable messages between nodes (docs/spec/07-durable.md).
+
+JOURNAL_ID_BYTES: Final = 16
+MAX_POSTED: Final = 4096  # messages in one Post, streams or messages in one note
+MAX_ERROR_CHARS: Final = 4096
+
+_JournalId = Annotated[bytes, Meta(min_length=JOURNAL_ID_BYTES, max_length=JOURNAL_ID_BYTES)]
+_PostNumber = Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
+
+
+class PostedMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """One message. ``ttl_ms`` is its remaining lifetime when the Post is made, 0 for no limit."""
+
+    to_agent: _AgentId
+    priority: _Priority
+    number: _PostNumber
+    after: _Number  # number of the message before it in its stream that was not given up; 0 if there is none
+    from_agent: _AgentId
+    message_type: _MessageType
+    timestamp: _Timestamp  # ms since the epoch, by the sender's clock
+    ttl_ms: _Ttl
+    message_id: Annotated[str, Meta(max_length=MESSAGE_ID_BYTES)]
+    payload: bytes
+    # Earlier versions ignore the following fields, here and in ``PostNote``.
+    group: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""  # to which it was published
+    is_shared: bool = False  # the sender keeps it until it is handled, and may give it to another agent
+
+
+class TracedMessage(PostedMessage, frozen=True):
+    """Like ``TracedRun``, for a durable message."""
+
+    trace: TraceHeaders | None = None
+
+
+MAX_WANTED_CHARS: Final = 4096  # of the text that names a capability or a queue
+
+
+class PostTerms(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """What holds for the messages of a Post from index ``at`` on, until the next terms."""
+
+    at: _Number
+    epoch: _Number  # of the process that has numbered them; 0 if it is not known
+    oldest: _Number  # the sender has no message of their stream below this number
+    wanted: Annotated[str, Meta(max_length=MAX_WANTED_CHARS)] = ""  # the capability or the queue of shared messages
+    attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # that each has had at other agents
+    is_suspect: bool = False  # a node was lost while it had them
+    origin: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""  # the node whose jobs the sender has taken over
+
+
+class Post(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Messages from one sender's journal, in the order of their streams."""
+
+    journal_id: _JournalId
+    messages: Annotated[list[PostedMessage], Meta(min_length=1, max_length=MAX_POSTED)]
+    epoch: _Number = 0  # of the sender's process. Earlier versions omit and ignore this, and the terms
+    terms: Annotated[list[PostTerms], Meta(max_length=MAX_POSTED)] = []
+
+
+class _ReceivedPost(Post, frozen=True):
+    messages: Annotated[list[TracedMessage], Meta(min_length=1, max_length=MAX_POSTED)]  # type: ignore[assignment]  # as in ``ReceivedFrame``
+
+
+class StreamNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The state of a stream: the receiver has stored its messages up to the number ``last``."""
+
+    to_agent: _AgentId
+    priority: _Priority
+    last: _Number
+
+
+class HandledNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The outcome of one message; ``outcome`` is "handled", "handler_error" or "expired"."""
+
+    to_agent: _AgentId
+    priority: _Priority
+    number: _PostNumber
+    outcome: Annotated[str, Meta(max_length=40)]
+    error: Annotated[str, Meta(max_length=MAX_ERROR_CHARS)] = ""
+    epoch: _Number = 0  # of the message
+
+
+class SpanNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The messages of a stream from ``first`` to ``last`` that were numbered in one epoch."""
+
+    to_agent: _AgentId
+    priority: _Priority
+    epoch: _Number
+    first: _Number
+    last: _Number
+    attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # in ``PostNote.tried``
+
+
+class SharesNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The messages of a stream, up to ``last``, that the receiver must still handle, as ranges that include their ends.
+
+    The sender has given the others to other agents.
+    """
+
+    to_agent: _AgentId
+    priority: _Priority
+    last: _Number
+    left: Annotated[list[tuple[_PostNumber, _PostNumber]], Meta(max_length=MAX_POSTED)]
+    # The epochs that the sender remembers, each with its last number. It says nothing about other messages.
+    known: Annotated[list[tuple[_Number, _Number]], Meta(max_length=MAX_POSTED)] = []
+
+
+class PostNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The answer to Posts of a journal, and notes in both directions about shared messages.
+
+    It reports up to which number each stream is ``kept``, where messages are missing, and which were handled.
+    """
+
+    journal_id: _JournalId
+    kept: Annotated[list[StreamNote], Meta(max_length=MAX_POSTED)] = []
+    gaps: Annotated[list[StreamNote], Meta(max_length=MAX_POSTED)] = []
+    handled: Annotated[list[HandledNote], Meta(max_length=MAX_POSTED)] = []
+    # all messages of these streams up to ``last`` have ended
+    ended: Annotated[list[StreamNote], Meta(max_length=MAX_POSTED)] = []
+    asked: Annotated[list[StreamNote], Meta(max_length=MAX_POSTED)] = []  # answered by ``shares`` or ``ended``
+    shares: Annotated[list[SharesNote], Meta(max_length=MAX_POSTED)] = []  # from the sender of the messages
+    # duplicates up to ``last``, of an earlier epoch: unlike ``kept``, this says nothing about the end of the stream
+    had: Annotated[list[StreamNote], Meta(max_length=MAX_POSTED)] = []
+    # the stream has other messages under the numbers from ``first`` to ``last``: the sender must give new ones
+    taken: Annotated[list[SpanNote], Meta(max_length=MAX_POSTED)] = []
+    tried: Annotated[list[SpanNote], Meta(max_length=MAX_POSTED)] = []  # the attempts of shared messages
+    # from the sender, who would give messages to other agents: answered by ``gone``, ``tried`` and ``released``
+    recalled: Annotated[list[StreamNote], Meta(max_length=MAX_POSTED)] = []
+    gone: Annotated[list[SpanNote], Meta(max_length=MAX_POSTED)] = []  # have ended here, or were handed on
+    # no message after ``last`` has begun, and none begins before the sender has sent ``shares``
+    released: Annotated[list[StreamNote], Meta(max_length=MAX_POSTED)] = []
+
+
+_post_decoder = LateDecoder(_ReceivedPost)
+_note_decoder = LateDecoder(PostNote)
+
+
+def encode_post(post: Post | PostNote) -> bytes:
+    return encode(post)
+
+
+def decode_post(data: bytes) -> Post:
+    """Decode the payload of a POST record. Raises only ``ProtocolViolation``."""
+    try:
+        return _post_decoder.decode(data)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ProtocolViolation("malformed_post", str(error)) from None
+
+
+def decode_post_note(data: bytes) -> PostNote:
+    """Decode the payload of a POST_NOTE record. Raises only ``ProtocolViolation``."""
+    try:
+        return _note_decoder.decode(data)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ProtocolViolation("malformed_post", str(error)) from None
+
+
+# Retained messages. They are sent among the ``repairs`` of a frame (docs/spec/05-broadcast.md).
+
+RETAINED: Final = b"r"  # the first byte of an encoded ``RetainedPage``, where a topic frame has the ``g`` of its group
+
+
+class RetainedRecord(msgspec.Struct, array_like=True, gc=False):
+    """A retained message, with the number under which it was published."""
+
+    number: _Number
+    timestamp: _Timestamp
+    from_agent: _AgentId
+    key: str
+    payload: bytes
+
+
+class RetainedPage(msgspec.Struct, array_like=True, gc=False):
+    """All retained messages with numbers from ``first`` to below ``until``.
+
+    ``last`` is the count that the RECALL asked for, or 0 in the answer to a RECALL_MORE.
+    """
+
+    version: int
+    incarnation: _Number
+    last: _Number
+    first: _Number
+    until: _Number
+    records: list[RetainedRecord]
+
+
+_retained_decoder = LateDecoder(RetainedPage)
+
+
+def encode_retained(topic: bytes, page: RetainedPage) -> bytes:
+    """Encode a page of the group with this topic."""
+    return RETAINED + topic[1:] + encode(page)
+
+
+def decode_retained(data: bytes | memoryview) -> RetainedPage:
+    """Decode a page, without the group's name before it. Raises ``ProtocolViolation``."""
+    try:
+        page = _retained_decoder.decode(data)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ProtocolViolation("malformed_frame", f"retained page: {error}") from None
+    if page.version != WIRE_VERSION:
+        raise ProtocolViolation("wrong_version", f"retained page of version {page.version}")
+    numbers = [page.first - 1, *(record.number for record in page.records), page.until]
+    if any(after <= before for before, after in pairwise(numbers)):
+        raise ProtocolViolation("malformed_frame", "retained records out of order")
+    return page
+
+
+# Requests and streams: the payloads of CREDIT, PROGRESS and WATCH records.
+
+
+class Credit(msgspec.Struct, array_like=True, frozen=True):
+    """The limit of a stream: the total ``items`` and the total ``size`` in bytes that may be sent."""
+
+    items: _Number
+    size: _Number
+
+
+class Progress(msgspec.Struct, array_like=True, frozen=True):
+    """A handler's progress: as a ``fraction`` from 0 to 1, or None if it is unknown, and in words."""
+
+    fraction: Annotated[float, Meta(ge=0, le=1)] | None  # from 0 to 1, or None
+    text: Annotated[str, Meta(max_length=MAX_PROGRESS_CHARS)] = ""  # up to 1,024 characters
+
+
+class _Watch(msgspec.Struct, array_like=True, frozen=True):
+    interval_ms: Annotated[int, Meta(ge=1, le=MAX_TTL_MS)]
+
+
+_credit_decoder = LateDecoder(Credit)
+_progress_decoder = LateDecoder(Progress)
+_watch_decoder = LateDecoder(_Watch)
+
+
+def encode_credit(items: int, size: int) -> bytes:
+    return encode(Credit(items, size))
+
+
+def decode_credit(payload: bytes) -> Credit:
+    """Decode the payload of a CREDIT record. Raises ``ProtocolViolation``."""
+    try:
+        return _credit_decoder.decode(payload)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ProtocolViolation("malformed_frame", f"credit record: {error}") from None
+
+
+def encode_progress(fraction: float | None, text: str) -> bytes:
+    """Encode the payload of a PROGRESS record that reports a handler's progress."""
+    return encode(Progress(fraction, text.encode("utf-8", "replace").decode()[:MAX_PROGRESS_CHARS]))
+
+
+def checked_progress(fraction: float | None, text: str) -> bytes:
+    """Like ``encode_progress``, for a user's arguments. Raises ``UsageError``."""
+    if fraction is not None and (not is_number(fraction) or not 0 <= fraction <= 1):
+        raise UsageError(f"fraction={fraction!r} is not a number from 0 to 1, nor None")
+    if type(text) is not str:
+        raise UsageError(f"the text of progress is a str, not {text!r:.100}")
+    return encode_progress(None if fraction is None else float(fraction), text)
+
+
+def decode_progress(payload: bytes) -> Progress | None:
+    """Decode the payload of a PROGRESS record; None if it is empty. Raises ``ProtocolViolation``."""
+    if not payload:
+        return None
+    try:
+        return _progress_decoder.decode(payload)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ProtocolViolation("malformed_frame", f"progress record: {error}") from None
+
+
+def encode_watch(interval_ms: int) -> bytes:
+    return encode(_Watch(interval_ms))
+
+
+def decode_watch(payload: bytes) -> int:
+    """Decode the payload of a WATCH record: the interval of PROGRESS records in ms. Raises ``ProtocolViolation``."""
+    try:
+        return _watch_decoder.decode(payload).interval_ms
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ProtocolViolation("malformed_frame", f"watch record: {error}") from None

@@ -1,0 +1,170 @@
+"""Was in life."""
+
+from __future__ import annotations
+
+import enum
+from collections import deque
+from collections.abc import Sequence
+from heapq import merge
+from itertools import chain, islice
+from operator import attrgetter
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+# The loss ledger: which messages were not delivered or not handled, why and when. It is bounded; its counts are
+# complete.
+#
+# An entry is one message, or successive messages of a session that were lost in the same way. An entry beyond the limit
+# replaces the oldest one. For the session of the replaced entry, the ledger keeps the number below which entries may be
+# missing. So it can tell a message that was not lost from one whose entry is gone.
+
+MAX_ENTRIES: Final = 10_000  # some 5 MiB
+MAX_SESSIONS: Final = 1_000  # sessions for which the ledger remembers where entries were replaced
+MAX_SUPERSEDED_LISTED: Final = 20  # such entries come all the time, and must not hide the others
+MAX_DETAIL: Final = 500  # characters; a handler's error may be of any length
+
+
+class LossCause(enum.StrEnum):
+    """Why a message was not delivered, or not handled."""
+
+    PEER_LOST = "peer_lost"  # the receiving node went away, or restarted, before it acknowledged
+    UNKNOWN_AGENT = "unknown_agent"  # the node is there, the agent is not
+    EXPIRED = "expired"  # its ttl ran out
+    CANCELLED = "cancelled"  # a request that was given up, or whose requester was lost, before its handler began
+    AGENT_CLOSED = "agent_closed"  # it waited in the mailbox of an agent that was closed
+    OVERFLOW = "overflow"  # the agent's mailbox was full
+    HANDLER_ERROR = "handler_error"  # the handler raised an error; a durable message is retried first
+    DEAD_LETTER = "dead_letter"  # durable: the handler has failed too often; the message is kept as a dead letter
+    DAMAGED = "damaged"  # durable: the data read from the disk is not the data that was written
+    TOPIC_GAP = "topic_gap"  # published while this node lagged too far behind
+    LAGGING_SUBSCRIBER = "lagging_subscriber"  # the same loss, as recorded by the publisher
+    REFUSED = "refused"  # the mesh's policy does not allow it
+    SUPERSEDED = "superseded"  # a member of its group wants only the newest message, and a newer one has replaced it
+    TOO_LARGE = "too_large"  # published, and larger than a node takes: by its settings, or as an earlier version
+
+
+class Loss(Struct, frozen=True):
+    """``count`` lost messages, from ``message_id`` on. Nodes and agents are None if unknown or if there is none.
+
+    ``when_ms`` is this node's wall clock, in milliseconds since the epoch.
+    """
+
+    cause: LossCause  # why
+    when_ms: int  # by this node's clock, in ms since the epoch
+    message_id: str  # of the first message
+    count: int  # successive messages that were lost in the same way
+    from_node: str | None  # None if unknown
+    to_node: str | None  # None if unknown
+    from_agent: int | None  # None if unknown
+    to_agent: int | None  # None for a broadcast
+    detail: str  # a sentence, or empty
+
+
+class _Entry(Struct):
+    loss: Loss
+    prefix: str
+    first: int
+    ids: tuple[str, ...]  # the ids under which ``find`` looks it up
+
+
+class LossLedger:
+    """The last ``limit`` losses, and the number of all losses by cause.
+
+    Superseded messages have as many entries of their own, so that they replace no others.
+    """
+
+    def __init__(self, limit: int = MAX_ENTRIES) -> None:
+        self._limit = limit
+        self._entries: deque[_Entry] = deque()
+        self._by_id: dict[str, _Entry] = {}
+        self._ranges: dict[str, deque[_Entry]] = {}  # entries of more than one message, by session
+        self._missing: dict[str, int] = {}  # by session: the number below which entries may have been replaced
+        self._superseded: deque[_Entry] = deque(maxlen=limit)
+        self._sessions: dict[str, tuple[int, int]] = {}  # how many entries each has, and a number above them all
+        self.counts: dict[LossCause, int] = dict.fromkeys(LossCause, 0)
+
+    def add(self, loss: Loss, prefix: str, first: int, ids: Sequence[str] = ()) -> None:
+        """Record a loss: the messages from number ``first`` of the session ``prefix``, also found by ``ids``."""
+        self.counts[loss.cause] += loss.count
+        if loss.cause is LossCause.SUPERSEDED:
+            self._add_superseded(_Entry(loss, prefix, first, ()))
+            return
+        keys = tuple(name for name in ids if name)
+        if loss.count == 1:
+            keys = (f"{prefix}{first:x}", *keys)
+        else:
+            self._ranges.setdefault(prefix, deque())
+        entry = _Entry(loss, prefix, first, keys)
+        self._entries.append(entry)
+        entries, end = self._sessions.get(prefix, (0, 0))
+        self._sessions[prefix] = entries + 1, max(end, first + loss.count)
+        for key in keys:
+            self._by_id[key] = entry
+        if loss.count > 1:
+            self._ranges[prefix].append(entry)
+        if len(self._entries) > self._limit:
+            self._forget()
+
+    def _add_superseded(self, new: _Entry) -> None:
+        """Extend a recent entry, if these messages follow it."""
+        for entry in islice(reversed(self._superseded), MAX_SUPERSEDED_LISTED):
+            old, loss = entry.loss, new.loss
+            is_alike = (old.to_node, old.to_agent, old.from_agent) == (loss.to_node, loss.to_agent, loss.from_agent)
+            if is_alike and entry.first + old.count == new.first and entry.prefix == new.prefix:
+                entry.loss = replace(old, count=old.count + loss.count, when_ms=loss.when_ms)
+                return
+        self._superseded.append(new)
+
+    def losses(self) -> list[Loss]:
+        """The recorded losses, oldest first; of superseded messages, only the latest."""
+        superseded = [entry.loss for entry in islice(reversed(self._superseded), MAX_SUPERSEDED_LISTED)]
+        when = attrgetter("when_ms")
+        return list(merge((entry.loss for entry in self._entries), sorted(superseded, key=when), key=when))
+
+    def find(self, prefix: str, number: int, given_id: str = "", *, is_published: bool = False) -> Loss | None:
+        """Find a message's loss by its session and number, or by the id its user gave it. None if none is recorded."""
+        entry = self._by_id.get(f"{prefix}{number:x}") if prefix else None
+        if entry is None and given_id:
+            entry = self._by_id.get(given_id)
+        if entry is None:
+            entry = next(
+                (
+                    entry
+                    for entry in chain(self._ranges.get(prefix, ()), self._superseded if is_published else ())
+                    if entry.prefix == prefix and entry.first <= number < entry.first + entry.loss.count
+                ),
+                None,
+            )
+        return entry.loss if entry is not None else None
+
+    def is_clear_from(self, prefix: str, number: int) -> bool:
+        """Whether it is sure that no message of the session was lost from this number on."""
+        return number >= self._sessions.get(prefix, (0, 0))[1] and not self.may_have_forgotten(prefix, number)
+
+    def may_have_forgotten(self, prefix: str, number: int) -> bool:
+        """Whether this message may have had an entry that was replaced."""
+        return number < self._missing.get(prefix, 0)
+
+    def _forget(self) -> None:
+        entry = self._entries.popleft()
+        entries, end = self._sessions.pop(entry.prefix)
+        if entries > 1:
+            self._sessions[entry.prefix] = entries - 1, end
+        for key in entry.ids:
+            if self._by_id.get(key) is entry:
+                del self._by_id[key]
+        if entry.loss.count > 1:
+            ranges = self._ranges[entry.prefix]
+            ranges.popleft()  # the ranges are in the order of the entries
+            if not ranges:
+                del self._ranges[entry.prefix]
+        missing = max(self._missing.pop(entry.prefix, 0), entry.first + entry.loss.count)
+        self._missing[entry.prefix] = missing
+        if len(self._missing) > MAX_SESSIONS:
+            del self._missing[next(iter(self._missing))]
+
+
+def shortened(detail: str) -> str:
+    return detail if len(detail) <= MAX_DETAIL else detail[: MAX_DETAIL - 3] + "..."

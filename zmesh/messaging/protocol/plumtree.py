@@ -1,0 +1,1038 @@
+"""Broadcast trees, for a mesh too large for every node to subscribe to all others (docs/design/08-broadcast-trees.md).
+
+The algorithm is Plumtree: J. Leitao, J. Pereira, L. Rodrigues, Epidemic Broadcast Trees, SRDS 2007. There are two
+changes: each origin has its own tree, and its messages are numbered, so that one position describes which of them a
+node has.
+
+``Plumtree`` is the protocol. ``Overlay`` chooses the neighbours, on the rings of the membership.
+"""
+
+from __future__ import annotations
+
+import enum
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Annotated, Any, Final
+
+from msgspec import Meta, Struct, field
+
+from zmesh.base.records import Name
+from zmesh.registry.protocol import view
+
+__all__ = [
+    "BroadcastFrame",
+    "DeliverBroadcast",
+    "Gone",
+    "Gossip",
+    "Graft",
+    "LostBroadcasts",
+    "NeighbourChanges",
+    "OriginPosition",
+    "Overlay",
+    "Plumtree",
+    "Positions",
+    "PositionsKind",
+    "Prune",
+    "Rings",
+    "SendTo",
+    "TreeEffect",
+    "TreeMessage",
+    "TreeSettings",
+]
+
+
+MAX_POSITIONS: Final = 20_001  # in one message: one for each origin that a node may know, and its own
+MAX_SENT_HOPS: Final = 1000
+
+_Number = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+_Place = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
+
+
+# Messages. All but ``Gossip`` are sent as MessagePack arrays of their tag and fields (docs/spec/08-broadcast-trees.md).
+
+
+class BroadcastFrame(Struct, frozen=True):
+    """``count`` messages that one incarnation of an origin has published together, numbered from ``first``."""
+
+    origin: str
+    incarnation: int
+    first: int
+    count: int
+    size: int  # bytes
+    data: Any  # as published; nodes forward it unchanged
+
+    @property
+    def end(self) -> int:
+        return self.first + self.count
+
+
+class Gossip(Struct, frozen=True):
+    """A frame pushed down the tree of its origin. ``hops`` counts the links it has taken, including this one."""
+
+    frame: BroadcastFrame
+    hops: int
+
+
+class OriginPosition(Struct, array_like=True, frozen=True):
+    """The sender has all messages of an origin below ``position``, received over ``hops`` links."""
+
+    origin: Name
+    incarnation: _Number
+    position: _Place
+    hops: Annotated[int, Meta(ge=0, le=MAX_SENT_HOPS)]
+
+
+class PositionsKind(enum.Enum):
+    """Why positions are sent."""
+
+    HELLO = 0  # a new neighbour reports its positions, and asks for what it lacks
+    ANSWER = 1  # to a HELLO: the positions that its sender lacks
+    NEWS = 2  # new positions of frames that are not pushed to the receiver
+    STRANGER = 3  # a HELLO from a node that has just started, and has no positions yet
+
+
+class Positions(Struct, array_like=True, frozen=True, tag=1):
+    """The sender's positions."""
+
+    kind: PositionsKind
+    entries: Annotated[tuple[OriginPosition, ...], Meta(max_length=MAX_POSITIONS)]
+
+
+class Graft(Struct, array_like=True, frozen=True, tag=2):
+    """Ask a neighbour to push this origin's frames from ``position`` on."""
+
+    origin: Name
+    incarnation: _Number
+    position: _Place
+
+
+class Prune(Struct, array_like=True, frozen=True, tag=3):
+    """Ask a neighbour to announce this origin's frames instead of pushing them: another neighbour pushes them."""
+
+    origin: Name
+    incarnation: _Number
+
+
+class Gone(Struct, array_like=True, frozen=True, tag=4):
+    """Answer a late Graft: the sender holds no frames below ``position`` any more."""
+
+    origin: Name
+    incarnation: _Number
+    position: _Place
+
+
+TreeMessage = Gossip | Positions | Graft | Prune | Gone
+
+
+class SendTo(Struct, frozen=True):
+    """Send a message to a neighbour."""
+
+    neighbour: str
+    message: TreeMessage
+
+
+class DeliverBroadcast(Struct, frozen=True):
+    """Deliver this frame to the local agents: it is the next one of its origin."""
+
+    frame: BroadcastFrame
+
+
+class LostBroadcasts(Struct, frozen=True):
+    """``count`` messages of an origin, from ``first`` on, will never be delivered here: no neighbour holds them."""
+
+    origin: str
+    incarnation: int
+    first: int
+    count: int
+
+
+TreeEffect = SendTo | DeliverBroadcast | LostBroadcasts
+
+
+class Neighbours:
+    """The neighbours, and the effects of the current input."""
+
+    __slots__ = ("_effects", "_takes")
+
+    def __init__(self) -> None:
+        self._takes: dict[str, bool] = {}  # by name: False while the neighbour is held back
+        self._effects: list[TreeEffect] = []
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._takes
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return tuple(self._takes)
+
+    def add(self, name: str) -> None:
+        """Add a neighbour, or stop holding it back."""
+        self._takes[name] = True
+
+    def drop(self, name: str) -> bool:
+        """Remove a neighbour. Returns whether it was one."""
+        return self._takes.pop(name, None) is not None
+
+    def takes(self, name: str) -> bool:
+        """Whether this is a neighbour that is not held back."""
+        return self._takes.get(name, False)
+
+    def hold_back(self, name: str) -> bool:
+        """Send nothing more to a neighbour. Returns whether it was open before."""
+        was_open = self.takes(name)
+        if was_open:
+            self._takes[name] = False
+        return was_open
+
+    def send(self, name: str, message: TreeMessage) -> None:
+        if self._takes.get(name):
+            self._effects.append(SendTo(name, message))
+
+    def do(self, effect: TreeEffect) -> None:
+        """Add an effect other than a message."""
+        self._effects.append(effect)
+
+    def take_effects(self) -> list[TreeEffect]:
+        """The effects since the last call, in order."""
+        effects, self._effects = self._effects, []
+        return effects
+
+
+# -- one origin --------------------------------------------------------------------------------------------------------
+
+
+class OriginTree:
+    """The tree of one origin, from this node's view: its parent, its children, and this node's position."""
+
+    __slots__ = (
+        "announce_at",
+        "asked",
+        "children",
+        "expected",
+        "floods",
+        "gone",
+        "heard",
+        "held",
+        "held_bytes",
+        "hops",
+        "incarnation",
+        "missing_at",
+        "origin",
+        "parent",
+        "pruned",
+        "retry_at",
+    )
+
+    def __init__(self, origin: str, incarnation: int, expected: int, children: Iterable[str]) -> None:
+        self.origin = origin
+        self.incarnation = incarnation
+        self.expected = expected  # the next message's number; earlier ones were delivered or counted as lost
+        self.hops = 0  # of the last frame
+        self.parent: str | None = None  # the neighbour that pushes frames to this node
+        # neighbours that this node pushes to ("eager" in the paper)
+        self.children: dict[str, None] = dict.fromkeys(children)
+        self.floods = False  # the next frame goes to all neighbours, which builds the tree
+        self.pruned: dict[str, None] = {}  # were sent a Prune, and may not have received it yet
+        self.heard: dict[str, tuple[int, int]] = {}  # the last reported position and hops, by neighbour
+        self.gone: dict[str, int] = {}  # by neighbour: the number below which it holds no frames
+        self.asked: str | None = None  # the neighbour that was sent the last Graft
+        self.retry_at = 0.0  # until then, ``asked`` has time to answer
+        self.missing_at: float | None = None  # when to request announced messages that have not arrived
+        self.announce_at: float | None = None  # when to tell neighbours that are not children
+        self.held: deque[BroadcastFrame] = deque()
+        self.held_bytes = 0
+
+    def restart(self, incarnation: int) -> None:
+        """Continue as a later incarnation of the same node."""
+        self.incarnation = incarnation
+        self.floods = True
+        self.heard.clear()
+
+    @property
+    def known_end(self) -> int:
+        return max((position for position, _ in self.heard.values()), default=0)
+
+    @property
+    def oldest_held(self) -> int:
+        """All frames from this number on are held."""
+        return self.held[0].first if self.held else self.expected
+
+    @property
+    def position(self) -> OriginPosition:
+        return OriginPosition(self.origin, self.incarnation, self.expected, self.hops)
+
+    def forget(self, neighbour: str) -> None:
+        """Remove a neighbour that is gone, or has started again."""
+        self.children.pop(neighbour, None)
+        self.pruned.pop(neighbour, None)
+        self.heard.pop(neighbour, None)
+        self.gone.pop(neighbour, None)
+        if self.asked == neighbour:
+            self.asked, self.retry_at = None, 0.0
+        if self.parent == neighbour:
+            self.parent = None
+
+    def is_news_to(self, neighbour: str) -> bool:
+        """Whether to announce the position: the neighbour is no child, and has not reported at least the same one."""
+        return neighbour not in self.children and self.heard.get(neighbour, (0, 0))[0] < self.expected
+
+    def candidates(self) -> list[str]:
+        """The neighbours that may hold the missing messages, the nearest to the origin first."""
+        found = [
+            (hops, number, name)
+            for number, (name, (position, hops)) in enumerate(self.heard.items())
+            if position > self.expected and self.gone.get(name, 0) <= self.expected
+        ]
+        return [name for _, _, name in sorted(found)]
+
+
+class Announcer:
+    """Collects new positions for ``delay_s``, so that each neighbour gets them in one message."""
+
+    def __init__(self, neighbours: Neighbours, delay_s: float) -> None:
+        self._neighbours = neighbours
+        self._delay_s = delay_s
+        self._news: dict[OriginTree, None] = {}
+
+    def note(self, now: float, tree: OriginTree) -> None:
+        """Note that a tree has a new position to announce."""
+        if tree.announce_at is None:
+            tree.announce_at = now + self._delay_s
+            self._news[tree] = None
+
+    def handle_timeout(self, now: float) -> None:
+        """Announce new positions to neighbours that are not children and have not reported them themselves."""
+        due = [tree for tree in self._news if tree.announce_at is None or tree.announce_at <= now]
+        for tree in due:
+            del self._news[tree]
+        due = [tree for tree in due if tree.announce_at is not None]  # the other incarnations have ended
+        for tree in due:
+            tree.announce_at = None
+        for neighbour in self._neighbours.names if due else ():
+            self.tell(neighbour, due)
+
+    def next_deadline(self) -> float | None:
+        return min((tree.announce_at for tree in self._news if tree.announce_at is not None), default=None)
+
+    def tell(self, neighbour: str, due: list[OriginTree]) -> None:
+        news = tuple(tree.position for tree in due if tree.is_news_to(neighbour))
+        if news:
+            self._neighbours.send(neighbour, Positions(PositionsKind.NEWS, news))
+
+
+class TreeSettings(Struct, frozen=True):
+    """Times and limits. Each node may choose its own."""
+
+    announce_delay_s: float = 0.1  # how long new positions are collected
+    graft_wait_s: float = 0.2  # how long an announced frame may still arrive through the tree
+    graft_retry_s: float = 0.5  # then another neighbour is asked
+    settle_s: float = 2.0  # if no older node has answered by then, all nodes have just started
+    shortcut_hops: int = 2  # a new parent must be nearer to the origin by this many
+    hold_s: float = 60.0  # how long frames are held for nodes that were cut off
+    origin_hold_bytes: int = 4 * 1024 * 1024
+    origin_hold_frames: int = 512
+    hold_bytes: int = 32 * 1024 * 1024  # of all origins
+    max_origins: int = 20_000  # twice the largest mesh
+
+
+# -- frames held for nodes that were cut off ---------------------------------------------------------------------------
+
+
+class HeldFrames:
+    """The last frames of all origins. Their number, size and age are limited; the oldest are dropped first."""
+
+    __slots__ = ("_order", "_settings", "held_bytes")
+
+    def __init__(self, settings: TreeSettings) -> None:
+        self._settings = settings
+        self._order: deque[tuple[float, OriginTree, int]] = deque()  # (expiry, origin, first number)
+        self.held_bytes = 0
+
+    def add(self, now: float, tree: OriginTree, frame: BroadcastFrame) -> None:
+        """Add a frame, and drop the oldest ones beyond the limits."""
+        settings = self._settings
+        tree.held.append(frame)
+        tree.held_bytes += frame.size
+        self.held_bytes += frame.size
+        self._order.append((now + settings.hold_s, tree, frame.first))
+        while tree.held_bytes > settings.origin_hold_bytes or len(tree.held) > settings.origin_hold_frames:
+            self._drop_oldest(tree)
+        self.trim(now)
+
+    def trim(self, now: float) -> None:
+        """Drop frames that are too old, or beyond the total limit."""
+        order, limit = self._order, self._settings.hold_bytes
+        while order and (self.held_bytes > limit or order[0][0] <= now):
+            _, tree, first = order.popleft()
+            if tree.held and tree.held[0].first == first:
+                self._drop_oldest(tree)
+
+    def clear(self, tree: OriginTree) -> None:
+        """Drop all frames of one origin."""
+        self.held_bytes -= tree.held_bytes
+        tree.held.clear()
+        tree.held_bytes = 0
+
+    def next_deadline(self) -> float | None:
+        return self._order[0][0] if self._order else None
+
+    def _drop_oldest(self, tree: OriginTree) -> None:
+        size = tree.held.popleft().size
+        tree.held_bytes -= size
+        self.held_bytes -= size
+
+
+class TreeRepair:
+    """Builds and repairs the trees by Prune and Graft."""
+
+    def __init__(self, neighbours: Neighbours, hold: HeldFrames, announcer: Announcer, settings: TreeSettings) -> None:
+        self._neighbours = neighbours
+        self._hold = hold
+        self._announcer = announcer
+        self._settings = settings
+        self._waiting: dict[OriginTree, None] = {}  # trees with missing messages
+
+    def prune(self, tree: OriginTree, neighbour: str) -> None:
+        """Tell a neighbour not to push this origin's frames."""
+        if self._neighbours.takes(neighbour):
+            tree.pruned[neighbour] = None
+            tree.children.pop(neighbour, None)
+            self._neighbours.send(neighbour, Prune(tree.origin, tree.incarnation))
+
+    def graft(self, now: float, tree: OriginTree, neighbour: str) -> None:
+        """Ask a neighbour to push this origin's frames, beginning with the first missing one."""
+        tree.asked, tree.retry_at = neighbour, now + self._settings.graft_retry_s
+        tree.pruned.pop(neighbour, None)
+        tree.children.pop(neighbour, None)
+        self._neighbours.send(neighbour, Graft(tree.origin, tree.incarnation, tree.expected))
+        self.wait_until(tree, tree.retry_at)
+
+    def gap(self, now: float, tree: OriginTree, sender: str) -> None:
+        """Request the frames before one that was pushed too early: the sender has them, or will answer Gone."""
+        if tree.asked != sender or now >= tree.retry_at:
+            self.graft(now, tree, sender)
+
+    def progress(self, now: float, tree: OriginTree) -> None:
+        """Update the timer after messages were received or given up."""
+        if tree.known_end > tree.expected:
+            self.wait_until(tree, now + self._settings.graft_wait_s)
+        else:
+            tree.missing_at = None
+            self._waiting.pop(tree, None)
+
+    def announced(self, now: float, tree: OriginTree) -> None:
+        """React to a neighbour with messages that are missing here. If there is a parent, it may still push them."""
+        if tree.parent is None and now >= tree.retry_at:
+            self.ask(now, tree)
+        elif tree.missing_at is None:
+            self.wait_until(tree, now + self._settings.graft_wait_s)
+
+    def shortcut(self, now: float, tree: OriginTree, neighbour: str, hops: int) -> None:
+        """Consider a neighbour with the same position. If it is much nearer to the origin, it becomes the parent."""
+        parent = tree.parent
+        if parent is not None and parent != neighbour and hops + 1 + self._settings.shortcut_hops <= tree.hops:
+            self.prune(tree, parent)
+            self.graft(now, tree, neighbour)
+            tree.parent = neighbour
+            self.progress(now, tree)
+
+    def orphaned(self, now: float, tree: OriginTree) -> None:
+        """Replace a lost parent, by a neighbour no further from the origin: it is not below this node in the tree."""
+        near = [(hops, name) for name, (_, hops) in tree.heard.items() if hops <= tree.hops]
+        if tree.candidates():
+            self.ask(now, tree)
+        elif near:
+            self.graft(now, tree, min(near)[1])
+
+    def ask(self, now: float, tree: OriginTree) -> None:
+        """Request missing messages from the best neighbour. If none holds them any more, count them as lost."""
+        candidates = tree.candidates()
+        if not candidates and tree.known_end > tree.expected:
+            self.give_up(now, tree)
+            candidates = tree.candidates()
+        if not candidates:
+            self.progress(now, tree)
+            return
+        open_ones = [name for name in candidates if self._neighbours.takes(name)]
+        others = [name for name in open_ones if name != tree.asked]
+        self.graft(now, tree, (others or open_ones or candidates)[0])
+
+    def handle_timeout(self, now: float) -> None:
+        """Request announced messages that have not arrived."""
+        for tree in list(self._waiting):
+            if tree.missing_at is None:
+                del self._waiting[tree]  # its incarnation has ended
+            elif tree.missing_at <= now:
+                self.ask(now, tree)
+
+    def next_deadline(self) -> float | None:
+        times = (tree.missing_at for tree in self._waiting)
+        return min((at for at in times if at is not None), default=None)
+
+    def wait_until(self, tree: OriginTree, until: float) -> None:
+        tree.missing_at = until
+        self._waiting[tree] = None
+
+    def give_up(self, now: float, tree: OriginTree) -> None:
+        oldest = min(position for position in tree.gone.values() if position > tree.expected)
+        self._neighbours.do(LostBroadcasts(tree.origin, tree.incarnation, tree.expected, oldest - tree.expected))
+        self._hold.clear(tree)  # held frames must not have a gap
+        tree.expected = oldest
+        self._announcer.note(now, tree)
+
+
+class OriginTrees:
+    """The trees of all origins, including this node. Each origin has one, for its latest incarnation."""
+
+    def __init__(self, own: OriginTree, hold: HeldFrames, limit: int) -> None:
+        self._own = own
+        self._hold = hold
+        self._limit = limit
+        self._by_origin: dict[str, OriginTree] = {own.origin: own}
+        self.dropped_stale = 0  # messages about an earlier incarnation, or about an origin beyond the limit
+
+    def __iter__(self) -> Iterator[OriginTree]:
+        return iter(self._by_origin.values())
+
+    def of(self, origin: str) -> OriginTree | None:
+        """The tree of an origin's latest incarnation."""
+        return self._by_origin.get(origin)
+
+    def known(self, origin: str, incarnation: int) -> OriginTree | None:
+        """The tree of this incarnation, or None if the origin's tree belongs to another one."""
+        tree = self._by_origin.get(origin)
+        return tree if tree is not None and tree.incarnation == incarnation else None
+
+    def is_news(self, origin: str, incarnation: int) -> bool:
+        """Whether this incarnation is newer than the known one."""
+        tree = self._by_origin.get(origin)
+        return tree is None or (tree.incarnation < incarnation and tree is not self._own)
+
+    def begin(self, origin: str, incarnation: int, position: int, children: Iterable[str]) -> OriginTree | None:
+        """Replace an origin's known incarnation by a new one. Returns None if there are too many origins."""
+        before = self._by_origin.get(origin)
+        if before is not None:
+            self.end(before)
+        elif len(self._by_origin) >= self._limit:
+            self.dropped_stale += 1
+            return None
+        tree = self._by_origin[origin] = OriginTree(origin, incarnation, position, children)
+        return tree
+
+    def end(self, tree: OriginTree) -> None:
+        self._hold.clear(tree)
+        tree.missing_at = tree.announce_at = None
+        del self._by_origin[tree.origin]
+
+    def adopt(self, origin: str, incarnation: int, position: int) -> None:
+        """Note that messages below ``position`` were received by PUB/SUB."""
+        tree = self.known(origin, incarnation)
+        if self.is_news(origin, incarnation):
+            tree = self.begin(origin, incarnation, position, ())
+            if tree is not None:
+                tree.floods = True
+        elif tree is not None and position > tree.expected:
+            self._hold.clear(tree)  # held frames must not have a gap
+            tree.expected = position
+
+    def positions(self) -> tuple[OriginPosition, ...]:
+        """All positions beyond the first message."""
+        return tuple(tree.position for tree in self if tree.expected > 1)
+
+    def remove_neighbour(self, neighbour: str) -> list[OriginTree]:
+        """Remove a neighbour from all trees. Returns the trees in which it was the parent."""
+        orphans = [tree for tree in self if tree.parent == neighbour]
+        for tree in self:
+            tree.forget(neighbour)
+        return orphans
+
+
+# -- the protocol ------------------------------------------------------------------------------------------------------
+
+MAX_HOPS = 255  # larger numbers are reduced to this
+NOTHING = (0, 0)
+
+
+class Plumtree:
+    """The protocol of one node. Each input returns effects, to be carried out in order.
+
+    Frames are pushed to the children in the origin's tree, announced to the other neighbours, and requested where they
+    are missing. The first frame of an origin goes to all neighbours. A node answers a second copy with ``Prune``, so
+    that a tree remains.
+
+    ``SendTo`` needs links that keep order and lose nothing while both nodes live. If a link begins anew, ``add`` its
+    neighbour again. Messages of nodes that are not neighbours are ignored.
+    """
+
+    announcer_class = Announcer
+    hold_class = HeldFrames
+    repair_class = TreeRepair
+
+    def __init__(self, node_id: str, incarnation: int, settings: TreeSettings | None = None) -> None:
+        self.node_id = node_id
+        self.settings = settings or TreeSettings()
+        self.own = OriginTree(node_id, incarnation, 1, ())
+        self.own.floods = True
+        self.dropped_duplicates = 0
+        self.is_new = True  # no older node has sent its positions yet
+        self.neighbours = Neighbours()
+        self._hold = self.hold_class(self.settings)
+        self.trees = OriginTrees(self.own, self._hold, self.settings.max_origins)
+        self._announcer = self.announcer_class(self.neighbours, self.settings.announce_delay_s)
+        self._repair = self.repair_class(self.neighbours, self._hold, self._announcer, self.settings)
+        self._settled_at: float | None = None  # after this time the node no longer counts as new
+
+    @property
+    def held_bytes(self) -> int:
+        return self._hold.held_bytes
+
+    def position_of(self, origin: str, incarnation: int) -> int:
+        """The number of the next message expected of that incarnation; 0 if the incarnation is unknown."""
+        tree = self.trees.known(origin, incarnation)
+        return tree.expected if tree is not None else 0
+
+    # -- neighbours ----------------------------------------------------------------------------------------------------
+
+    def add(self, now: float, neighbour: str, *, is_greeting: bool = True) -> list[TreeEffect]:
+        """Add a neighbour with a new link. With ``is_greeting`` it is sent a HELLO."""
+        self._drop(now, neighbour)
+        self.neighbours.add(neighbour)
+        kind = PositionsKind.STRANGER if self.is_new else PositionsKind.HELLO
+        if is_greeting:
+            self.neighbours.send(neighbour, Positions(kind, self.trees.positions()))
+        return self.neighbours.take_effects()
+
+    def remove(self, now: float, neighbour: str) -> list[TreeEffect]:
+        self._drop(now, neighbour)
+        return self.neighbours.take_effects()
+
+    def hold_back(self, neighbour: str) -> None:
+        """Send nothing more to a neighbour that does not read its messages."""
+        if self.neighbours.hold_back(neighbour):
+            for tree in self.trees:
+                tree.children.pop(neighbour, None)
+                tree.pruned.pop(neighbour, None)
+                tree.heard.pop(neighbour, None)
+
+    def go_on(self, neighbour: str) -> list[TreeEffect]:
+        """Continue with a neighbour that has room again. It gets all positions, and requests what it lacks."""
+        if neighbour in self.neighbours and not self.neighbours.takes(neighbour):
+            self.neighbours.add(neighbour)
+            self.neighbours.send(neighbour, Positions(PositionsKind.NEWS, self.trees.positions()))
+        return self.neighbours.take_effects()
+
+    def _drop(self, now: float, neighbour: str) -> None:
+        if self.neighbours.drop(neighbour):
+            for tree in self.trees.remove_neighbour(neighbour):
+                self._repair.orphaned(now, tree)
+
+    # -- origins -------------------------------------------------------------------------------------------------------
+
+    def forget(self, origin: str) -> list[TreeEffect]:
+        """Forget an origin that is gone for good."""
+        tree = self.trees.of(origin)
+        if tree is not None and tree is not self.own:
+            self._end(tree)
+        return self.neighbours.take_effects()
+
+    def adopt(self, origin: str, incarnation: int, position: int) -> None:
+        """Note that messages below ``position`` were received by PUB/SUB, so this node is not new."""
+        self.is_new = False
+        self.trees.adopt(origin, incarnation, position)
+
+    def settle(self) -> None:
+        """Note that this node is not new: it skips no messages of the origins that it learns of."""
+        self.is_new = False
+
+    def _stream_of(self, origin: str, incarnation: int, sender: str) -> OriginTree | None:
+        """The tree for a message of ``sender``; None for an earlier incarnation, or an origin beyond the limit."""
+        if self.trees.is_news(origin, incarnation):
+            before = self.trees.of(origin)
+            if before is not None:
+                self._end(before)
+            others = (name for name in self.neighbours.names if name != sender)
+            return self.trees.begin(origin, incarnation, 1, others)
+        tree = self.trees.known(origin, incarnation)
+        if tree is None:
+            self.trees.dropped_stale += 1
+        return tree
+
+    def _end(self, tree: OriginTree) -> None:
+        """End an incarnation: its missing messages are lost."""
+        missing = tree.known_end - tree.expected
+        if missing > 0:
+            self.neighbours.do(LostBroadcasts(tree.origin, tree.incarnation, tree.expected, missing))
+        self.trees.end(tree)
+
+    def renumber(self, incarnation: int) -> None:
+        """Give this node a new incarnation. Other nodes see another origin, but the numbers continue."""
+        expected = self.own.expected
+        self._hold.clear(self.own)
+        self.own.restart(incarnation)
+        self.own.expected = expected
+
+    # -- frames --------------------------------------------------------------------------------------------------------
+
+    def publish(self, now: float, count: int, size: int, data: Any) -> list[TreeEffect]:
+        """Publish ``count`` messages. The driver delivers them to the local agents."""
+        own = self.own
+        self._accept(now, own, BroadcastFrame(self.node_id, own.incarnation, own.expected, count, size, data), 0, None)
+        return self.neighbours.take_effects()
+
+    def receive(self, now: float, sender: str, message: TreeMessage) -> list[TreeEffect]:
+        """Process a message from a neighbour. Messages from other nodes are ignored."""
+        if sender in self.neighbours:
+            if self._settled_at is None:
+                self._settled_at = now + self.settings.settle_s
+            _RECEIVERS[type(message)](self, now, sender, message)
+        return self.neighbours.take_effects()
+
+    def _receive_gossip(self, now: float, sender: str, gossip: Gossip) -> None:
+        frame, hops = gossip.frame, min(gossip.hops, MAX_HOPS)
+        tree = self._stream_of(frame.origin, frame.incarnation, sender)
+        if tree is None or tree is self.own:
+            return
+        if frame.end > tree.heard.get(sender, NOTHING)[0]:
+            tree.heard[sender] = (frame.end, hops - 1)
+        if frame.first < tree.expected:
+            self.dropped_duplicates += 1
+            if sender != tree.parent and sender not in tree.pruned:
+                self._repair.prune(tree, sender)
+        elif frame.first > tree.expected:
+            self._repair.gap(now, tree, sender)
+        else:
+            self.neighbours.do(DeliverBroadcast(frame))
+            if sender not in tree.pruned:
+                tree.parent = sender
+                tree.children.pop(sender, None)
+            self._accept(now, tree, frame, hops, sender)
+
+    def _accept(self, now: float, tree: OriginTree, frame: BroadcastFrame, hops: int, sender: str | None) -> None:
+        """Accept the next frame of an origin: hold it, push it to the children, and announce it to other neighbours."""
+        tree.expected, tree.hops = frame.end, hops
+        if tree.floods and self.neighbours.names:
+            tree.floods = False
+            tree.children.update((name, None) for name in self.neighbours.names if name != sender)
+        self._hold.add(now, tree, frame)
+        gossip = Gossip(frame, hops + 1)
+        for child in tree.children:
+            if child != sender and tree.heard.get(child, NOTHING)[0] < frame.end:
+                self.neighbours.send(child, gossip)
+        self._announcer.note(now, tree)
+        self._repair.progress(now, tree)
+
+    # -- the tree ------------------------------------------------------------------------------------------------------
+
+    def _receive_prune(self, _now: float, sender: str, prune: Prune) -> None:
+        tree = self.trees.known(prune.origin, prune.incarnation)
+        if tree is not None:
+            tree.children.pop(sender, None)
+
+    def _receive_graft(self, _now: float, sender: str, graft: Graft) -> None:
+        tree = self.trees.known(graft.origin, graft.incarnation)
+        if tree is None or not self.neighbours.takes(sender):
+            return
+        if tree.parent == sender:
+            tree.parent = None
+        tree.heard[sender] = (graft.position, MAX_HOPS)
+        if graft.position < tree.oldest_held:
+            tree.children.pop(sender, None)
+            self.neighbours.send(sender, Gone(tree.origin, tree.incarnation, tree.oldest_held))
+            return
+        tree.children[sender] = None
+        for frame in tree.held:
+            if frame.first >= graft.position:
+                self.neighbours.send(sender, Gossip(frame, tree.hops + 1))
+
+    def _receive_gone(self, now: float, sender: str, gone: Gone) -> None:
+        tree = self.trees.known(gone.origin, gone.incarnation)
+        if tree is not None and gone.position > tree.expected and tree is not self.own:
+            tree.gone[sender] = gone.position
+            position, hops = tree.heard.get(sender, NOTHING)
+            tree.heard[sender] = (max(gone.position, position), hops)
+            self._repair.ask(now, tree)
+
+    # -- positions -----------------------------------------------------------------------------------------------------
+
+    def _receive_positions(self, now: float, sender: str, positions: Positions) -> None:
+        kind = positions.kind
+        is_hello = kind in (PositionsKind.HELLO, PositionsKind.STRANGER)
+        orphans = self.trees.remove_neighbour(sender) if is_hello else []  # the sender has forgotten this node
+        is_settled = kind in (PositionsKind.HELLO, PositionsKind.ANSWER)
+        for entry in positions.entries:
+            if is_settled and self.is_new:
+                self._begin_there(now, entry)
+            self._take_position(now, sender, entry)
+        for tree in orphans:
+            self._repair.orphaned(now, tree)
+        if is_hello:
+            told = {(entry.origin, entry.incarnation): entry.position for entry in positions.entries}
+            lacks = (p for p in self.trees.positions() if told.get((p.origin, p.incarnation), 0) < p.position)
+            self.neighbours.send(
+                sender, Positions(PositionsKind.NEWS if self.is_new else PositionsKind.ANSWER, tuple(lacks))
+            )
+        if is_settled:
+            self.is_new = False
+
+    def _begin_there(self, now: float, entry: OriginPosition) -> None:
+        """Begin at the position of an older node, because this node is new."""
+        if self.trees.is_news(entry.origin, entry.incarnation):
+            begun = self.trees.begin(entry.origin, entry.incarnation, entry.position, ())
+            if begun is not None:
+                self._announcer.note(now, begun)
+
+    def _take_position(self, now: float, sender: str, entry: OriginPosition) -> None:
+        origin, incarnation, hops = entry.origin, entry.incarnation, min(entry.hops, MAX_HOPS)
+        tree = self._stream_of(origin, incarnation, sender)
+        if tree is None:
+            return
+        tree.heard[sender] = (entry.position, hops)
+        if tree is self.own:
+            return
+        if entry.position > tree.expected:
+            self._repair.announced(now, tree)
+        elif entry.position == tree.expected:
+            self._repair.shortcut(now, tree, sender, hops)
+
+    # -- time ----------------------------------------------------------------------------------------------------------
+
+    def handle_timeout(self, now: float) -> list[TreeEffect]:
+        """Announce positions, request missing messages, and drop old frames."""
+        if self._settled_at is not None and now >= self._settled_at:
+            self.is_new = False
+        self._announcer.handle_timeout(now)
+        self._repair.handle_timeout(now)
+        self._hold.trim(now)
+        return self.neighbours.take_effects()
+
+    def next_deadline(self) -> float | None:
+        parts = (self._announcer, self._repair, self._hold)
+        times = [part.next_deadline() for part in parts]
+        times.append(self._settled_at if self.is_new else None)
+        return min((at for at in times if at is not None), default=None)
+
+
+_RECEIVERS: Mapping[type[TreeMessage], Callable[[Plumtree, float, str, Any], None]] = {
+    Gossip: Plumtree._receive_gossip,
+    Positions: Plumtree._receive_positions,
+    Graft: Plumtree._receive_graft,
+    Prune: Plumtree._receive_prune,
+    Gone: Plumtree._receive_gone,
+}
+
+
+# -- neighbours --------------------------------------------------------------------------------------------------------
+
+
+class Rings:
+    """The members on each ring of the membership, in an order that every node derives from their names."""
+
+    def __init__(self, names: Iterable[str] = ()) -> None:
+        self._rings: list[list[tuple[int, str]]] = [[] for _ in range(view.RINGS)]
+        self._names: dict[str, None] = {}
+        self._unplaced: dict[str, None] = {}  # until the next walk, which a mesh without broadcasts never makes
+        for name in names:
+            self.add(name)
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._names
+
+    def __len__(self) -> int:
+        return len(self._names)
+
+    def add(self, name: str) -> None:
+        if name not in self._names:
+            self._names[name] = self._unplaced[name] = None
+
+    def discard(self, name: str) -> None:
+        if name in self._unplaced:
+            del self._names[name], self._unplaced[name]
+        elif name in self._names:
+            del self._names[name]
+            for ring, place in zip(self._rings, view.places(name), strict=True):
+                del ring[bisect_left(ring, (place, name))]
+
+    def walks(self, name: str, steps: int) -> Iterator[Iterator[str]]:
+        """The other members in both directions from a name's place on each ring, at most ``steps`` each."""
+        for number, ring in enumerate(self._rings) if self._unplaced else ():
+            ring.extend((view.places(other)[number], other) for other in self._unplaced)
+            ring.sort()
+        self._unplaced.clear()
+        for ring, place in zip(self._rings, view.places(name), strict=True):
+            at = bisect_left(ring, (place, name))
+            is_there = at < len(ring) and ring[at][1] == name
+            others = len(ring) - is_there
+            for start, direction in ((at + is_there, 1), (at - 1, -1)):
+                yield (ring[(start + direction * i) % len(ring)][1] for i in range(min(steps, others)))
+
+
+TRY_S: Final = 0.5  # at least, without an answer; then the next member is tried as well
+LONGEST_TRY_S: Final = 10.0  # however slow the answers of others were
+TRY_ANSWERS: Final = 3.0  # a member gets so many times as long as the last one has needed
+TRY_DECAY: Final = 0.75  # each quick answer shortens the wait to this share
+RETRY_S: Final = 5.0  # after a greeting with the shortest wait, a member that did not answer is tried again
+MAX_STEPS: Final = 128  # on one ring: with nine of ten members dead, one node in a million finds no neighbour
+
+
+class _Candidate(Struct):
+    """A member that this node has greeted, or that has greeted this node."""
+
+    at: float  # when it was greeted
+    try_s: float = 0.0  # how long it has to answer
+    is_neighbour: bool = True
+    answers: bool = False
+    we_want: bool = False  # this node has greeted it, and has not sent a Leave since
+    wants_us: bool = False
+
+    @property
+    def retry_at(self) -> float:
+        return self.at + self.try_s + RETRY_S - TRY_S
+
+
+class NeighbourChanges(Struct, frozen=True):
+    """Changes to make, in order: send ``leave`` a Leave, remove the neighbours in ``drop``, add and greet ``greet``."""
+
+    leave: list[str] = field(default_factory=list)
+    drop: list[str] = field(default_factory=list)
+    greet: list[str] = field(default_factory=list)
+
+
+class Overlay:
+    """Chooses the neighbours of one node: in both directions of each ring, the nearest member that answers.
+
+    The membership needs seconds to remove a dead member, and longer if most members are dead. So a node that gets no
+    answer tries the next member on the ring: the living nodes find each other without any agreement. Two nodes are
+    neighbours as long as one of them wants the other.
+
+    Each try costs a connection. Where answers are slow because machines are busy, more tries would slow them further.
+    So the wait, ``try_s``, follows the time that other members have needed.
+    """
+
+    def __init__(
+        self,
+        node_id: str,
+        rings: Rings,
+        may_be: Callable[[str], bool] = lambda name: True,
+        *,
+        first_try_s: float = TRY_S,
+        least_try_s: float = TRY_S,
+    ) -> None:
+        """``may_be`` tells whether a member can be a neighbour at all. ``first_try_s`` applies until one answers."""
+        self.try_s = first_try_s
+        self._least_try_s, self._longest_try_s = least_try_s, max(LONGEST_TRY_S, first_try_s)
+        self.node_id = node_id
+        self._rings = rings
+        self._may_be = may_be
+        self._tried: dict[str, _Candidate] = {}
+        self._due: float | None = None
+
+    # -- events from other nodes ---------------------------------------------------------------------------------------
+
+    def heard(self, now: float, name: str) -> bool:
+        """Note a message from a member. Returns whether it had been given up, and must be added and greeted again."""
+        tried = self._tried.get(name)
+        if tried is None or tried.answers:
+            return False
+        self._answered(now, tried)
+        if tried.is_neighbour:
+            return False
+        tried.is_neighbour = tried.we_want = True
+        return True
+
+    def greeted(self, now: float, name: str) -> bool:
+        """Process a HELLO. Returns whether its sender must be added as a neighbour."""
+        tried = self._tried.get(name)
+        if tried is None:
+            tried = self._tried[name] = _Candidate(now, is_neighbour=False)
+        was_neighbour, tried.is_neighbour = tried.is_neighbour, True
+        tried.wants_us = True
+        self._answered(now, tried)
+        return not was_neighbour
+
+    def _answered(self, now: float, tried: _Candidate) -> None:
+        if tried.try_s and not tried.answers:
+            needed_s = min(TRY_ANSWERS * (now - tried.at), self._longest_try_s)
+            self.try_s = max(needed_s, TRY_DECAY * self.try_s, self._least_try_s)
+        tried.answers = True
+        self._due = now
+
+    def left(self, now: float, name: str) -> bool:
+        """Process a Leave. Returns whether its sender is no longer a neighbour."""
+        tried = self._tried.get(name)
+        if tried is None or not tried.is_neighbour:
+            return False
+        tried.wants_us = False
+        if tried.we_want:
+            return False
+        del self._tried[name]
+        self._due = now
+        return True
+
+    def down(self, now: float, name: str) -> bool:
+        """Note a lost connection. Returns whether the member was a neighbour. It is tried again later."""
+        tried = self._tried.get(name)
+        if tried is None or not tried.is_neighbour:
+            return False
+        self._tried[name] = _Candidate(now, is_neighbour=False)
+        self._due = now
+        return True
+
+    def changed(self, now: float) -> None:
+        self._due = now
+
+    # -- choosing neighbours -------------------------------------------------------------------------------------------
+
+    def review(self, now: float) -> NeighbourChanges:
+        """Walk the rings, and return the necessary changes."""
+        changes = NeighbourChanges()
+        self._due = None
+        wanted: dict[str, None] = {}
+        for walk in self._rings.walks(self.node_id, MAX_STEPS):
+            self._walk(now, walk, wanted, changes)
+        for name, tried in list(self._tried.items()):
+            self._judge(now, name, tried, name in wanted, changes)
+        return changes
+
+    def next_deadline(self) -> float | None:
+        return self._due
+
+    def _walk(self, now: float, walk: Iterable[str], wanted: dict[str, None], changes: NeighbourChanges) -> None:
+        """Walk up to the first member that answers, trying one member at a time."""
+        is_trying = False
+        for name in walk:
+            tried = self._tried.get(name)
+            if tried is not None and tried.answers:
+                wanted[name] = None
+                return
+            if tried is not None and now < tried.at + tried.try_s:
+                wanted[name] = None
+                is_trying = True
+                self.wait_until(tried.at + tried.try_s)
+            elif tried is not None and now < tried.retry_at:
+                self.wait_until(tried.retry_at)
+            elif not is_trying and self._may_be(name):
+                self._tried[name] = _Candidate(now, self.try_s, we_want=True)
+                changes.greet.append(name)
+                wanted[name] = None
+                is_trying = True
+                self.wait_until(now + self.try_s)
+
+    def _judge(self, now: float, name: str, tried: _Candidate, is_wanted: bool, changes: NeighbourChanges) -> None:
+        if name not in self._rings:
+            del self._tried[name]
+            if tried.is_neighbour:
+                changes.drop.append(name)
+        elif tried.is_neighbour and not tried.answers and now >= tried.at + tried.try_s:
+            tried.is_neighbour = tried.we_want = False
+            changes.leave.append(name)  # it may have received the HELLO although it did not answer
+            changes.drop.append(name)
+        elif tried.answers and tried.we_want and not is_wanted:
+            tried.we_want = False
+            changes.leave.append(name)
+            if not tried.wants_us:
+                del self._tried[name]
+                changes.drop.append(name)
+
+    def wait_until(self, until: float) -> None:
+        self._due = until if self._due is None else min(self._due, until)

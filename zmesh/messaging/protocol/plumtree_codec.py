@@ -1,0 +1,91 @@
+"""Was in control."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta, Struct
+
+from zmesh.base.decoders import LateDecoder
+from zmesh.base.limits import MAX_NUMBER
+from zmesh.base.records import (
+    Name,
+)
+from zmesh.errors import ProtocolViolation
+from zmesh.messaging.protocol.frames import TopicFrame, decode_topic_frame
+from zmesh.messaging.protocol.plumtree import (
+    MAX_SENT_HOPS,
+    BroadcastFrame,
+    Gone,
+    Gossip,
+    Graft,
+    Positions,
+    Prune,
+    TreeMessage,
+)
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+# -- broadcast trees: the payloads of TREE records (docs/spec/08-broadcast-trees.md) -----------------------------------
+
+SIGNATURE_BYTES: Final = 64
+TREE_TOPIC: Final = b"*\0"  # the topic of all messages in broadcast trees
+
+
+class LeaveTree(Struct, array_like=True, frozen=True, tag=5):
+    """The sender no longer needs the receiver as a neighbour."""
+
+
+class SignedFrame(Struct):
+    """A published part (topic and topic frame), its origin's signature over it, and the decoded topic frame.
+
+    At its origin it may still be unsigned, and ``topic_frame`` is None.
+    """
+
+    published: bytes
+    signature: bytes
+    topic_frame: TopicFrame | None
+
+
+class _Gossip(Struct, array_like=True, frozen=True, tag=0):
+    hops: Annotated[int, Meta(ge=0, le=MAX_SENT_HOPS)]
+    origin: Name
+    signature: Annotated[bytes, Meta(min_length=SIGNATURE_BYTES, max_length=SIGNATURE_BYTES)]
+    published: bytes
+
+
+_tree_decoder = LateDecoder(_Gossip | Positions | Graft | Prune | Gone | LeaveTree)
+
+
+def encode_tree(message: TreeMessage | LeaveTree) -> bytes:
+    """Encode a message as a payload. The data of a ``BroadcastFrame`` must be a ``SignedFrame``."""
+    if isinstance(message, Gossip):
+        frame = message.frame
+        return _encode(
+            _Gossip(min(message.hops, MAX_SENT_HOPS), frame.origin, frame.data.signature, frame.data.published)
+        )
+    return _encode(message)
+
+
+def decode_tree(data: bytes) -> TreeMessage | LeaveTree:
+    """Decode the message in a payload, without checking a frame's signature. Raises ``ProtocolViolation``."""
+    try:
+        message = _tree_decoder.decode(data)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ProtocolViolation("malformed_tree", str(error)) from None
+    return _gossip_of(message) if isinstance(message, _Gossip) else message
+
+
+def _gossip_of(message: _Gossip) -> Gossip:
+    published = message.published
+    if not published.startswith(TREE_TOPIC):
+        raise ProtocolViolation("malformed_tree", "a frame of another topic than the broadcast's")
+    topic_frame = decode_topic_frame(memoryview(published)[len(TREE_TOPIC) :])
+    count = sum(len(run.payloads) for run in topic_frame.runs)
+    if topic_frame.first + count > MAX_NUMBER:
+        raise ProtocolViolation("malformed_tree", "numbers beyond the last")
+    data = SignedFrame(published, message.signature, topic_frame)
+    frame = BroadcastFrame(message.origin, topic_frame.incarnation, topic_frame.first, count, len(published), data)
+    return Gossip(frame, message.hops)

@@ -1,0 +1,326 @@
+"""Delivery between two nodes: every record arrives once and in order, and is acknowledged (docs/spec/03-data-plane.md).
+
+``SendSession`` numbers frames and holds them until they are acknowledged. ``ReceiveSession`` says which frames to
+deliver, and ``Reassembly`` joins the chunks of large messages.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections import deque
+from io import BytesIO
+from typing import Final
+
+from msgspec import Struct
+
+from zmesh.base.backoff import Backoff
+from zmesh.errors import ProtocolViolation, check
+
+
+class Reassembly:
+    """Joins the chunks of one large message at a time. Chunks come in order, and those of two messages never mix.
+
+    A sender may give a message up between two chunks, because its user stopped waiting for credit. The next message
+    then begins with its first chunk.
+    """
+
+    __slots__ = ("_buffer", "_max_message_bytes", "_total", "abandoned")
+
+    def __init__(self, max_message_bytes: int) -> None:
+        self._max_message_bytes = max_message_bytes
+        self._buffer = BytesIO()
+        self._total = 0  # of the unfinished message
+        self.abandoned = 0  # messages whose sender gave them up before their last chunk
+
+    @property
+    def held_bytes(self) -> int:
+        """Bytes of the unfinished message held now."""
+        return self._buffer.tell()
+
+    def check_total(self, total: int) -> None:
+        """Raise ``ProtocolViolation`` for a message above the size limit."""
+        if total > self._max_message_bytes:
+            self._buffer = BytesIO()
+            raise ProtocolViolation("oversize_message", f"{total} bytes announced, {self._max_message_bytes} allowed")
+
+    def receive(self, total: int, offset: int, chunk: bytes | memoryview) -> bytes | memoryview | None:
+        """Add one chunk. Returns the payload after its last chunk, else None; a message of one chunk is not copied.
+
+        Raises ``ProtocolViolation``.
+        """
+        self.check_total(total)
+        if offset == 0 and len(chunk) == total:
+            return chunk  # in one piece: it may arrive between the chunks of another message
+        if offset == 0:
+            self.abandoned += bool(self._buffer.tell())
+            self._buffer, self._total = BytesIO(), total
+        buffer = self._buffer
+        if total != self._total or offset != buffer.tell() or offset + len(chunk) > total or not len(chunk):
+            self._buffer = BytesIO()
+            raise ProtocolViolation("chunk_out_of_order", f"chunk at {offset}+{len(chunk)} of {total}")
+        buffer.write(chunk)  # grown as chunks come, so that an announced size alone costs no memory
+        if buffer.tell() < total:
+            return None
+        self._buffer = BytesIO()
+        return buffer.getvalue()  # without a copy, which bytes of a bytearray would need
+
+
+ACK_DELAY_S: Final = 0.001  # long enough for a reply to carry the ack, short against any probe
+ACK_SHARE: Final = 8  # once an eighth of the window can be granted again, the ack is sent at once
+
+
+class Verdict(enum.Enum):
+    """What to do with a frame's records."""
+
+    DELIVER = "deliver"
+    DUPLICATE = "duplicate"
+    GAP = "gap"
+
+
+DELIVER: Final = Verdict.DELIVER  # an attribute of an enumeration costs 100 ns in CPython 3.11, a global none
+
+
+class ReceiveSession:
+    """The receiving half of a session: which frames to deliver, when to acknowledge, and how much credit to grant.
+
+    Credit is granted for messages that handlers have taken, not for those that have arrived. So a handler that stops
+    makes its senders wait, and a peer can make this node hold one window at most.
+    """
+
+    __slots__ = (
+        "_ack_bytes",
+        "_rewind",
+        "_rewound_at",
+        "_unreported_bytes",
+        "ack_at",
+        "consumed_bytes",
+        "expected",
+        "received_bytes",
+        "window",
+    )
+
+    def __init__(self, window_bytes: int) -> None:
+        self.window = window_bytes
+        self._ack_bytes = window_bytes // ACK_SHARE
+        self.expected = 1  # the number the next new record must have; also the cumulative ack
+        self.received_bytes = 0
+        self.consumed_bytes = 0
+        self._unreported_bytes = 0
+        self._rewind = False
+        self._rewound_at = 0  # the expected number for which a rewind was last asked
+        self.ack_at: float | None = None  # when an ack must leave at the latest; None if none is due
+
+    @property
+    def limit(self) -> int:
+        """The absolute offset up to which the peer may send."""
+        return self.consumed_bytes + self.window
+
+    def receive(self, now: float, first: int, count: int, size: int) -> Verdict:
+        """Decide what to do with a frame. Raises ``ProtocolViolation`` if it overlaps records already received."""
+        if first == self.expected:
+            self.expected = first + count
+            self.received_bytes += size
+            if self.ack_at is None:
+                self.ack_at = now + ACK_DELAY_S
+            return DELIVER
+        if first > self.expected:
+            self._ask_rewind(now)
+            return Verdict.GAP
+        if first + count > self.expected:
+            raise ProtocolViolation("overlapping_frame", f"records {first}+{count}, expected {self.expected}")
+        self.ack_at = now
+        return Verdict.DUPLICATE
+
+    def probed(self, now: float, sent_below: int) -> None:
+        """Answer a probe at once: the peer asks which records below ``sent_below`` have arrived.
+
+        A connection keeps the order of frames, so a record that is missing now is lost.
+        """
+        self.ack_at = now
+        self._rewind = sent_below > self.expected
+
+    def ack_wanted(self, now: float) -> None:
+        """Acknowledge the last frame at once, because its sender waits for that."""
+        self.ack_at = now
+
+    def consumed(self, now: float, size: int) -> None:
+        """Note that handlers have taken ``size`` bytes, which can be granted as credit again."""
+        self.consumed_bytes += size
+        if self.consumed_bytes > self.received_bytes:
+            check(False, "more consumed than received")
+        self._unreported_bytes += size
+        if self._unreported_bytes >= self._ack_bytes:
+            self.ack_at = now
+        elif self.ack_at is None:
+            self.ack_at = now + ACK_DELAY_S
+
+    def ack_due(self, now: float) -> bool:
+        """Whether an ack must leave now, in a frame of its own."""
+        return self.ack_at is not None and now >= self.ack_at
+
+    def take_ack(self) -> tuple[int, int, bool]:
+        """``(ack, limit, rewind)`` for a frame that leaves now."""
+        rewind, self._rewind = self._rewind, False
+        self._unreported_bytes = 0
+        self.ack_at = None
+        return self.expected, self.consumed_bytes + self.window, rewind
+
+    def next_deadline(self) -> float | None:
+        """When an ack must leave at the latest."""
+        return self.ack_at
+
+    def _ask_rewind(self, now: float) -> None:
+        # Once for each gap: the frames that follow it must not each ask for everything again.
+        if self._rewound_at == self.expected:
+            return
+        self._rewound_at = self.expected
+        self._rewind = True
+        self.ack_at = now
+
+
+PROBE_WAIT: Final = Backoff(0.2, 3.0)  # many round trips on any LAN; a WAN merely probes once too often
+
+
+class UnacknowledgedFrame(Struct):
+    """An unacknowledged frame: ``count`` records from number ``first``, in ``size`` bytes of ZeroMQ parts."""
+
+    first: int
+    count: int
+    size: int
+    parts: tuple[bytes | memoryview, ...]
+    committed_at: float = 0.0
+
+
+class Resend(Struct, frozen=True):
+    """Hand these frames to the transport again, in this order."""
+
+    frames: tuple[UnacknowledgedFrame, ...]
+
+
+class SendProbe(Struct, frozen=True):
+    """Send a frame with PROBE set."""
+
+
+class ReplaceSession(Struct, frozen=True):
+    """The peer has lost this session, so it is a new process. Report the held frames, and begin a new session."""
+
+
+DeliveryEffect = Resend | SendProbe | ReplaceSession
+_NOTHING: tuple[DeliveryEffect, ...] = ()
+
+
+class SendSession:
+    """The sending half of a session: it numbers records from 1, and holds frames until they are acknowledged.
+
+    It is like a TCP connection, one layer up: acks are cumulative, and the peer's credit says how many bytes may be
+    under way. Unlike TCP it survives a broken connection: everything held is sent again on the next one, and the
+    receiver drops duplicates by their numbers. When acks stall, a probe asks the peer. ZeroMQ keeps the order of a
+    connection, so the answer tells exactly which records were lost, and only those are sent again. (Sending again
+    without asking would fill ZeroMQ's queue with copies for a peer that is only paused.)
+    """
+
+    __slots__ = ("_probe_at", "_probe_wait_s", "acked", "held", "limit", "next_record", "sent_bytes")
+
+    def __init__(self, initial_credit_bytes: int) -> None:
+        self.next_record = 1  # the number the next record gets
+        self.acked = 1  # the peer has acknowledged every record below this
+        self.sent_bytes = 0
+        self.limit = initial_credit_bytes  # the peer lets sent_bytes grow to this
+        self.held: deque[UnacknowledgedFrame] = deque()
+        self._probe_at: float | None = None
+        self._probe_wait_s = PROBE_WAIT.first_s
+
+    @property
+    def room_bytes(self) -> int:
+        """The remaining credit; negative if replies have overdrawn it."""
+        return self.limit - self.sent_bytes
+
+    def commit(self, now: float, count: int, size: int, parts: tuple[bytes | memoryview, ...]) -> UnacknowledgedFrame:
+        """Number ``count`` records and hold their frame."""
+        frame = UnacknowledgedFrame(self.next_record, count, size, parts, now)
+        self.next_record += count
+        self.sent_bytes += size
+        self.held.append(frame)
+        if self._probe_at is None:
+            self._probe_at = now + self._probe_wait_s
+        return frame
+
+    def receive(self, now: float, ack: int, limit: int, rewind: bool) -> tuple[DeliveryEffect, ...]:
+        """Process the ack part of a frame from the peer. Raises ``ProtocolViolation`` for an impossible ack."""
+        if ack > self.next_record:
+            raise ProtocolViolation("impossible_ack", f"acknowledges {ack}, sent below {self.next_record}")
+        if limit > self.limit:
+            self.limit = limit
+        if ack > self.acked:
+            held = self.held
+            while held and (end := held[0].first + held[0].count) <= ack:
+                self.acked = end
+                held.popleft()
+            if self.acked != ack:
+                raise ProtocolViolation("impossible_ack", f"acknowledges {ack}, inside the frame that ends at {end}")
+            self._probe_wait_s = PROBE_WAIT.first_s
+            self._probe_at = now + PROBE_WAIT.first_s if held else None
+        if not rewind:
+            return _NOTHING
+        if ack == 1 and self.acked > 1:
+            return (ReplaceSession(),)
+        return (Resend(tuple(self.held)),) if ack == self.acked and self.held else _NOTHING
+
+    def connected(self, now: float) -> tuple[DeliveryEffect, ...]:
+        """Send everything held again, because there is a new connection."""
+        if not self.held:
+            return _NOTHING
+        self._probe_at = now + self._probe_wait_s
+        return (Resend(tuple(self.held)),)
+
+    def want_probe(self, now: float) -> None:
+        """Probe the peer soon, because credit is needed and no frame is held whose ack would bring it."""
+        if self._probe_at is None:
+            self._probe_at = now + self._probe_wait_s
+
+    def handle_timeout(self, now: float) -> tuple[DeliveryEffect, ...]:
+        """Probe the peer if acks have stalled. The wait doubles, up to 3 s, while no ack comes."""
+        if self._probe_at is None or now < self._probe_at:
+            return _NOTHING
+        self._probe_wait_s = PROBE_WAIT.longer(self._probe_wait_s)
+        self._probe_at = now + self._probe_wait_s if self.held else None
+        return (SendProbe(),)
+
+    def next_deadline(self) -> float | None:
+        return self._probe_at
+
+
+# Matching frames to sessions. Either side may have begun a new session without the other side knowing it yet.
+#
+# The two directions of a link are separate sessions. Each side numbers its sending sessions upwards, starting at its
+# incarnation, so that a new process has higher numbers than its predecessors. A frame names the sender's session, to
+# which its records belong. If the sender knows the receiver's session, the frame names that too: its acknowledgement is
+# about that session (docs/spec/03-data-plane.md, section 3). A side that gives up on a silent peer begins a new sending
+# session, but still remembers the peer's. So records of the new session are never taken for duplicates of the old one,
+# and nothing is delivered twice.
+
+
+class SessionMatch(enum.Enum):
+    """How a frame's sessions relate to those that this side knows."""
+
+    CURRENT = "current"
+    FIRST = "first"  # the peer has just begun this session; its previous one, if any, is over
+    NEW_PROCESS = "new_process"  # as FIRST, from a process that does not know our session: begin a new one too
+    STALE = "stale"  # the session is over: drop the frame
+    FORGOTTEN = "forgotten"  # an earlier process of this node received the session's first records: answer RESET
+
+
+def match_session(own: int, remote: int, sender: int, receiver: int, *, is_over: bool = False) -> SessionMatch:
+    """Classify a frame from the peer's session ``sender`` that acknowledges our session ``receiver`` (0: unknown).
+
+    ``own`` is our sending session, ``remote`` the peer's as far as we know it (0 before its first). ``is_over``: the
+    process that had the session ``remote`` has ended, and ``own`` was begun for its successor.
+    """
+    if sender < remote:
+        return SessionMatch.STALE
+    if not remote and receiver not in (0, own):
+        return SessionMatch.FORGOTTEN
+    if sender == remote:
+        return SessionMatch.CURRENT
+    # An earlier process of the peer received records of ``own``. Its successor would refuse the following ones.
+    return SessionMatch.NEW_PROCESS if remote and not is_over and not receiver else SessionMatch.FIRST

@@ -1,0 +1,93 @@
+"""The payloads of PARCEL records: published messages that travel over a link (docs/spec/05-broadcast.md, section 10).
+
+A parcel is a *note*. A large payload is its *body*, a record of its own directly before the note, so that nobody has to
+copy it into the note or out of it.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta, Struct
+
+from zmesh.base.decoders import LateDecoder
+from zmesh.base.limits import GROUP_NAME_BYTES, MAX_NUMBER, MAX_TOPIC_BYTES
+from zmesh.errors import ProtocolViolation
+from zmesh.messaging.protocol.frames import TraceHeaders
+
+NOTE, BODY = 0, 1  # in the ``message_type`` of a PARCEL run
+MAX_ASKED: Final = 64  # subjects in one question: with the longest names and keys, half a frame
+MAX_IN_ROUND: Final = 1024  # messages
+
+_Number = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
+_Timestamp = Annotated[int, Meta(ge=-MAX_NUMBER - 1, le=MAX_NUMBER)]
+_AgentId = Annotated[int, Meta(ge=0)]
+_Priority = Annotated[int, Meta(ge=0, le=3)]
+_Topic = Annotated[bytes, Meta(min_length=2, max_length=MAX_TOPIC_BYTES)]
+_Group = Annotated[str, Meta(min_length=1, max_length=GROUP_NAME_BYTES)]
+_Key = Annotated[str, Meta(max_length=255)]
+
+Subject = tuple[_Group, _AgentId, _Key]  # group, publishing agent and key: a newer message replaces one with the same
+
+
+class LargeRepair(Struct, array_like=True, frozen=True, gc=False, tag=0):
+    """A published frame of one message, whose payload is the body. Without a ``head``, the body is a retained page."""
+
+    head: bytes  # the topic and the frame, with an empty payload
+
+
+class NewestMessage(Struct, array_like=True, frozen=True, gc=False):
+    """A message for members that want only the newest one, with the number under which it was published."""
+
+    group: _Group
+    from_agent: _AgentId
+    key: _Key
+    number: _Number
+    timestamp: _Timestamp
+    payload: bytes
+    is_retained: bool = False
+    trace: TraceHeaders | None = None
+
+
+class NewestRound(Struct, array_like=True, frozen=True, gc=False, tag=1):
+    """The messages that have waited for a subscription. A body is the payload of the only one.
+
+    In the answer to a question, ``covered`` is how many of its subjects have no newer message than those sent.
+    """
+
+    topic: _Topic
+    priority: _Priority
+    incarnation: _Number
+    sent_ms: _Timestamp
+    messages: Annotated[list[NewestMessage], Meta(max_length=MAX_IN_ROUND)]
+    covered: _Number = 0
+
+
+class WantNewest(Struct, array_like=True, frozen=True, gc=False, tag=2):
+    """Allows one more round. With ``subjects`` it is a question instead: are there newer messages of these?"""
+
+    topic: _Topic
+    priority: _Priority
+    subjects: Annotated[list[Subject], Meta(max_length=MAX_ASKED)] = []
+
+
+class WantRetained(Struct, array_like=True, frozen=True, gc=False, tag=3):
+    """Asks for the newest messages among the ``last`` that are retained of each group of a subscription."""
+
+    topic: _Topic
+    last: _Number
+
+
+Parcel = LargeRepair | NewestRound | WantNewest | WantRetained
+
+_decoder = LateDecoder(Parcel)
+
+
+def decode_parcel(data: bytes) -> Parcel:
+    """Decode a note. Raises only ``ProtocolViolation``."""
+    try:
+        parcel: Parcel = _decoder.decode(data)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ProtocolViolation("malformed_note", f"parcel: {error}") from None
+    return parcel

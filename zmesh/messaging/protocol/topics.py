@@ -1,0 +1,773 @@
+"""Delivery from one publisher to the subscribers of one topic (docs/spec/05-broadcast.md).
+
+PUB/SUB drops messages silently. So messages are numbered for each topic and incarnation of a publisher, and subscribers
+report their position. The publisher holds frames until the slowest subscriber has them, and gaps are repaired over the
+links.
+
+``TopicPublisher`` and ``TopicSubscriber`` are the two sides. ``PatternIndex`` finds the patterns that match a group's
+name. ``RetainedRecords`` stores the last messages for agents that join late, and ``RecallMachine`` fetches them.
+"""
+
+from __future__ import annotations
+
+import enum
+from bisect import bisect_left
+from collections import OrderedDict, deque
+from collections.abc import Collection, Sequence
+from typing import Final, Generic, TypeVar
+
+from msgspec import Struct
+
+from zmesh.base.backoff import Backoff
+
+__all__ = [
+    "Deliver",
+    "LargeFrame",
+    "Lost",
+    "Overtaken",
+    "PublisherEffect",
+    "SendRepair",
+    "SubscriberEffect",
+    "SubscriberLagging",
+    "TellPublisher",
+    "TellSubscriber",
+    "TopicPublisher",
+    "TopicSubscriber",
+]
+
+
+# -- the publisher -----------------------------------------------------------------------------------------------------
+#
+# A frame is held until every subscriber has reported that it has it. If a subscriber makes no progress for
+# ``LAG_LIMIT_S`` seconds, the publisher stops waiting for it, because one stopped process must not stop the mesh.
+# Messages that are no longer held are then lost to that subscriber. It still gets the topic's position, so that it can
+# count them, and catch up. Nobody waits for a subscriber that is known to be dead. It may only be cut off for a moment,
+# so its frames are held as long as they take no more than half of the room.
+
+LAG_LIMIT_S: Final = 5.0
+TAIL_WAIT: Final = Backoff(0.2, 2.0)  # of silence, after which a subscriber is sent the topic's position
+# half of the publish socket's high-water mark, so that the socket has not dropped a held frame
+MAX_HELD_FRAMES: Final = 512
+
+
+class PublisherNote(enum.Enum):
+    """The kinds of notes to a subscriber.
+
+    ``zmesh.messaging.protocol.frames.TopicNoteKind`` has their numbers on the wire.
+    """
+
+    SUBSCRIBED = "subscribed"
+    TAIL = "tail"
+    GONE = "gone"
+
+
+class TellSubscriber(Struct, frozen=True):
+    """Send a subscriber this note. ``position`` is a message number."""
+
+    node_id: str
+    note: PublisherNote
+    position: int
+
+
+class LargeFrame(Struct, frozen=True):
+    """A frame of one message that is too large for the publish socket. Each subscriber gets it like a repair."""
+
+    first: int
+    priority: int
+    head: bytes  # the frame, with an empty payload
+    body: bytes
+
+    def __len__(self) -> int:
+        return len(self.head) + len(self.body)
+
+
+class SendRepair(Struct, frozen=True):
+    """Send these published frames again, to this subscriber alone."""
+
+    node_id: str
+    frames: tuple[bytes | LargeFrame, ...]
+
+
+class SubscriberLagging(Struct, frozen=True):
+    """Publishing no longer waits for this subscriber."""
+
+    node_id: str
+
+
+PublisherEffect = TellSubscriber | SendRepair | SubscriberLagging
+
+
+class _HeldFrame(Struct, gc=False):
+    first: int
+    count: int
+    data: bytes | LargeFrame
+
+
+class _Subscriber(Struct):
+    position: int  # it has every record below this
+    progress_at: float
+    tail_at: float
+    tail_wait_s: float = TAIL_WAIT.first_s
+    lagging: bool = False
+    is_listening: bool = True  # its subscription has arrived at the publish socket
+    is_by_pattern: bool = False  # it subscribed by a pattern, and may not know that this topic exists
+
+
+class PastTopic(Struct, frozen=True):
+    """The remains of a forgotten topic, so that it can continue where it ended."""
+
+    next_record: int = 1
+    listeners: tuple[str, ...] = ()  # nodes that received it by a pattern
+
+
+class TopicPublisher:
+    """Holds the published frames of a topic, and sends subscribers those that they miss."""
+
+    __slots__ = (
+        "_away",
+        "_held",
+        "_is_listened_to",
+        "_lag_s",
+        "_past",
+        "_window",
+        "held_bytes",
+        "next_record",
+        "subscribers",
+    )
+
+    def __init__(
+        self,
+        window_bytes: int,
+        past: PastTopic = PastTopic(),  # noqa: B008  # it is frozen
+        least_wait_s: float = 0.0,
+        away: Collection[str] = (),
+    ) -> None:
+        """``away`` has the nodes that are dead or have left. Call ``release`` when one is added."""
+        self._away = away
+        self._lag_s = max(LAG_LIMIT_S, least_wait_s)
+        self._window = window_bytes
+        self._held: deque[_HeldFrame] = deque()
+        self.subscribers: dict[str, _Subscriber] = {}
+        self._is_listened_to = True  # every subscriber's subscription has arrived, as far as is known
+        self.held_bytes = 0
+        self.next_record = past.next_record
+        self._past = past
+
+    @property
+    def room_bytes(self) -> int:
+        """How many bytes may be published before the slowest subscriber must catch up."""
+        return self._window - self.held_bytes if len(self._held) < MAX_HELD_FRAMES else 0
+
+    @property
+    def has_subscribers(self) -> bool:
+        return bool(self.subscribers)
+
+    @property
+    def was_published_to(self) -> bool:
+        return self.next_record > self._past.next_record
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether every subscriber has every message, and its pattern will find it again when more is published."""
+        subscribers, end = self.subscribers.values(), self.next_record
+        return all(s.is_by_pattern and s.is_listening and s.position == end for s in subscribers)
+
+    def past(self) -> PastTopic:
+        """The state to keep of a settled topic."""
+        return PastTopic(self.next_record, tuple(self.subscribers))
+
+    @property
+    def acked(self) -> int:
+        """Every subscriber that publishing waits for has all messages below this number."""
+        acked = self.next_record
+        for node_id, subscriber in self.subscribers.items():
+            if subscriber.position < acked and not subscriber.lagging and node_id not in self._away:
+                acked = subscriber.position
+        return acked
+
+    def active(self) -> list[str]:
+        """The subscribers that publishing waits for."""
+        return [node_id for node_id, s in self.subscribers.items() if not s.lagging and node_id not in self._away]
+
+    def large_at(self, position: int) -> LargeFrame | None:
+        """The held frame with this number, if it is a large one."""
+        for held in self._held:
+            if held.first >= position:
+                return held.data if held.first == position and isinstance(held.data, LargeFrame) else None
+        return None
+
+    def keep_waiting(self, now: float, node_id: str) -> None:
+        """Count it as progress that a part of a large frame has reached a subscriber."""
+        if (subscriber := self.subscribers.get(node_id)) is not None:
+            subscriber.progress_at = now
+
+    def is_subscribed(self, node_id: str) -> bool:
+        return node_id in self.subscribers
+
+    def published(self, now: float, count: int, data: bytes | LargeFrame) -> tuple[PublisherEffect, ...]:
+        """Hold a published frame of ``count`` messages. Returns copies for subscribers that do not listen yet."""
+        is_waited_for = False
+        for subscriber in self.subscribers.values():
+            is_waited_for |= not subscriber.lagging
+            if subscriber.position == self.next_record:  # it had everything: its time to answer starts now
+                subscriber.progress_at = now
+                subscriber.tail_at = now + TAIL_WAIT.first_s
+        if is_waited_for:
+            self._held.append(_HeldFrame(self.next_record, count, data))
+            self.held_bytes += len(data)
+        self.next_record += count
+        if self._away:
+            self.release()
+        if not self._is_listened_to:
+            return self.send_directly(data)
+        return ()
+
+    def subscribe(self, now: float, node_id: str) -> tuple[PublisherEffect, ...]:
+        """Add a node whose subscription is active, or active again after a reconnect."""
+        subscriber = self.subscribers.get(node_id)
+        if subscriber is None:
+            subscriber = self.subscribers[node_id] = _Subscriber(self.next_record, now, now + TAIL_WAIT.first_s)
+        subscriber.is_listening = True
+        begins_at = subscriber.position if subscriber.is_by_pattern else self.next_record
+        return (TellSubscriber(node_id, PublisherNote.SUBSCRIBED, begins_at),)
+
+    def enlist(self, now: float, node_id: str) -> tuple[PublisherEffect, ...]:
+        """Subscribe a node whose pattern matches the topic, and which cannot know the topic yet (section 8).
+
+        The node is told its first position, and again with each reminder. It gets each frame directly until its own
+        subscription has arrived. It may be a subscriber already, for example if it left and came back.
+        """
+        subscriber = self.subscribers.get(node_id)
+        if subscriber is None:
+            is_listening = node_id in self._past.listeners
+            subscriber = _Subscriber(self.next_record, now, now + TAIL_WAIT.first_s, is_listening=is_listening)
+            self.subscribers[node_id] = subscriber
+            self._is_listened_to &= is_listening
+        subscriber.is_by_pattern = True
+        return (TellSubscriber(node_id, PublisherNote.SUBSCRIBED, subscriber.position),)
+
+    def remove(self, node_id: str) -> None:
+        if self.subscribers.pop(node_id, None) is not None:
+            self.release()
+
+    def receive_position(self, now: float, node_id: str, position: int) -> bool:
+        """Note that a subscriber has every message below ``position``. Returns whether all have all messages now."""
+        subscriber, end = self.subscribers.get(node_id) or self._subscriber(now, node_id, position), self.next_record
+        if subscriber.position < position <= end:
+            subscriber.position = position
+            subscriber.progress_at = now
+            subscriber.lagging = False
+            subscriber.tail_wait_s = wait_s = TAIL_WAIT.first_s
+            subscriber.tail_at = now + wait_s
+        for subscriber in self.subscribers.values():
+            if subscriber.position < end:
+                self.release()
+                return False
+        self._held.clear()
+        self.held_bytes = 0
+        return True
+
+    def receive_repair_request(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
+        """Send a subscriber the held frames from ``position`` on."""
+        self._subscriber(now, node_id, position)
+        if position >= self.next_record:
+            return ()
+        frames = tuple(held.data for held in self._held if held.first >= position)
+        oldest = self._held[0].first if self._held else self.next_record
+        if oldest > position:
+            return (TellSubscriber(node_id, PublisherNote.GONE, oldest), SendRepair(node_id, frames))
+        return (SendRepair(node_id, frames),)
+
+    def handle_timeout(self, now: float) -> tuple[PublisherEffect, ...]:
+        """Remind subscribers that are behind. Stop waiting for those that stay behind."""
+        effects: list[PublisherEffect] = []
+        for node_id, subscriber in self.subscribers.items():
+            if subscriber.position >= self.next_record:
+                continue
+            if not subscriber.lagging and now >= subscriber.progress_at + self._lag_s:
+                subscriber.lagging = True
+                effects.append(SubscriberLagging(node_id))
+            if now >= subscriber.tail_at:
+                subscriber.tail_wait_s = TAIL_WAIT.longer(subscriber.tail_wait_s)
+                subscriber.tail_at = now + subscriber.tail_wait_s
+                if subscriber.is_by_pattern:
+                    effects.append(TellSubscriber(node_id, PublisherNote.SUBSCRIBED, subscriber.position))
+                effects.append(TellSubscriber(node_id, PublisherNote.TAIL, self.next_record))
+        if effects:
+            self.release()
+        return tuple(effects)
+
+    def next_deadline(self) -> float | None:
+        waiting = [s for s in self.subscribers.values() if s.position < self.next_record]
+        lag_ends = (s.progress_at + self._lag_s for s in waiting if not s.lagging)
+        return min((*(s.tail_at for s in waiting), *lag_ends), default=None)
+
+    def send_directly(self, data: bytes | LargeFrame) -> tuple[PublisherEffect, ...]:
+        unreached = [node_id for node_id, s in self.subscribers.items() if not s.is_listening]
+        self._is_listened_to = not unreached
+        return tuple(SendRepair(node_id, (data,)) for node_id in unreached if not self.subscribers[node_id].lagging)
+
+    def _subscriber(self, now: float, node_id: str, position: int) -> _Subscriber:
+        """A node that reports a position is subscribed. If it is unknown, an old unsubscribe arrived late: add it."""
+        subscriber = self.subscribers.get(node_id)
+        if subscriber is None:
+            position = min(position, self.next_record)
+            subscriber = self.subscribers[node_id] = _Subscriber(position, now, now + TAIL_WAIT.first_s)
+        return subscriber
+
+    def release(self) -> None:
+        """Drop the frames that no subscriber needs, and those of dead ones if they take too much room."""
+        acked, held = self.acked, self._held
+        kept = acked
+        if self._away:
+            kept = min((s.position for s in self.subscribers.values() if not s.lagging), default=acked)
+        while held and (end := held[0].first + held[0].count) <= acked:
+            if end > kept and self.held_bytes <= self._window // 2 and len(held) <= MAX_HELD_FRAMES // 2:
+                break
+            self.held_bytes -= len(held.popleft().data)
+
+
+# -- the subscriber: one topic of one incarnation of one publisher -----------------------------------------------------
+
+GAP_WAIT_S: Final = 0.05  # the data plane may overtake the publish socket, so only a gap that lasts this long is real
+# between two requests for the same repair; it grows because each request makes a busy publisher send everything again
+REPAIR_WAIT: Final = Backoff(0.5, 2.0)
+POSITION_DELAY_S: Final = 0.002
+POSITION_SHARE: Final = 16  # the position is reported at once after this part of the window
+ROOM_WINDOWS: Final = 2  # a publisher that waits for this node never fills more than one and a half
+# received after a gap, and at most a window and a frame in all; further ones are dropped and requested again
+MAX_PARKED_FRAMES: Final = 128
+URGENT_BYTES: Final = 256 * 1024  # of urgent messages, which agents get beyond their room
+
+T = TypeVar("T")
+
+
+class Deliver(Struct, Generic[T], frozen=True):
+    """Hand this frame to the agents."""
+
+    frame: T
+
+
+class Lost(Struct, frozen=True):
+    """``count`` messages will never be delivered."""
+
+    count: int
+
+
+class Overtaken(Struct, frozen=True):
+    """It is the turn of ``count`` urgent messages, which were delivered ahead of it."""
+
+    count: int
+
+
+class TellPublisher(Struct, frozen=True):
+    """Report this node's position to the publisher; with ``repair``, also ask for everything from there on."""
+
+    position: int
+    repair: bool
+
+
+SubscriberEffect = Deliver[T] | Lost | Overtaken | TellPublisher
+
+
+class TopicSubscriber(Generic[T]):
+    """Puts a topic's frames in order, detects gaps, and requests repairs or counts the losses."""
+
+    __slots__ = (
+        "_parked",
+        "_parked_bytes",
+        "_position_at",
+        "_repair_at",
+        "_repair_end",
+        "_repair_wait_s",
+        "_unreported_bytes",
+        "_urgent_bytes",
+        "_window",
+        "expected",
+        "handlers",
+        "held_bytes",
+        "known_end",
+    )
+
+    def __init__(self, window_bytes: int) -> None:
+        self._window = window_bytes
+        self.expected: int | None = None  # the next message; None until the publisher has answered the subscription
+        self.handlers = 1  # the number of agents that get each message
+        self.held_bytes = 0  # delivered to handlers that have not finished with them
+        self.known_end = 0  # the publisher has published everything below this
+        self._parked: dict[int, tuple[int, int, T | None]] = {}  # after a gap, by number; None for one that overtook
+        self._urgent_bytes = 0  # taken since there was no room
+        self._parked_bytes = 0
+        self._repair_at: float | None = None
+        self._repair_end = 0  # ``known_end`` at the last request
+        self._repair_wait_s = REPAIR_WAIT.first_s
+        self._position_at: float | None = None
+        self._unreported_bytes = 0
+
+    def receive(self, now: float, first: int, count: int, size: int, frame: T) -> list[SubscriberEffect[T]]:
+        """Process a frame of ``count`` messages, from the publish socket or from a repair."""
+        if self.take_next(now, first, count, size):
+            return [Deliver(frame)]
+        self.known_end = max(self.known_end, first + count)
+        if self._has_no_room:
+            self._watch_gap(now)
+            return []
+        self._urgent_bytes = 0
+        if self.expected is None or first > self.expected:
+            self._park(first, count, size, frame)
+            self._watch_gap(now)
+            return []
+        if first < self.expected:
+            return []  # a repair has delivered it already
+        effects: list[SubscriberEffect[T]] = [Deliver(frame)]
+        self._advance(now, first + count, size)
+        self._unpark(now, effects)
+        return effects
+
+    def take_next(self, now: float, first: int, count: int, size: int) -> bool:
+        """``receive`` for the usual frame: the next one, with none behind it and handlers that keep up.
+
+        Returns True if it must be delivered. Otherwise nothing has changed.
+        """
+        if first != self.expected or first < self.known_end or self.held_bytes or self._urgent_bytes:
+            return False
+        self.known_end = first + count
+        self._advance(now, first + count, size)
+        return True
+
+    def receive_urgent(
+        self, now: float, first: int, count: int, size: int, frame: T, after: int
+    ) -> list[SubscriberEffect[T]]:
+        """Like ``receive``, for a frame that overtakes all but ``after``, the last one of its priority or above.
+
+        It is delivered even if the handlers have no room, up to ``URGENT_BYTES``.
+        """
+        expected, parked = self.expected, self._parked
+        if expected is None or first < expected or (first in parked and parked[first][2] is None):
+            return self.receive(now, first, count, size, frame)
+        is_next = after < expected or (after in parked and parked[after][2] is None)
+        is_over = self._has_no_room and self._urgent_bytes >= URGENT_BYTES
+        if not is_next or is_over or len(parked) >= MAX_PARKED_FRAMES + MAX_HELD_FRAMES:
+            return self.receive(now, first, count, size, frame)
+        self._urgent_bytes = self._urgent_bytes + size if self._has_no_room else 0
+        self.known_end = max(self.known_end, first + count)
+        self._parked_bytes -= parked[first][1] if first in parked else 0
+        parked[first] = (count, 0, None)
+        effects: list[SubscriberEffect[T]] = [Deliver(frame)]
+        self._unpark(now, effects)
+        return effects
+
+    def receive_subscribed(self, now: float, position: int) -> list[SubscriberEffect[T]]:
+        """Process the answer to the subscription: every message from ``position`` on must be delivered.
+
+        Only this note decides where to begin: a TAIL or a frame may belong to an earlier subscription.
+        """
+        effects: list[SubscriberEffect[T]] = []
+        if self.expected is None:
+            self.expected = self._begin_of_run(position)
+            self._unpark(now, effects)
+        self.receive_position(now, position)
+        return effects
+
+    def receive_position(self, now: float, position: int) -> None:
+        """Note that everything below ``position`` has been published (TAIL)."""
+        self.known_end = max(self.known_end, position)
+        if self.expected is not None:
+            self._watch_gap(now)
+            self._position_at = now
+
+    def receive_gone(self, now: float, position: int) -> list[SubscriberEffect[T]]:
+        """Count messages below ``position`` as lost: the publisher no longer holds them. Parked frames are not lost."""
+        effects: list[SubscriberEffect[T]] = []
+        while self.expected is not None and self.expected < position:
+            hole_end = min(position, *self._parked) if self._parked else position
+            effects.append(Lost(hole_end - self.expected))
+            self._advance(now, hole_end, 0)
+            self._unpark(now, effects)
+        return effects
+
+    def released(self, now: float, size: int) -> None:
+        self.held_bytes -= size
+        if self._position_at is None:
+            self._position_at = now
+
+    def handle_timeout(self, now: float) -> list[SubscriberEffect[T]]:
+        """Request missing messages, or report the position."""
+        if self.expected is None:
+            return []
+        if self._repair_at is not None and now >= self._repair_at and not self._has_no_room:
+            is_repeated = self.expected < self._repair_end
+            self._repair_wait_s = REPAIR_WAIT.longer(self._repair_wait_s) if is_repeated else REPAIR_WAIT.first_s
+            self._repair_at, self._repair_end = now + self._repair_wait_s, self.known_end
+            return [TellPublisher(self.expected, repair=True)]
+        # No position is reported while handlers hold half of the window, so that the publisher waits: this is the
+        # backpressure.
+        if self._position_at is not None and now >= self._position_at and not self.is_full:
+            self._position_at = None
+            self._unreported_bytes = 0
+            return [TellPublisher(self.expected, repair=False)]
+        return []
+
+    @property
+    def is_report_due(self) -> bool:
+        """Whether so much has arrived that the position must be reported without ``POSITION_DELAY_S``."""
+        return self._unreported_bytes >= self._window // POSITION_SHARE
+
+    def take_position(self) -> int:
+        """The position to report now, ahead of its time, if nothing else is due or held back. Otherwise 0."""
+        if self._repair_at is not None or self._position_at is None or self.held_bytes or self.expected is None:
+            return 0
+        self._position_at = None
+        self._unreported_bytes = 0
+        return self.expected
+
+    def next_deadline(self) -> float | None:
+        repair_at = None if self._has_no_room else self._repair_at
+        position_at = None if self.is_full else self._position_at
+        return min((at for at in (repair_at, position_at) if at is not None), default=None)
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether all known messages are here and handled, and the publisher has been told so."""
+        is_waiting = self._repair_at is not None or self._position_at is not None or self.held_bytes > 0
+        return self.expected is not None and not is_waiting
+
+    @property
+    def is_full(self) -> bool:
+        """Whether handlers hold so much that the publisher is made to wait."""
+        return self.held_bytes >= self._window // 2
+
+    @property
+    def _has_no_room(self) -> bool:
+        """Whether the publisher no longer waits for this node's handlers. New frames are dropped, and requested later.
+
+        ``held_bytes`` counts a message once for each handler that has it, although it is in memory only once.
+        """
+        return self.held_bytes >= ROOM_WINDOWS * self._window * self.handlers
+
+    def _advance(self, now: float, expected: int, size: int) -> None:
+        self.expected = expected
+        self._unreported_bytes += size
+        if self._unreported_bytes >= self._window // POSITION_SHARE:
+            self._position_at = now
+        elif self._position_at is None:
+            self._position_at = now + POSITION_DELAY_S
+
+    def _begin_of_run(self, end: int) -> int:
+        """The first number of the parked frames that reach up to ``end`` without a gap: they can be delivered."""
+        for first in sorted(self._parked, reverse=True):
+            if first + self._parked[first][0] == end:
+                end = first
+        return end
+
+    def _park(self, first: int, count: int, size: int, frame: T) -> None:
+        has_room = len(self._parked) < MAX_PARKED_FRAMES and self._parked_bytes < self._window
+        if has_room and first not in self._parked:
+            self._parked[first] = (count, size, frame)
+            self._parked_bytes += size
+
+    def _unpark(self, now: float, effects: list[SubscriberEffect[T]]) -> None:
+        while self._parked and (first := min(self._parked)) <= (self.expected or 0):
+            count, size, frame = self._parked.pop(first)
+            self._parked_bytes -= size
+            if first == self.expected:  # otherwise it overlaps another frame, which no correct publisher sends
+                effects.append(Overtaken(count) if frame is None else Deliver(frame))
+                self._advance(now, first + count, size)
+        self._watch_gap(now)
+
+    def _watch_gap(self, now: float) -> None:
+        if self.expected is None or self.expected >= self.known_end:
+            self._repair_at = None
+        elif self._repair_at is None:
+            self._repair_at = now + GAP_WAIT_S
+
+
+# -- retained messages: the last ones of each key, for agents that join late -------------------------------------------
+
+PAGE_BYTES: Final = 256 * 1024  # of one answer: well below the limit of a part, and a millisecond of either loop
+RECORD_BYTES: Final = 200  # overhead of a record beside its payload and key
+
+
+class Record(Struct, frozen=True):
+    """A message as it was published. ``timestamp`` is in ms since the epoch; ``key`` is "" if it has none."""
+
+    number: int
+    timestamp: int
+    from_agent: int
+    key: str
+    payload: bytes
+
+    @property
+    def size(self) -> int:
+        return len(self.payload) + len(self.key) + RECORD_BYTES
+
+
+class RecordPage(Struct, frozen=True):
+    """All retained messages with numbers from ``first`` to below ``until``, in order."""
+
+    first: int
+    until: int
+    records: Sequence[Record]
+
+
+class RetainedRecords:
+    """The last ``last`` messages of each key; those without a key share one. Beyond a limit, the oldest are evicted."""
+
+    __slots__ = ("_by_key", "_last", "_limit_bytes", "_max_keys", "_records", "evicted", "size")
+
+    def __init__(self, last: int, limit_bytes: int, max_keys: int) -> None:
+        self._last = last
+        self._limit_bytes = limit_bytes
+        self._max_keys = max_keys
+        self._records: OrderedDict[int, Record] = OrderedDict()  # in the order of their numbers
+        self._by_key: dict[str, deque[int]] = {}
+        self.size = 0  # approximate, in bytes
+        self.evicted = 0  # records removed because of a limit on bytes or keys
+
+    def __len__(self) -> int:
+        return len(self._records)
+
+    def add(self, record: Record) -> None:
+        """Add a record, whose number is the highest so far. If its key has too many, the key's oldest is removed."""
+        numbers = self._by_key.setdefault(record.key, deque())
+        if len(numbers) >= self._last:
+            self.size -= self._records.pop(numbers.popleft()).size
+        numbers.append(record.number)
+        self._records[record.number] = record
+        self.size += record.size
+        while self.size > self._limit_bytes or len(self._by_key) > self._max_keys:
+            self._evict_oldest()
+
+    def last_records(self, count: int) -> list[Record]:
+        return list(self._records.values())[-count:]
+
+    def page_of_last(self, count: int, end: int) -> RecordPage:
+        """The first page of the last ``count`` records; ``end`` is the number that the next record will have."""
+        numbers = list(self._records)
+        return self._page(numbers, max(0, len(numbers) - count), end, None)
+
+    def page_from(self, first: int, end: int) -> RecordPage:
+        """A page of the records from number ``first`` on."""
+        numbers = list(self._records)
+        return self._page(numbers, bisect_left(numbers, first), end, first)
+
+    def _page(self, numbers: Sequence[int], index: int, end: int, first: int | None) -> RecordPage:
+        records: list[Record] = []
+        size = 0
+        for number in numbers[index:]:
+            record = self._records[number]
+            if records and size + record.size > PAGE_BYTES:
+                end = number
+                break
+            records.append(record)
+            size += record.size
+        if first is None:
+            first = records[0].number if records else end
+        return RecordPage(first, end, records)
+
+    def _evict_oldest(self) -> None:
+        _, record = self._records.popitem(last=False)
+        self.size -= record.size
+        self.evicted += 1
+        numbers = self._by_key[record.key]
+        numbers.popleft()  # the oldest record of all is also the oldest of its key
+        if not numbers:
+            del self._by_key[record.key]
+
+
+# -- recall: an agent that joins late fetches retained messages before it gets live ones -------------------------------
+#
+# ``live_from`` is the number of the agent's first live message. Retained messages below it are requested page by page,
+# each page repeatedly until it arrives. Meanwhile the driver holds live messages back. Retained messages from
+# ``live_from`` on are skipped, since they also arrive live: so there is no gap, and no message arrives twice.
+#
+# Messages that are published after the agent has joined and before the publisher answers may replace retained ones.
+# They arrive live, and are also the ones that the publisher retains then. ``told_until`` is the number up to which that
+# holds.
+
+ASK_AGAIN: Final = Backoff(0.5, 2.0)  # without an answer
+GIVE_UP_S: Final = 10.0  # without any answer: then the live messages are delivered
+
+
+class RecallRequest(Struct, frozen=True):
+    """Ask the publisher for the last ``last`` retained messages, or, if that is 0, for those from ``first`` on."""
+
+    last: int
+    first: int
+
+
+class RecallMachine:
+    """Fetches the retained messages of one topic of one publisher, for one agent."""
+
+    __slots__ = (
+        "_ask_at",
+        "_last",
+        "_wait_s",
+        "give_up_at",
+        "has_failed",
+        "held_bytes",
+        "is_done",
+        "live_from",
+        "told_until",
+        "wanted_first",
+    )
+
+    def __init__(self, last: int) -> None:
+        """``last``: how many messages to fetch, at least one."""
+        self._last = last
+        self.wanted_first: int | None = None  # first number of the wanted page; None until the first page has arrived
+        self._ask_at: float | None = None
+        self.give_up_at: float | None = None  # set when a page is asked for the first time
+        self._wait_s = ASK_AGAIN.first_s
+        self.live_from: int | None = None
+        self.told_until = 0  # all messages below this were published before the publisher's first answer
+        self.held_bytes = 0  # of retained messages that the handler has not finished
+        self.is_done = False
+        self.has_failed = False  # done without all messages: the publisher has not answered
+
+    def begin(self, now: float, live_from: int) -> None:
+        """Start fetching. Live messages begin at ``live_from``; if that is 1, no earlier message exists."""
+        self.live_from = live_from
+        if live_from <= 1:
+            self.is_done = True
+            return
+        self._want(now)
+
+    def receive(self, now: float, last: int, page: RecordPage) -> Sequence[Record]:
+        """Process a page; ``last`` repeats the request's. Returns the records for the agent."""
+        is_wanted = page.first == self.wanted_first if last == 0 else (self.wanted_first is None and last == self._last)
+        if self.is_done or self.live_from is None or not is_wanted or page.until < page.first:
+            return ()
+        if self.wanted_first is None and page.records:
+            self.told_until = page.until
+        self.wanted_first = page.until
+        if page.until >= self.live_from:
+            self.is_done = True
+            self._ask_at = None
+        else:
+            self._want(now)
+        return [record for record in page.records if record.number < self.live_from]
+
+    def released(self, size: int) -> None:
+        self.held_bytes -= size
+
+    def handle_timeout(self, now: float) -> RecallRequest | None:
+        """Request the next page when half of the last one is handled, and again while it does not arrive."""
+        if self.is_done or self._ask_at is None or now < self._ask_at or self.held_bytes > PAGE_BYTES // 2:
+            return None
+        if self.give_up_at is None:
+            self.give_up_at = now + GIVE_UP_S
+        if now >= self.give_up_at:
+            self.is_done = self.has_failed = True
+            return None
+        self._ask_at = now + self._wait_s
+        self._wait_s = ASK_AGAIN.longer(self._wait_s)
+        return RecallRequest(self._last, 0) if self.wanted_first is None else RecallRequest(0, self.wanted_first)
+
+    def next_deadline(self) -> float | None:
+        return None if self.held_bytes > PAGE_BYTES // 2 else self._ask_at
+
+    def _want(self, now: float) -> None:
+        self._ask_at = now
+        self._wait_s = ASK_AGAIN.first_s
+        self.give_up_at = None

@@ -1,0 +1,62 @@
+"""``LoadReports``: how busy agents are. Heartbeats carry that between nodes, and the router reads it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from heapq import nlargest
+from math import inf
+from typing import Final, Protocol
+
+from zmesh.base.records import MAX_LOAD, MAX_LOADS
+from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.mailboxes.mailbox import Mailboxes
+from zmesh.transport.interfaces import Loads
+
+LOADS_INTERVAL_S: Final = 0.1  # heartbeats leave every 0.1 s at most
+
+
+class LoadCarrier(Protocol):
+    """The control plane, whose heartbeats carry the reports."""
+
+    def report_loads(self, loads: Loads) -> None:
+        """Report how busy agents of this node are."""
+
+    def loads_of(self, node_id: str) -> Loads:
+        """The loads in the node's last heartbeat to this one."""
+
+
+class LoadReports:
+    """Reports this node's busiest agents ten times a second while it works, and knows the reports of other nodes."""
+
+    def __init__(
+        self, runtime: NodeRuntime, mailboxes: Mailboxes, control: LoadCarrier, choosable: Callable[[], Iterable[int]]
+    ) -> None:
+        """``choosable`` returns the agents of this node that have a capability."""
+        self._node_id = runtime.node_id
+        self._mailboxes = mailboxes
+        self._control = control
+        self._choosable = choosable
+        self._said: Loads = ()
+        runtime.alarms.add(self._look, LOADS_INTERVAL_S)
+
+    def _look(self, now: float) -> float:
+        loads = ((agent_id, self.load_of(agent_id, self._node_id)) for agent_id in self._choosable())
+        busiest = nlargest(MAX_LOADS, loads, key=lambda one: (one[1], -one[0]))
+        said = tuple((agent_id, min(load, MAX_LOAD)) for agent_id, load in busiest if load)
+        if said != self._said:
+            self._said = said
+            self._control.report_loads(said)
+        return now if said else inf
+
+    def report_of(self, node_id: str) -> Loads:
+        """The loads in a node's last heartbeat. Unless it is empty, each heartbeat brings another object."""
+        return self._control.loads_of(node_id)
+
+    def load_of(self, agent_id: int, node_id: str) -> int:
+        """An agent's waiting messages and running handlers. One that its node does not report counts as idle."""
+        if node_id != self._node_id:
+            return dict(self.report_of(node_id)).get(agent_id, 0)
+        if agent_id not in self._mailboxes:
+            return 0
+        mailbox = self._mailboxes[agent_id]
+        return mailbox.running + mailbox.queued

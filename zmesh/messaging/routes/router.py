@@ -1,0 +1,392 @@
+"""Routing by capability: chooses the agent that gets a message or a request.
+
+``Router`` chooses, by the strategies and circuit breakers of ``zmesh.messaging.protocol.balancing``. The candidates for
+a capability are determined once after each change of the mesh.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Collection, Iterable, Sequence
+from math import inf
+from random import Random
+from typing import Final
+
+import msgspec
+
+from zmesh.base.model import Capability, Choice
+from zmesh.errors import NetworkError, UnknownAgent, UsageError
+from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.links.link import LinkTable
+from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.protocol.balancing import Chooser, Target
+from zmesh.messaging.routes.load_reports import LOADS_INTERVAL_S, LoadReports
+from zmesh.messaging.routes.slow_peers import LateLinks
+from zmesh.messaging.validation import checked_capability
+from zmesh.registry.registry import Registry
+from zmesh.security.policy.rules import Act
+from zmesh.transport.interfaces import Loads
+
+logger = logging.getLogger("zmesh.messaging.routing")
+
+
+MOST_WAITED_FOR: Final = 64  # links whose credit one sender waits for at once
+CONCURRENCY_KEY: Final = "function.concurrency"  # in the metadata of an agent that gives turns
+LOAD_PULSES: Final = 3  # then a load counts as 0: else an agent that is avoided, and so never answers, stays avoided
+KEYED: Final = (Choice.RENDEZVOUS, Choice.STICKY)
+LOAD_AWARE: Final = frozenset((Choice.LEAST_OUTSTANDING, Choice.POWER_OF_TWO, Choice.STICKY))
+
+
+class RouteInfo(msgspec.Struct, frozen=True):
+    """An agent that may be chosen by capability, with its load and circuit breaker as this node knows them."""
+
+    agent_id: int  # the agent
+    node_id: str  # its node
+    weight: int  # as it was registered with
+    load: int  # messages that wait for it and handlers that run, as it last reported
+    outstanding: int  # requests of this node that it has not answered, and messages not acknowledged
+    breaker: str  # "closed", "open" or "half-open"
+
+
+class Destination(Target):
+    """An agent that can be chosen, and the link to it."""
+
+    __slots__ = ("incarnation", "limit", "loaded_at", "outbox", "report", "sent")
+
+    def __init__(self, agent_id: int, node_id: str, incarnation: int) -> None:
+        super().__init__(agent_id, node_id)
+        self.incarnation = incarnation
+        self.limit = 0  # its concurrency if it gives turns
+        self.loaded_at = -inf  # when ``load`` was set
+        self.report: Loads = ()  # of its node, as last read
+        self.outbox: Outbox | None = None  # until the mesh changes
+        self.sent: deque[tuple[Outbox, int, int]] = deque()  # messages not known to be acknowledged: last, how many
+
+    def settle(self) -> None:
+        """Subtract the messages that are acknowledged by now from the outstanding ones."""
+        sent = self.sent
+        while sent and (sent[0][0].is_acknowledged(sent[0][1]) or sent[0][0].closed is not None):
+            self.outstanding -= sent.popleft()[2]
+
+
+class _Pool:
+    """The candidates for one capability. None if the mesh has changed, so that they must be determined anew."""
+
+    __slots__ = ("admitted", "candidates", "chooser", "punctual")
+
+    def __init__(self, chance: Random) -> None:
+        self.candidates: Sequence[Destination] | None = None
+        self.admitted: Sequence[Destination] = ()
+        self.punctual: Sequence[Destination] = ()
+        self.chooser: Chooser[Destination] = Chooser(chance)
+
+
+class Router:
+    """Chooses among the agents of the mesh."""
+
+    def __init__(
+        self, runtime: NodeRuntime, links: LinkTable, registry: Registry, local: Outbox, loads: LoadReports
+    ) -> None:
+        self._runtime = runtime
+        self._links = links
+        self._registry = registry
+        self._local = local
+        self._loads = loads
+        self._loads_due = -inf
+        self.clock = runtime.clock
+        self._statistics = runtime.statistics
+        self._access = runtime.access
+        # Seeded: each start draws other numbers, and a simulation that is repeated draws the same.
+        self._chance = Random(f"{runtime.node_id} {runtime.incarnation}")
+        self._pools: dict[str | tuple[str, str], _Pool] = {}  # by capability, or by group and queue
+        self._destinations: dict[tuple[int, str], Destination] = {}
+        self._sending: dict[Destination, None] = {}  # with messages not known to be acknowledged
+        self._broken: dict[Destination, None] = {}  # whose breaker is not closed
+        self.late = LateLinks(runtime, links)
+        self._alarms = runtime.alarms
+        runtime.alarms.add(self._look)
+
+    def _look(self, now: float) -> float:
+        return self.late.look(now) if self._destinations or self.late.nodes else inf
+
+    # -- choosing ----------------------------------------------------------------------------------------------------
+
+    def choose(self, capability: Capability, from_agent: int, excluding: Collection[Destination] = ()) -> Destination:
+        """An active agent with the capability. Raises ``UnknownAgent``, ``UsageError``, ``Refused``."""
+        if self._access.policy is not None:
+            self._access.check_ask(capability.name, from_agent)
+        choice = capability.choice
+        pool = self._pools.get(capability.name)
+        if pool is None or pool.candidates is None:
+            pool, candidates = self._refilled(capability.name)
+        else:
+            candidates = pool.candidates
+        if self._broken:
+            candidates = self._admitted(pool, candidates)
+        if excluding:
+            candidates = [candidate for candidate in candidates if candidate not in excluding]
+            if not candidates:
+                raise UnknownAgent(f"every active agent with the capability {capability.name!r} has been tried")
+        if self.late.nodes and (excluding or choice not in KEYED):  # a key stays with its agent through a short delay
+            candidates = self._punctual(pool, candidates)
+            if choice == Choice.STICKY and any(tried.node_id in self.late.nodes for tried in excluding):
+                choice = Choice.LEAST_OUTSTANDING
+        if not self._alarms.is_stirred:
+            self._alarms.stir()
+        if choice in LOAD_AWARE:
+            self._catch_up(choice)
+        is_usual = capability.key == "" and capability.choice in UNKEYED
+        return pool.chooser.choose(candidates, choice, "" if is_usual else _key(capability, from_agent))
+
+    def candidates(self, capability: str) -> Sequence[Destination]:
+        """The agents that ``choose`` chooses among. Raises ``UnknownAgent``."""
+        pool = self._pools.get(capability)
+        pool, found = self._refilled(capability) if pool is None or pool.candidates is None else (pool, pool.candidates)
+        return self._admitted(pool, found) if self._broken else found
+
+    def _refilled(self, capability: str) -> tuple[_Pool, Sequence[Destination]]:
+        found = self._found(self._capable(checked_capability(capability)))
+        pool = self._pool(capability)  # only a capability that some agent has gets a pool
+        pool.candidates = found
+        return pool, found
+
+    def choose_punctual(self, capability: Capability, from_agent: int) -> int | None:
+        """An agent with the capability whose node is not late; None if there is none."""
+        try:
+            chosen = self.choose(capability, from_agent, self.on_nodes(self.late.nodes))
+        except NetworkError:
+            return None
+        return None if chosen.node_id in self.late.nodes else chosen.agent_id
+
+    def on_nodes(self, nodes: Collection[str]) -> list[Destination]:
+        """The known agents of these nodes."""
+        return [known for known in self._destinations.values() if known.node_id in nodes]
+
+    def choose_member(
+        self, queue: tuple[str, str], from_agent: int, excluding: Collection[Destination] = ()
+    ) -> Destination:
+        """The least busy member of a queue (group, name), except the publisher. Raises ``UnknownAgent``."""
+        if not self._alarms.is_stirred:
+            self._alarms.stir()
+        if self._sending:
+            self.settle()
+        pool = self._pools.get(queue) or self._pool(queue)
+        if pool.candidates is None:
+            members = self._registry.members(queue)
+            may_hear = self._access.may
+            pool.candidates = self._found(one for one in members if may_hear(one[1], Act.SUBSCRIBE, queue[0], one[0]))
+        left, publisher = pool.candidates, self._destinations.get((from_agent, self._runtime.node_id))
+        if excluding or (publisher is not None and publisher in left):
+            left = [one for one in left if one not in excluding and one is not publisher]
+        if not left:
+            raise UnknownAgent(f"no member is left in the queue {queue[1]!r} of group {queue[0]!r}")
+        return pool.chooser.choose(self._punctual(pool, left) if self.late.nodes else left, Choice.LEAST_OUTSTANDING)
+
+    def _capable(self, capability: str) -> list[tuple[int, str, int]]:
+        """The active agents with a capability, on nodes that may offer it."""
+        found = self._registry.capable(capability)
+        offered = [one for one in found if self._access.may_offer(one[1], capability)]
+        if not offered:
+            raise UnknownAgent(f"no active agent has the capability {capability!r} on a node that may offer it")
+        return offered
+
+    def choose_open(self, capability: Capability, from_agent: int) -> tuple[Destination, Outbox]:
+        """Choose an agent for a message. One whose link and mailbox have room is preferred, unless a key decides."""
+        chosen = self.choose(capability, from_agent)
+        outbox = self.outbox_to(chosen)
+        if has_room(outbox, chosen.agent_id) or capability.choice in KEYED:
+            return chosen, outbox
+        full = [chosen]
+        try:
+            while True:
+                other = self.choose(capability, from_agent, full)
+                if has_room(open_outbox := self.outbox_to(other), other.agent_id):
+                    return other, open_outbox
+                full.append(other)
+        except UnknownAgent:
+            return chosen, outbox  # all are full, so wait for the first
+
+    async def wait_for_room(self, capability: Capability, from_agent: int, size: int) -> bool:
+        """Wait until the link to one of the candidates has credit. Returns False if all their mailboxes are full."""
+        candidates: Sequence[Destination] = (self.choose(capability, from_agent),)
+        if capability.choice not in KEYED:
+            candidates = (self._pools[capability.name].candidates or candidates)[:MOST_WAITED_FOR]
+        ways = [(self.outbox_to(candidate), candidate.agent_id) for candidate in candidates]
+        outboxes = dict.fromkeys(outbox for outbox, agent_id in ways if agent_id not in outbox.full_mailboxes)
+        waits = [asyncio.ensure_future(outbox.wait_for_room(size)) for outbox in outboxes]
+        try:
+            if waits:
+                await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for wait in waits:
+                wait.cancel()
+            await asyncio.gather(*waits, return_exceptions=True)
+        return bool(waits)
+
+    def outbox_to(self, destination: Destination) -> Outbox:
+        """The link, or the local outbox, that leads to an agent."""
+        outbox = destination.outbox
+        if outbox is None or outbox.closed is not None:
+            node_id = destination.node_id
+            is_here = node_id == self._runtime.node_id
+            links = self._links
+            outbox = (
+                self._local if is_here else links.link_to_incarnation(node_id, self._registry.incarnation_of(node_id))
+            )
+            destination.outbox = outbox
+        return outbox
+
+    def _pool(self, name: str | tuple[str, str]) -> _Pool:
+        pool = self._pools.get(name)
+        if pool is None:
+            pool = self._pools[name] = _Pool(self._chance)
+        return pool
+
+    def _found(self, listed: Iterable[tuple[int, str, int]]) -> list[Destination]:
+        found = []
+        for agent_id, node_id, weight in listed:
+            incarnation = self._registry.incarnation_of(node_id)
+            known = self._destinations.get((agent_id, node_id))
+            if known is None or known.incarnation != incarnation:
+                known = self._destinations[agent_id, node_id] = Destination(agent_id, node_id, incarnation)
+                self._loads_due = -inf
+            known.weight, known.distance = weight, self._registry.distance_to(node_id)
+            limit = self._registry.agents_of(node_id)[agent_id].metadata.get(CONCURRENCY_KEY, "")
+            known.limit = int(limit[:9]) if limit.isdecimal() else 0
+            found.append(known)
+        return found
+
+    def _admitted(self, pool: _Pool, candidates: Sequence[Destination]) -> Sequence[Destination]:
+        """The candidates whose breaker is not open. If all are open, the one that may be tried soonest."""
+        now = self.clock()
+        admitted = [candidate for candidate in candidates if candidate.breaker.admits(now)]
+        if len(admitted) == len(candidates):
+            return candidates
+        if not admitted:
+            admitted = [min(candidates, key=lambda candidate: candidate.breaker.retry_at)]
+        if admitted != pool.admitted:
+            pool.admitted = admitted
+        return pool.admitted
+
+    def _punctual(self, pool: _Pool, candidates: Sequence[Destination]) -> Sequence[Destination]:
+        """The candidates whose node is not late, or all if there is none."""
+        punctual = [candidate for candidate in candidates if candidate.node_id not in self.late.nodes]
+        if not punctual:
+            return candidates
+        if punctual != pool.punctual:
+            pool.punctual = punctual
+        return pool.punctual
+
+    # -- load and circuit breakers -------------------------------------------------------------------------------------
+
+    def begin(self, destination: Destination) -> bool:
+        """Count a request to this agent. Returns whether it tests a breaker that was open."""
+        destination.outstanding += 1
+        return bool(self._broken) and destination.breaker.begin()
+
+    def ended(self, destination: Destination, has_failed: bool | None, *, was_probe: bool) -> None:
+        """Count the end of a request to this agent. ``has_failed`` is None if it says nothing about the agent."""
+        destination.outstanding -= 1
+        breaker, now = destination.breaker, self.clock()
+        if has_failed is False:
+            destination.loaded_at = now
+            destination.load = (destination.outbox or self.outbox_to(destination)).loads.get(destination.agent_id, 0)
+        jitter = self._chance.random() if has_failed else 0.0
+        if not breaker.ended(now, has_failed, was_probe=was_probe, jitter=jitter):
+            return
+        where = f"agent {destination.agent_id} on node {destination.node_id}"
+        if breaker.is_closed:
+            self._broken.pop(destination, None)
+            logger.info("%s answers again: requests by capability reach it as before", where)
+        else:
+            self._broken[destination] = None
+            self._statistics.breakers_opened += 1
+            logger.warning("%s fails too often: requests by capability avoid it for a while", where)
+
+    def _catch_up(self, choice: Choice) -> None:
+        if self._sending:
+            self.settle()
+        if choice == Choice.POWER_OF_TWO and (now := self.clock()) >= self._loads_due:
+            self._read_loads(now)
+
+    def _read_loads(self, now: float) -> None:
+        """Bring all loads up to date. A heartbeat wakes no node at rest, so whoever uses them asks first."""
+        self._loads_due = now + LOADS_INTERVAL_S
+        for destination in self._destinations.values():
+            agent_id, node_id = destination.agent_id, destination.node_id
+            report = self._loads.report_of(node_id)
+            if node_id == self._runtime.node_id:
+                destination.load = self._loads.load_of(agent_id, node_id)
+            elif report is not destination.report:  # an answer may be newer than a report that was read before
+                destination.report, destination.loaded_at = report, now
+                destination.load = self._loads.load_of(agent_id, node_id)
+            elif now - destination.loaded_at > LOAD_PULSES * self._alarms.pulse_s:
+                destination.load = 0
+
+    def sent(self, destination: Destination, outbox: Outbox, last: int, count: int) -> None:
+        """Count messages that were sent to this agent. The last of them has the number ``last``."""
+        destination.outstanding += count
+        destination.sent.append((outbox, last, count))
+        self._sending[destination] = None
+
+    def settle(self) -> None:
+        """Subtract the messages that are acknowledged by now from the outstanding ones."""
+        for destination in list(self._sending):
+            destination.settle()
+            if not destination.sent:
+                del self._sending[destination]
+
+    def mesh_changed(self) -> None:
+        """Let all candidates be determined anew, and forget agents that are gone."""
+        self._pools = {name: pool for name, pool in self._pools.items() if self._registry.is_offered(name)}
+        for pool in self._pools.values():
+            pool.candidates = None
+        for (agent_id, node_id), destination in list(self._destinations.items()):
+            destination.outbox = None
+            if not self._registry.is_there(agent_id, node_id, destination.incarnation):
+                del self._destinations[agent_id, node_id]
+                self._broken.pop(destination, None)
+                self._sending.pop(destination, None)
+
+    # -- views -------------------------------------------------------------------------------------------------------
+
+    def routes(self, capability: str | None) -> list[RouteInfo]:
+        """See ``AgentNetwork.routes``."""
+        self.settle()
+        self._read_loads(now := self.clock())
+        infos = []
+        for agent in self._registry.agents(capability):
+            agent_id, node_id = agent.agent_id, agent.node_id
+            known = self._destinations.get((agent_id, node_id)) or Destination(agent_id, node_id, 0)
+            if known.incarnation == 0:  # nothing was sent to it, and its reports are not followed
+                known.load = self._loads.load_of(agent_id, node_id)
+            breaker = known.breaker.state(now).value
+            info = RouteInfo(agent_id, node_id, agent.weight, known.load, known.outstanding, breaker)
+            infos.append(info)
+        return infos
+
+
+def has_room(outbox: Outbox, agent_id: int) -> bool:
+    """Whether the link has credit, and the agent's mailbox is not full."""
+    if outbox.budget <= 0 and outbox.closed is None:
+        outbox.flush()  # perhaps only the frame is full, and there is credit
+    return outbox.budget > 0 and agent_id not in outbox.full_mailboxes
+
+
+def _key(capability: Capability, from_agent: int) -> str:
+    """The key by which RENDEZVOUS and STICKY choose. Raises ``UsageError``."""
+    key = capability.key
+    if type(key) is not str or capability.choice not in CHOICES:
+        raise UsageError(f"{capability!r:.200}: choice is a zmesh.Choice, and key is a text")
+    if not key and capability.choice == Choice.STICKY:
+        return f"agent {from_agent}"
+    if not key and capability.choice == Choice.RENDEZVOUS:
+        raise UsageError(f"{capability!r:.200}: RENDEZVOUS chooses by a key: give one, or another choice")
+    return key
+
+
+CHOICES: Final = dict.fromkeys(Choice)
+UNKEYED: Final = frozenset(Choice).difference(KEYED)
+COUNTED: Final = (Choice.LEAST_OUTSTANDING, Choice.POWER_OF_TWO)  # they count messages that are not acknowledged

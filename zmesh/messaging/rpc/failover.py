@@ -1,0 +1,172 @@
+"""``Attempts``: an idempotent request to a capability, which goes to another agent if the first is lost or slow."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from contextvars import copy_context
+from functools import partial
+from typing import Any
+
+from zmesh.base.model import AgentMessage
+from zmesh.base.statistics import Counters
+from zmesh.errors import HandlerFailed, NetworkError, PeerLost, RequestTimeout, UnknownAgent, UsageError
+from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.pending_requests import is_callers_error
+from zmesh.messaging.protocol.balancing import AskAgent, AttemptOutcome, FinishRequest, PlanEffect, RequestPlan
+from zmesh.messaging.routes.router import Destination, Router
+
+AskOne = Callable[[Destination, float], Coroutine[Any, Any, AgentMessage]]  # with the seconds that are left
+Choose = Callable[[Sequence[Destination]], Destination]  # given the agents that were tried, returns another
+
+
+class Attempts:
+    """One request that may go to several agents, as its ``RequestPlan`` says.
+
+    The caller's own task makes the first attempt, so a request that is answered in time costs no task. Each further
+    attempt is a task. If one of those decides the request, it interrupts the caller as ``asyncio.timeout`` does.
+    """
+
+    def __init__(
+        self, router: Router, statistics: Counters, plan: RequestPlan, choose: Choose, ask: AskOne, deadline: float
+    ) -> None:
+        self._router = router
+        self._statistics = statistics
+        self._clock = router.clock
+        self._plan = plan
+        self._choose = choose
+        self._ask = ask
+        self._deadline = deadline
+        self._context = copy_context()  # of the caller: its deadline and its span
+        self._tried: list[Destination] = []
+        self._open: dict[int, tuple[Outbox, int]] = {}  # by attempt: its link, and the least number of its record
+        self._tasks: dict[int, asyncio.Task[AgentMessage]] = {}
+        self._hedges: dict[int, None] = {}
+        self._ends: dict[int, AgentMessage | BaseException] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._decisive: int | None = None  # the attempt whose end is that of the request
+        self._waiting: asyncio.Future[Any] | None = None  # the caller's task during the first attempt; then a future
+
+    async def run(self, first: Destination) -> AgentMessage:
+        """Return the answer. In any case, all other attempts are cancelled."""
+        watchers, now = self._router.late.watchers, self._clock()
+        caller = asyncio.current_task()
+        if caller is None:
+            raise UsageError("a request is awaited in a task of asyncio")
+        self._plan.begin(now)
+        self._note(0, first)
+        self._waiting, cancellations = caller, caller.cancelling()
+        watchers[self._look] = None
+        try:
+            self._set_timer(now)
+            end: AgentMessage | BaseException
+            try:
+                end = await self._ask(first, self._deadline - now)
+            except (NetworkError, asyncio.CancelledError) as error:
+                end = error
+            self._waiting = None
+            if self._decisive is not None:  # ``_decide`` has cancelled the caller
+                if caller.uncancel() > cancellations:
+                    raise asyncio.CancelledError
+            elif isinstance(end, AgentMessage):
+                return end
+            elif isinstance(end, asyncio.CancelledError):
+                raise end
+            else:
+                self._ended(0, end)
+            if self._decisive is None:
+                self._waiting = asyncio.get_running_loop().create_future()
+                await self._waiting
+            return self._result()
+        finally:
+            del watchers[self._look]
+            self._waiting = None
+            if self._timer is not None:
+                self._timer.cancel()
+            while self._tasks:
+                self._tasks.popitem()[1].cancel()
+
+    def _look(self) -> None:
+        """Ask one more agent if the nodes of all that have the request are late."""
+        is_late = self._router.late.is_late
+        if self._decisive is not None or not all(is_late(*sent) for sent in self._open.values()):
+            return
+        failed = [attempt for attempt, end in self._ends.items() if isinstance(end, HandlerFailed)]
+        if failed:  # that is an answer too, and no better one is in sight
+            self._decide(failed[0])
+        else:
+            self._perform(self._plan.all_late(self._clock()))
+
+    def _hedge(self, due: float) -> None:
+        self._perform(self._plan.handle_timeout(due))
+
+    def _ended(self, attempt: int, end: AgentMessage | BaseException) -> None:
+        del self._open[attempt]
+        self._ends[attempt] = end
+        self._perform(self._plan.ended(self._clock(), attempt, _outcome(end)))
+
+    def _task_ended(self, attempt: int, task: asyncio.Task[AgentMessage]) -> None:
+        end = asyncio.CancelledError() if task.cancelled() else task.exception() or task.result()
+        if self._tasks.pop(attempt, None) is not None and self._decisive is None:
+            self._ended(attempt, end)
+
+    def _perform(self, effects: Sequence[PlanEffect]) -> None:
+        """Carry out what the plan says. Attempts are cancelled only when the request ends, which ``run`` does."""
+        for effect in effects if self._decisive is None else ():
+            if isinstance(effect, AskAgent):
+                self._begin(effect.attempt)
+            elif isinstance(effect, FinishRequest):
+                self._decide(effect.attempt)
+
+    def _begin(self, attempt: int) -> None:
+        router = self._router
+        late = [tried.node_id for tried in self._tried if tried.node_id in router.late.nodes]
+        try:
+            destination = self._choose(self._tried + router.on_nodes(late) if late and self._open else self._tried)
+        except NetworkError:
+            self._perform(self._plan.nobody_left(attempt))
+            return
+        now = self._clock()
+        if self._open:
+            self._hedges[attempt] = None
+            self._statistics.requests_hedged += 1
+        else:
+            self._statistics.requests_failed_over += 1
+        self._note(attempt, destination)
+        answer = self._ask(destination, self._deadline - now)
+        self._tasks[attempt] = asyncio.get_running_loop().create_task(answer, context=self._context.copy())
+        self._tasks[attempt].add_done_callback(partial(self._task_ended, attempt))
+        self._set_timer(now)
+
+    def _note(self, attempt: int, destination: Destination) -> None:
+        outbox = self._router.outbox_to(destination)
+        self._tried.append(destination)
+        self._open[attempt] = outbox, outbox.next_record
+
+    def _set_timer(self, now: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        due = self._plan.next_deadline()
+        self._timer = None if due is None else asyncio.get_running_loop().call_later(due - now, self._hedge, due)
+
+    def _decide(self, attempt: int) -> None:
+        self._decisive, waiting = attempt, self._waiting
+        if 0 in self._open and waiting is not None:
+            waiting.cancel()
+        elif waiting is not None and not waiting.done():
+            waiting.set_result(None)
+
+    def _result(self) -> AgentMessage:
+        end = self._ends[self._decisive or 0]
+        if isinstance(end, BaseException):
+            raise end
+        self._statistics.hedges_won += self._decisive in self._hedges
+        return end
+
+
+def _outcome(end: AgentMessage | BaseException) -> AttemptOutcome:
+    if isinstance(end, AgentMessage) or is_callers_error(end):
+        return AttemptOutcome.ANSWERED
+    if isinstance(end, PeerLost | UnknownAgent):
+        return AttemptOutcome.LOST
+    return AttemptOutcome.TIMED_OUT if isinstance(end, RequestTimeout) else AttemptOutcome.FAILED

@@ -1,0 +1,260 @@
+"""The one way of a request, whatever its options and its destination.
+
+``Terms`` are the options as one value, checked once. ``Requester.ask`` sends a request to one agent, by the route that
+is cached for this agent and these terms. ``Requester.ask_any`` chooses an agent by its capability, and calls ``ask``.
+"""
+
+from __future__ import annotations
+
+from asyncio import CancelledError
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import lru_cache, partial
+from math import inf
+from typing import Any, Final, TypedDict
+
+from msgspec import Struct
+
+from zmesh.base.limits import INLINE_BYTES
+from zmesh.base.model import AgentMessage, Capability, MessagePriority, MessageType
+from zmesh.errors import HandlerFailed, PeerLost, RequestTimeout, UnknownAgent
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.outbox import OpenRequest, Outbox, Route
+from zmesh.messaging.pending_requests import FollowedRequest, OnProgress, is_callers_error, ttl_of
+from zmesh.messaging.protocol.balancing import MAX_ATTEMPTS, RequestPlan
+from zmesh.messaging.protocol.frames import Kind
+from zmesh.messaging.routes.router import Destination, Router
+from zmesh.messaging.rpc.failover import Attempts
+from zmesh.messaging.rpc.slot_requests import ANY_AGENT, Turns
+from zmesh.messaging.validation import check_hedge, check_seconds, check_terms
+from zmesh.registry.registry import StartupPeers
+
+MAX_TERMS: Final = 256  # combinations of options that a process remembers as checked
+MAX_ROUTES: Final = 4096  # that one agent remembers for its requests
+LEAST_TIMEOUT_S: Final = 0.001  # of a request whose agent became known, or was chosen, only as its timeout ran out
+
+
+class RequestOptions(TypedDict, total=False):
+    """Keyword arguments of ``Agent.request`` that few requests need."""
+
+    idempotent: bool
+    """The handler may run twice: if the agent of a capability is lost, or its node is late with its acknowledgement,
+    another one is asked."""
+
+    hedge_after_s: float
+    """Ask a second agent if the first has not answered after this many seconds. Only with ``idempotent``."""
+
+    idle_timeout_s: float
+    """Fail after this long without an answer, progress, or a sign of work. The handler's node sends signs of work by
+    itself while the handler waits. Without ``timeout_s`` the request may last as long as they arrive."""
+
+    on_progress: OnProgress
+    """Called with a ``zmesh.Progress`` for each ``message.progress`` of the handler."""
+
+
+class Terms(Struct, frozen=True, cache_hash=True, gc=False):
+    """The options that many requests share. A timeout and ``on_progress`` often differ from one to the next."""
+
+    kind: Kind = Kind.REQUEST
+    priority: MessagePriority = MessagePriority.NORMAL
+    idle_s: float = inf
+    idempotent: bool = False
+    hedge_after_s: float | None = None
+
+
+def terms_of(kind: Kind, priority: MessagePriority, options: RequestOptions) -> Terms:
+    """Raises ``UsageError``, and ``TypeError`` for an unknown option."""
+    try:
+        return _checked_terms(kind, priority, **options)
+    except TypeError:
+        pass  # if a value has no hash, the checks say what is wrong with it
+    return _checked_terms.__wrapped__(kind, priority, **options)
+
+
+@lru_cache(MAX_TERMS, typed=True)
+def _checked_terms(kind: Kind, priority: MessagePriority, /, **options: Any) -> Terms:
+    for name in options:
+        if name not in RequestOptions.__annotations__:
+            raise TypeError(f"request() got an unexpected keyword argument {name!r}")
+    idle_s, hedge_after_s = options.get("idle_timeout_s"), options.get("hedge_after_s")
+    check_terms(0, MessageType.QUERY, priority, 0)
+    check_seconds(idle_timeout_s=idle_s)
+    check_hedge(idempotent := options.get("idempotent", False), hedge_after_s)
+    return Terms(kind, priority, idle_s or inf, idempotent, hedge_after_s)
+
+
+# While the node starts, waits until the destination is known, for at most so many seconds. Returns how long it waited.
+UntilKnown = Callable[[int | Capability, float], Awaitable[float]]
+
+
+class Requester:
+    """Sends the requests of one agent, and opens its streams."""
+
+    def __init__(
+        self,
+        agent_id: int,
+        plane: DataPlane,
+        router: Router,
+        turns: Turns,
+        peers: StartupPeers,
+        check_open: Callable[[], None],
+        until_known: UntilKnown,
+        outbox_to: Callable[[int], Outbox],
+    ) -> None:
+        """``outbox_to`` finds the way to an agent whose node is alive, and sees to it that ``routes`` gets emptied."""
+        self.agent_id = agent_id
+        self.routes: dict[tuple[int, Terms, int], Route] = {}  # by agent, terms and ttl; until the mesh changes
+        self.runtime = plane.runtime
+        self.requests = plane.requests
+        self.router = router
+        self.turns = turns
+        self.until_known = until_known
+        self._tracing = plane.runtime.tracing
+        self._full_mailboxes = plane.dispatcher.full_mailboxes
+        self._peers = peers
+        self._check_open = check_open
+        self._outbox_to = outbox_to
+        self._ttl = ttl_of(inf)  # of the last request
+
+    # -- to one agent --------------------------------------------------------------------------------------------------
+
+    async def ask(
+        self,
+        to: int,
+        data: bytes,
+        terms: Terms,
+        timeout_s: float,
+        on_progress: OnProgress | None,
+        chosen: Destination | None = None,
+    ) -> AgentMessage:
+        """The answer of an agent. If the router has ``chosen`` it, the router hears how the request has ended."""
+        followed = request = has_failed = None
+        if on_progress is not None or terms.idle_s < inf:
+            followed = FollowedRequest(self.requests.clock() + timeout_s, terms.idle_s, on_progress, None, timeout_s)
+        was_probe = chosen is not None and self.router.begin(chosen)
+        try:
+            request = self.open_at_once(to, data, terms, timeout_s, followed)
+            if request is None:
+                request = await self.open(to, data, terms, timeout_s, followed)
+            answer = await request.future
+            has_failed = False
+        except CancelledError:
+            if request is not None:
+                self.requests.give_up(request)
+            raise
+        except (HandlerFailed, PeerLost, RequestTimeout, UnknownAgent) as error:
+            has_failed = None if is_callers_error(error) else True
+            raise
+        finally:
+            if followed is not None and request is not None:
+                self.requests.unfollow(request)
+            if chosen is not None:
+                self.router.ended(chosen, has_failed, was_probe=was_probe)
+        return answer
+
+    def open_at_once(
+        self, to: int, data: bytes, terms: Terms, timeout_s: float, followed: FollowedRequest | None = None
+    ) -> OpenRequest | None:
+        """What ``open`` does if the route is cached and nothing makes the request wait; else None."""
+        ttl_ms, least_s, most_s = self._ttl
+        route = self.routes.get((to, terms, ttl_ms))
+        if route is None or not least_s < timeout_s <= most_s or (self._tracing.is_on and self._tracing.applies()):
+            return None
+        outbox = route.outbox
+        if outbox.budget <= 0 or outbox.full_mailboxes or len(data) > INLINE_BYTES:
+            return None
+        request = self.requests.expect(route, timeout_s, followed)
+        outbox.add_request(request, data)
+        return request
+
+    async def open(
+        self, to: int, data: bytes, terms: Terms, timeout_s: float, followed: FollowedRequest | None
+    ) -> OpenRequest:
+        """Send a request as soon as its agent is known and has room for it. Raises as ``Agent.request`` does."""
+        requests, patience_s, number = self.requests, min(timeout_s, terms.idle_s), None
+        began = requests.clock()
+        if not self._peers.have_told:
+            self._check_open()
+            patience_s -= await self.until_known(to, patience_s)
+        route = self._route(to, terms, timeout_s)
+        outbox = route.outbox
+        if outbox.budget <= 0 or to in outbox.full_mailboxes or len(data) > INLINE_BYTES:
+            offset = None if followed is None else followed.offset
+            number = await requests.begin(route, self._wait_for_room(route, data, offset), patience_s)
+        request = requests.expect(route, timeout_s, followed, requests.clock() - began)
+        if number is None:
+            outbox.add_request(request, data)
+        else:
+            outbox.add_numbered_request(request, number)
+        if self._tracing.has_spans and self._tracing.is_recording():
+            self._tracing.request_sent(f"{outbox.receipt_prefix}{outbox.number_of(request):x}")
+        return request
+
+    def _route(self, to: int, terms: Terms, timeout_s: float) -> Route:
+        self._ttl = ttl_of(timeout_s)
+        key, trace = (to, terms, self._ttl[0]), self._tracing.headers()
+        route = self.routes.get(key)
+        if route is None or route.outbox.closed is not None or trace is not None:
+            self._check_open()
+            outbox, priority = self._outbox_to(to), int(terms.priority)
+            route = Route(outbox, terms.kind, to, self.agent_id, int(MessageType.QUERY), priority, key[2], trace)
+            if len(self.routes) >= MAX_ROUTES:
+                self.routes.clear()
+            if trace is None:
+                self.routes[key] = route
+        return route
+
+    async def _wait_for_room(self, route: Route, data: bytes, offset: int | None) -> int | None:
+        """Wait until a request may be appended. A large one is sent here, piece by piece: then return its number."""
+        outbox = route.outbox
+        await self._full_mailboxes.enter(outbox, route.to_agent, route.priority)
+        if len(data) > INLINE_BYTES:
+            return await outbox.send_large(route.copy(), data, None, offset)  # it uses up the ttl of its route
+        await outbox.wait_for_room(len(data), route.priority, route.mailbox)
+        return None
+
+    async def traced(self, to: int | Capability, data: bytes, answer: Awaitable[AgentMessage]) -> AgentMessage:
+        """Await the answer to a request in a span."""
+        with self._tracing.request(to, self.agent_id, data):
+            return await answer
+
+    # -- to any agent with a capability --------------------------------------------------------------------------------
+
+    async def ask_any(
+        self, to: Capability, data: bytes, terms: Terms, timeout_s: float, on_progress: OnProgress | None
+    ) -> AgentMessage:
+        """Like ``ask``. If the chosen agent was closed before it could begin, another one gets the request."""
+        if not self.routes:  # a closed agent has none
+            self._check_open()
+        router, clock = self.router, self.requests.clock
+        deadline = clock() + timeout_s
+        if not self._peers.have_told:
+            timeout_s -= await self.until_known(to, timeout_s)
+        tried: list[Destination] = []
+        closed: UnknownAgent | None = None
+        while True:
+            try:
+                chosen = router.choose(to, self.agent_id, tried)
+                if chosen.limit and to.choice in ANY_AGENT:
+                    chosen, timeout_s = await self.turns.wait(to, self.agent_id, terms.priority, timeout_s, tried)
+                    deadline = clock() + timeout_s
+            except UnknownAgent as error:
+                raise closed or error from None
+            if terms.idempotent:
+                plan, choose = RequestPlan(terms.hedge_after_s), partial(router.choose, to, self.agent_id)
+                ask = partial(self._ask_chosen, data, terms, on_progress)
+                return await Attempts(router, self.runtime.statistics, plan, choose, ask, deadline).run(chosen)
+            try:
+                return await self._ask_chosen(data, terms, on_progress, chosen, timeout_s)
+            except UnknownAgent as error:
+                tried.append(chosen)
+                if len(tried) == MAX_ATTEMPTS:
+                    raise
+                closed, timeout_s = error, deadline - clock()
+            self.runtime.statistics.requests_failed_over += 1
+
+    def _ask_chosen(
+        self, data: bytes, terms: Terms, on_progress: OnProgress | None, chosen: Destination, timeout_s: float
+    ) -> Coroutine[Any, Any, AgentMessage]:
+        to = chosen.agent_id
+        answer = self.ask(to, data, terms, timeout_s if timeout_s > 0 else LEAST_TIMEOUT_S, on_progress, chosen)
+        return self.traced(to, data, answer) if self._tracing.has_spans else answer

@@ -1,0 +1,164 @@
+"""The worker's side of turns: an agent that runs a limited number of calls keeps a free place for a waiting caller.
+
+``turns.py`` is the caller's side. A call that comes without a turn is never refused: it waits here, in one order with
+the callers that wait elsewhere. So a turn that is lost or late costs time, and never a call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from heapq import heapify, heappop, heappush
+from itertools import count
+from math import inf
+from typing import Final, NamedTuple
+
+from zmesh.base.model import MessagePriority
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.outbox import Outbox, ReceivedMessage
+from zmesh.messaging.protocol.frames import TurnNote, WantTurns
+
+KEPT_S: Final = 0.5  # how long a place stays free for a call that does not come: its caller may be frozen
+MAX_CALLERS: Final = 4096  # that wait for the turns of one agent; the others are heard when they ask again
+
+Caller = tuple[str, int]  # a node, and its agent
+Rank = tuple[int, int]  # the negative priority, and a number that grows: the least goes first
+
+
+class _Want(NamedTuple):
+    rank: Rank
+    turns: int
+    outbox: Outbox
+    turn: TurnNote
+
+
+class Places:
+    """The places of one agent."""
+
+    def __init__(self, limit: int, clock: Callable[[], float]) -> None:
+        self._limit, self._clock = limit, clock
+        self._free = limit
+        self._numbers = count()
+        self._calls: list[tuple[Rank, asyncio.Future[None]]] = []  # a heap of those that wait here
+        self._cancelled = 0  # since the heap was last cleaned
+        self._wants: dict[Caller, _Want] = {}
+        self._kept: dict[Caller, deque[float]] = {}  # until when each place is kept
+
+    async def enter(self, message: ReceivedMessage) -> None:
+        """Wait for a place. ``leave`` must follow."""
+        if not self._claim((message.sender_node or "", message.from_agent)):
+            await self.take(message.priority)
+
+    async def take(self, priority: MessagePriority = MessagePriority.NORMAL) -> None:
+        """``enter``, for work that has no turn, such as a job."""
+        if self._free:
+            self._free -= 1
+            return
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        heappush(self._calls, ((-int(priority), next(self._numbers)), future))
+        try:
+            await future
+        except asyncio.CancelledError:
+            if future.cancelled():
+                self._forget_call()
+            else:
+                self.leave()
+            raise
+
+    def leave(self) -> None:
+        self._free += 1
+        self._hand_out()
+
+    def forgo(self, message: ReceivedMessage) -> None:
+        """Free the place that was kept for a call that does not run."""
+        if self._claim((message.sender_node or "", message.from_agent)):
+            self.leave()
+
+    def take_note(self, outbox: Outbox, note: WantTurns) -> None:
+        caller = outbox.origin.node_id, note.from_agent
+        for _ in range(min(note.unused, self._limit)):
+            self._free += self._claim(caller)
+        known = self._wants.pop(caller, None)
+        if note.turns and len(self._wants) < MAX_CALLERS:
+            number = next(self._numbers) if known is None else known.rank[1]
+            turn = TurnNote(note.agent, note.from_agent)
+            self._wants[caller] = _Want((-note.priority, number), min(note.turns, self._limit), outbox, turn)
+        self._hand_out()
+
+    def expire(self, now: float) -> float:
+        """Free the places whose calls have not come: their callers must ask again. Returns when the next is due."""
+        for caller in [caller for caller, kept in self._kept.items() if kept[0] <= now]:
+            self._free += len(self._kept.pop(caller))
+            self._wants.pop(caller, None)
+            self._hand_out()
+        return min((kept[0] for kept in self._kept.values()), default=inf)
+
+    def close(self) -> None:
+        """Give no more turns. Calls that are here still get their places."""
+        self._wants.clear()
+        self.expire(inf)
+
+    def _claim(self, caller: Caller) -> bool:
+        kept = self._kept.get(caller)
+        if kept is not None:
+            kept.popleft()
+            if not kept:
+                del self._kept[caller]
+        return kept is not None
+
+    def _forget_call(self) -> None:
+        self._cancelled += 1
+        if self._cancelled > len(self._calls) // 2:  # else callers that give up would fill the heap of a stuck agent
+            self._calls, self._cancelled = [call for call in self._calls if not call[1].done()], 0
+            heapify(self._calls)
+
+    def _hand_out(self) -> None:
+        while self._free and (self._calls or self._wants):
+            caller = min(self._wants, key=lambda caller: self._wants[caller].rank, default=None)
+            if caller is not None and not (self._calls and self._calls[0][0] < self._wants[caller].rank):
+                self._keep_for(caller)
+            elif not (future := heappop(self._calls)[1]).done():
+                self._free -= 1
+                future.set_result(None)
+
+    def _keep_for(self, caller: Caller) -> None:
+        """Give a caller a turn, and move it behind the others."""
+        rank, turns, outbox, turn = self._wants.pop(caller)
+        if outbox.closed is not None:
+            return
+        if turns > 1:
+            self._wants[caller] = _Want((rank[0], next(self._numbers)), turns - 1, outbox, turn)
+        self._free -= 1
+        self._kept.setdefault(caller, deque()).append(self._clock() + KEPT_S)
+        outbox.tell(turn)
+
+
+class PlacesByAgent:
+    """The agents of this node that give turns."""
+
+    def __init__(self, plane: DataPlane) -> None:
+        self._runtime = plane.runtime
+        self._places: dict[int, Places] = {}
+        plane.dispatcher.register_note(WantTurns, self._take_note)
+        plane.runtime.alarms.add(self._expire)
+
+    def add(self, agent_id: int, places: Places) -> None:
+        """The agent's metadata must have ``CONCURRENCY_KEY``."""
+        self._places[agent_id] = places
+
+    def close(self, agent_id: int) -> None:
+        if (places := self._places.pop(agent_id, None)) is not None:
+            places.close()
+
+    def _take_note(self, outbox: Outbox, note: WantTurns) -> None:
+        places, node_id, own = self._places.get(note.agent), outbox.origin.node_id, self._runtime.node_id
+        if places is None:  # it was closed, as the caller soon learns
+            return
+        if node_id == own or self._runtime.access.would_admit(node_id, note.from_agent, own, note.agent, ""):
+            places.take_note(outbox, note)
+        elif note.turns:  # no place is kept: the call comes, and gets its refusal
+            outbox.tell(TurnNote(note.agent, note.from_agent))
+
+    def _expire(self, now: float) -> float:
+        return min((places.expire(now) for places in self._places.values()), default=inf)

@@ -1,0 +1,318 @@
+"""``Stream``: the answer to one request in items."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from copy import copy
+from math import inf
+from types import TracebackType
+from typing import TYPE_CHECKING, Final, NamedTuple, Self
+
+from zmesh.base.model import Capability
+from zmesh.base.process.loop import LoopThread
+from zmesh.errors import HandlerFailed, NetworkError, PeerLost, RequestTimeout, UnknownAgent, UsageError
+from zmesh.messaging.mailboxes.handlers import NOT_RESUMABLE
+from zmesh.messaging.outbox import OpenRequest
+from zmesh.messaging.pending_requests import FollowedRequest, OnProgress
+from zmesh.messaging.protocol.frames import Kind, encode_credit
+from zmesh.messaging.protocol.streams import StreamSink
+from zmesh.messaging.routes.router import Destination
+from zmesh.messaging.rpc.requester import LEAST_TIMEOUT_S, Requester, Terms
+from zmesh.messaging.rpc.slot_requests import ANY_AGENT
+from zmesh.messaging.validation import check_destination
+
+if TYPE_CHECKING:
+    from opentelemetry.trace import Span
+
+WINDOW_BYTES: Final = 1024 * 1024  # of items that a consumer has not taken; a link begins with as much credit
+RETRY_S: Final = 0.05  # between attempts to resume a stream whose node was lost
+
+
+class _Attempt(NamedTuple):
+    agent_id: int
+    opened: OpenRequest
+    followed: FollowedRequest
+
+
+class Stream:
+    """The items of an answer, made by ``Agent.stream``. Iterate over it once, from one task.
+
+    The handler is cancelled, and its ``finally`` runs, when the ``async for`` is left early, the stream is dropped or
+    closed, an ``async with`` ends, or the task that waits for an item is cancelled.
+    """
+
+    def __init__(
+        self,
+        requester: Requester,
+        to: int | Capability,
+        payload: bytes,
+        terms: Terms,
+        timeout_s: float | None,
+        on_progress: OnProgress | None,
+        *,
+        resume: bool,
+        ahead: int,
+    ) -> None:
+        self._requester = requester
+        self._requests = requests = requester.requests
+        self._runtime = requester.runtime
+        self._thread = LoopThread(requester.runtime.loop)
+        self._to = to
+        self._payload = payload
+        self._terms = terms
+        sink = StreamSink(ahead, WINDOW_BYTES)
+        self._followed = FollowedRequest(requests.until(timeout_s), terms.idle_s, on_progress, sink, timeout_s)
+        self._resume = resume
+        self._tried: list[Destination] = []
+        # The capability, if another of its agents may be asked when a node is late.
+        self._detour = to if isinstance(to, Capability) and (resume or terms.idempotent) else None
+        self._next_agent: int | None = None  # to be asked now, because the node of the present one is late
+        self._earlier: _Attempt | None = None  # on a late node; it stays open until the present agent has an item
+        self._agent_id = 0
+        self._opened: OpenRequest | None = None
+        self._is_over = False
+        self._span: Span | None = None  # from the first attempt to the end, where the program traces
+
+    @property
+    def count(self) -> int:
+        """How many items have been taken."""
+        return self._followed.sink.taken_items if self._followed.sink is not None else 0
+
+    @property
+    def _came(self) -> int:
+        return self._followed.offset or 0
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> bytes:
+        self._thread.check()
+        followed = self._followed
+        if self._is_over:
+            raise StopAsyncIteration
+        if followed.waiter is not None:
+            raise UsageError("another task waits for an item of this stream already")
+        try:
+            if followed.items and followed.until < inf and self._runtime.clock() >= followed.until:
+                raise self._requests.silence(self._agent_id, followed)
+            while not followed.items:
+                await self._go_on()
+                followed = self._followed
+        except BaseException as error:
+            self._close(error)
+            raise
+        item = followed.items.popleft()
+        granted = None if followed.sink is None else followed.sink.take(len(item))
+        if granted is not None and self._opened is not None and not self._opened.future.done():
+            route, credit = self._opened.route, encode_credit(granted.items, granted.size)
+            route.outbox.append_about(Kind.CREDIT, route, self._opened.number, credit)
+        return item
+
+    async def _go_on(self) -> None:
+        """Wait for an item or the end, and open the stream if it is not open. Raises what ends the stream."""
+        opened = self._opened
+        if opened is None:
+            self._opened = await self._open()
+        elif not opened.future.done() or self._earlier is not None:
+            await self._wait()
+            await self._avoid_late_node()
+        else:
+            self._requests.unfollow(opened)
+            self._opened = None
+            error = opened.future.exception()
+            if error is None:
+                self._is_over = True
+                raise StopAsyncIteration
+            self._opened = await self._go_on_after(error)
+
+    async def _wait(self) -> None:
+        followed, earlier = self._followed, self._earlier
+        if self._opened is not None and self._opened.future.done():
+            return
+        watchers = self._requester.router.late.watchers if self._detour is not None else {}
+        followed.waiter = self._runtime.loop.create_future()
+        if earlier is not None:
+            earlier.followed.waiter = followed.waiter
+        watchers[self._look] = None
+        try:
+            await followed.waiter
+        finally:
+            del watchers[self._look]
+            followed.waiter = None
+            if earlier is not None:
+                earlier.followed.waiter = None
+
+    # -- a node that is late -------------------------------------------------------------------------------------------
+
+    def _look(self) -> None:
+        opened, detour = self._opened, self._detour
+        if opened is None or detour is None or (self._came and not self._resume) or self._next_agent is not None:
+            return
+        router, outbox = self._requester.router, opened.route.outbox
+        if router.late.is_late(outbox, outbox.number_of(opened)):
+            self._next_agent = router.choose_punctual(detour, self._requester.agent_id)
+            if self._next_agent is not None:
+                self._followed.wake()
+
+    async def _avoid_late_node(self) -> None:
+        """Ask another agent if this one's node is late, and keep whichever of the two goes on first."""
+        agent_id, self._next_agent = self._next_agent, None
+        opened, earlier = self._opened, self._earlier
+        if opened is None or (agent_id is None and earlier is None):
+            return
+        if self._followed.items or _has_succeeded(opened):
+            self._drop_earlier()
+        elif earlier is not None and (earlier.followed.items or _has_succeeded(earlier.opened)):
+            self._go_back(earlier)
+        elif earlier is not None and opened.future.done():
+            self._detour = None  # the other agent has failed, perhaps because it cannot resume
+            self._go_back(earlier)
+        elif agent_id is not None and not opened.future.done():
+            await self._ask_instead(agent_id, opened)
+
+    async def _ask_instead(self, agent_id: int, opened: OpenRequest) -> None:
+        late = self._followed
+        followed = FollowedRequest(late.until, late.idle_s, late.on_progress, copy(late.sink), late.timeout_s)
+        try:
+            other = await self._open_at(agent_id, followed)
+        except NetworkError:
+            return
+        if late.items or opened.future.done():  # while this waited for credit
+            self._requests.give_up(other)
+            return
+        if self._earlier is None:
+            self._earlier = _Attempt(self._agent_id, opened, late)
+        else:
+            self._requests.give_up(opened)
+        self._agent_id, self._opened, self._followed = agent_id, other, followed
+
+    def _go_back(self, earlier: _Attempt) -> None:
+        if self._opened is not None:
+            self._requests.give_up(self._opened)
+        self._agent_id, self._opened, self._followed = earlier
+        self._earlier = None
+
+    def _drop_earlier(self) -> None:
+        if self._earlier is not None:
+            self._requests.give_up(self._earlier.opened)
+            self._earlier = None
+
+    # -- opening, and opening again ------------------------------------------------------------------------------------
+
+    async def _open(self) -> OpenRequest:
+        tracing = self._runtime.tracing
+        if tracing.is_on and self._span is None:
+            self._span = tracing.begin_stream(self._to, self._requester.agent_id, self._payload)
+        if self._span is None:
+            return await self._ask()
+        with tracing.within(self._span):
+            return await self._ask()
+
+    async def _ask(self) -> OpenRequest:
+        check_destination(self._to)
+        self._agent_id = await self._choose(self._to) if isinstance(self._to, Capability) else self._to
+        return await self._open_at(self._agent_id, self._followed)
+
+    async def _choose(self, to: Capability) -> int:
+        """Another agent with each call, until all have been asked. Raises ``UnknownAgent``."""
+        requester, now = self._requester, self._runtime.clock()
+        await requester.until_known(to, max(self._followed.deadline(now) - now, LEAST_TIMEOUT_S))
+        try:
+            chosen = requester.router.choose(to, requester.agent_id, self._tried)
+            if chosen.limit and to.choice in ANY_AGENT:
+                left_s = self._followed.until - self._runtime.clock()
+                chosen, left_s = await requester.turns.wait(
+                    to, requester.agent_id, self._terms.priority, left_s, self._tried
+                )
+                self._followed.until = self._runtime.clock() + left_s
+        except UnknownAgent:
+            self._tried.clear()  # an agent that returns may be asked again
+            raise
+        self._tried.append(chosen)
+        return chosen.agent_id
+
+    async def _open_at(self, agent_id: int, followed: FollowedRequest) -> OpenRequest:
+        """Request the items behind those that have arrived. Raises as ``Agent.request`` does."""
+        left_s = followed.until - self._runtime.clock()
+        if left_s <= 0:
+            raise self._requests.silence(agent_id, followed)
+        opened = await self._requester.open(agent_id, self._payload, self._terms, left_s, followed)
+        opened.future.add_done_callback(followed.wake)
+        return opened
+
+    async def _go_on_after(self, error: BaseException) -> OpenRequest:
+        """Continue with another agent, or with the same one once it is back. Raises the error if neither is allowed."""
+        # An agent that was closed before it got to the request has not begun it, so another agent may always have it.
+        may_move = isinstance(self._to, Capability) and (self._terms.idempotent or isinstance(error, UnknownAgent))
+        while may_move and not self._came and isinstance(error, PeerLost | UnknownAgent):
+            try:
+                return await self._open()
+            except PeerLost:
+                continue
+            except UnknownAgent:  # there is no other agent
+                break
+        if self._resume and isinstance(error, PeerLost):
+            return await self._again()
+        raise self._explained(error) from None
+
+    async def _again(self) -> OpenRequest:
+        """Request the rest of the items once the agent is back. Raises as ``Agent.request`` does."""
+        clock = self._runtime.clock
+        deadline = self._followed.deadline(clock())
+        while True:
+            try:
+                return await self._open()
+            except (PeerLost, UnknownAgent) as error:
+                if clock() >= deadline:
+                    lost = PeerLost(f"its node was lost, and no agent has come to resume it: {error}")
+                    raise self._explained(error if isinstance(error, PeerLost) else lost) from None
+            await asyncio.sleep(RETRY_S)
+
+    def _explained(self, error: BaseException) -> BaseException:
+        """The error as the consumer gets it."""
+        had = f"{self._came} items had arrived"
+        if isinstance(error, HandlerFailed) and error.error_type == NOT_RESUMABLE:
+            return PeerLost(f"its node was lost, and agent {self._agent_id} cannot resume: {error.error_text}; {had}")
+        if isinstance(error, PeerLost):
+            return PeerLost(f"{error}; {had}")
+        if isinstance(error, RequestTimeout):
+            return self._requests.silence(self._agent_id, self._followed)
+        return error
+
+    async def aclose(self) -> None:
+        """Take no more items. The handler is cancelled, if it still runs. A second call does nothing."""
+        self._thread.check()
+        self._close()
+
+    def _close(self, error: BaseException | None = None) -> None:
+        self._is_over = True
+        if self._span is not None:
+            self._runtime.tracing.end(self._span, error)
+            self._span = None
+        self._followed.items.clear()
+        self._drop_earlier()
+        if self._opened is not None:
+            self._requests.give_up(self._opened)
+            self._opened = None
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._close()
+
+    def __del__(self) -> None:
+        opened = self._opened
+        if self._span is not None:
+            self._runtime.tracing.end(self._span)
+        if opened is not None:  # the garbage collector may run in any thread
+            with contextlib.suppress(RuntimeError):  # the loop is closed, and its requests have ended
+                self._runtime.loop.call_soon_threadsafe(self._requests.give_up, opened)
+
+
+def _has_succeeded(opened: OpenRequest) -> bool:
+    future = opened.future
+    return future.done() and not future.cancelled() and future.exception() is None

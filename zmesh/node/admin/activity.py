@@ -1,0 +1,238 @@
+"""The activity, the problems and the losses of all nodes: each node reports its own to the others on request."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from heapq import nlargest
+from typing import Final, TypeVar
+
+import msgspec
+from msgspec.structs import astuple, replace
+
+from zmesh.base.incidents import Incident
+from zmesh.base.limits import INLINE_BYTES
+from zmesh.base.records import NodeRecord
+from zmesh.base.statistics import Durations, NodeActivity, Statistics
+from zmesh.errors import NetworkError, PeerLost, ProtocolViolation, RequestTimeout, UsageError
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.dispatcher import Questions
+from zmesh.messaging.links.link import Link
+from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.protocol.frames import (
+    MAX_DETAIL_CHARS,
+    MAX_REPORTED,
+    ActivityReport,
+    AskActivity,
+    AskLosses,
+    LossReport,
+    ReportedLoss,
+    encodable,
+)
+from zmesh.messaging.protocol.loss_log import Loss, LossCause
+from zmesh.registry.registry import Registry
+from zmesh.security.policy.rules import Act
+from zmesh.security.propagation import Unreached
+
+MICROSECONDS: Final = 1_000_000
+REPORT_BYTES: Final = INLINE_BYTES - 64  # a report is one record
+WITHHELD: Final = "the policy does not let this node 'administer': type 'zmesh doctor' on that machine for the details"
+TOO_MANY: Final = f"only {MAX_REPORTED} nodes are asked: type the command there"
+
+T = TypeVar("T")
+
+
+class MeshActivity:
+    """Collects the activity and losses of nodes, and reports this node's. Used on the event loop's thread."""
+
+    def __init__(
+        self,
+        plane: DataPlane,
+        registry: Registry,
+        link_to: Callable[[str], Link],
+        statistics: Callable[[], Statistics],
+        problems: Callable[[], list[Incident]],
+        absent: Callable[[Collection[str]], Awaitable[set[str]]],
+    ) -> None:
+        """``statistics`` and ``problems`` return those of this node. For ``absent`` see ``ReachCheck``."""
+        self._problems, self._absent = problems, absent
+        self._own = plane.runtime.node_id
+        self._links, self._mailboxes = plane.links, plane.mailboxes
+        self._registry, self._link_to, self._statistics = registry, link_to, statistics
+        self._questions = Questions(plane.runtime, plane.dispatcher, ActivityReport)
+        self._loss_questions = Questions(plane.runtime, plane.dispatcher, LossReport)
+        self._runtime = plane.runtime
+        plane.dispatcher.register_note(AskActivity, self._asked)
+        plane.dispatcher.register_note(AskLosses, self._asked_for_losses)
+
+    async def of(self, node_id: str, timeout_s: float) -> NodeActivity:
+        """See ``AgentNetwork.activity``."""
+        if node_id == self._own:
+            return NodeActivity(
+                node_id=node_id,
+                statistics=self._statistics(),
+                sent_to=self._sent_to(),
+                agents=self._agents(),
+                problems=self._problems(),
+                failures=self._failures(),
+                errors=self._errors(),
+            )
+        if node_id not in self._registry.names():
+            raise PeerLost(f"node {node_id} is not in the mesh")
+        if not self._registry._tells_activity(node_id):
+            raise UsageError(f"node {node_id} runs an earlier version of zmesh, which does not report its activity")
+        try:
+            async with asyncio.timeout(timeout_s):
+                report = await self._questions.ask(self._link_to(node_id), AskActivity)
+        except TimeoutError:
+            raise RequestTimeout(f"node {node_id} did not answer within {timeout_s:g} s") from None
+        return NodeActivity(
+            node_id=node_id,
+            statistics=read_report(report),
+            sent_to=report.sent_to,
+            agents=report.agents,
+            problems=None if report.problems is None else [_read_problem(*each) for each in report.problems],
+            failures=report.failures,
+            errors=report.errors,
+        )
+
+    def _asked(self, outbox: Outbox, note: AskActivity) -> None:
+        numbers: dict[str, int] = {}
+        durations: dict[str, tuple[int, list[int]]] = {}
+        for name, value in msgspec.structs.asdict(self._statistics()).items():
+            if isinstance(value, Durations):
+                durations[name] = round(value.total_s * MICROSECONDS), list(value.counts)
+            else:
+                numbers[name] = int(value)
+        report = ActivityReport(note.ticket, numbers, durations, self._sent_to(), self._agents(), [], self._failures())
+        if outbox.closed is None:
+            outbox.append_note(self._with_trouble(report, outbox.origin.node_id))
+
+    def _with_trouble(self, report: ActivityReport, asker: str) -> ActivityReport:
+        """Add problems and errors, as many as fit. Their texts are for those who administer the mesh."""
+        # Not ``may``, which counts a refusal: a live page asks each second.
+        may_read = self._runtime.access.may_some(asker, Act.ADMINISTER)
+        problems = [
+            (each.kind, each.at_ms, _detail(each.source), _detail(each.reason))
+            if may_read
+            else (each.kind, each.at_ms, "", "")
+            for each in _every_kind_first(self._problems())
+        ]
+        told = _fitting(problems, _room_in(report))
+        if may_read and 0 < len(told) < len(problems):
+            more = f"... and {len(problems) - len(told):,} more problems: type 'zmesh doctor' on that machine"
+            told[-1] = (*told[-1][:3], f"{told[-1][3][: MAX_DETAIL_CHARS - len(more)]}{more}")
+        report = replace(report, problems=told)
+        return replace(report, errors=_fitting(self._errors(), _room_in(report))) if may_read else report
+
+    async def losses(self, timeout_s: float, on_unreached: Callable[[Unreached], object] | None = None) -> list[Loss]:
+        """See ``AgentNetwork.all_losses``."""
+        records = [each for each in self._registry._records_here() if not each.client and each.node_id != self._own]
+        told = await asyncio.gather(*(self._losses_of(each, timeout_s) for each in records[:MAX_REPORTED]))
+        if on_unreached is not None:
+            off = await self._absent([each.node_id for each in records])
+            unreached = [
+                *(each for each in told if isinstance(each, Unreached)),
+                *(Unreached(each.node_id, "not_asked", TOO_MANY) for each in records[MAX_REPORTED:]),
+                *(Unreached(name, "off", "off or cut off") for name in off),
+            ]
+            for each in sorted(unreached, key=lambda each: each.node_id):
+                on_unreached(each)
+        own = self._runtime.losses.ledger.losses()[-MAX_REPORTED:]
+        found = (loss for losses in (own, *told) if isinstance(losses, list) for loss in losses)
+        return sorted(found, key=lambda loss: loss.when_ms)
+
+    async def _losses_of(self, record: NodeRecord, timeout_s: float) -> list[Loss] | Unreached:
+        name = record.node_id
+        if not record.tells_activity:
+            return Unreached(name, "earlier_version", "an earlier version, which does not tell its losses")
+        try:
+            async with asyncio.timeout(timeout_s):
+                report = await self._loss_questions.ask(self._link_to(name), AskLosses)
+        except TimeoutError:
+            return Unreached(name, "silent", f"no answer within {timeout_s:g} s")
+        except NetworkError:
+            return Unreached(name, "off", "off or cut off")
+        if not report.losses and not self._runtime.access.may_some(self._own, Act.ADMINISTER):  # a refusal is empty
+            return Unreached(name, "refused", "the policy does not let this node 'administer': type the command there")
+        known = frozenset(LossCause)  # a later version may have more causes
+        losses = [each for each in reversed(report.losses) if each.cause in known]
+        return [Loss(LossCause(each.cause), *astuple(each)[1:]) for each in losses]
+
+    def _asked_for_losses(self, outbox: Outbox, note: AskLosses) -> None:
+        told: list[ReportedLoss] = []
+        if self._runtime.access.may(outbox.origin.node_id, Act.ADMINISTER):
+            losses = reversed(self._runtime.losses.ledger.losses()[-MAX_REPORTED:])
+            told = _fitting((ReportedLoss(*astuple(loss)) for loss in losses), REPORT_BYTES)
+        if outbox.closed is None:
+            outbox.append_note(LossReport(note.ticket, told))
+
+    def _sent_to(self) -> dict[str, int]:
+        busiest = nlargest(MAX_REPORTED, self._links.all(), key=lambda link: link.next_record)
+        return {link.node_id: link.next_record - 1 for link in busiest}
+
+    def _agents(self) -> dict[int, tuple[int, int]]:
+        busiest = nlargest(MAX_REPORTED, self._mailboxes.items(), key=lambda each: each[1].delivered)
+        return {agent_id: (mailbox.delivered, mailbox.queued + mailbox.running) for agent_id, mailbox in busiest}
+
+    def _failures(self) -> dict[int, int]:
+        """Of the agents that have failed last."""
+        failed = [(agent_id, each.failures) for agent_id, each in self._mailboxes.items() if each.failures.count]
+        latest = nlargest(MAX_REPORTED, failed, key=lambda each: max(each[1].errors.values()))
+        return {agent_id: failures.count for agent_id, failures in latest}
+
+    def _errors(self) -> list[tuple[int, int, str]]:
+        errors = [
+            (agent_id, at_ms, text)
+            for agent_id, mailbox in self._mailboxes.items()
+            for text, at_ms in reversed(mailbox.failures.errors.items())
+        ]
+        return nlargest(MAX_REPORTED, errors, key=lambda error: error[1])
+
+
+def _detail(text: str) -> str:
+    return encodable(text)[:MAX_DETAIL_CHARS]
+
+
+def _room_in(report: ActivityReport) -> int:
+    """The bytes that are left, less those for saying that problems were left out."""
+    return REPORT_BYTES - len(msgspec.msgpack.encode(report)) - 100
+
+
+def _fitting(items: Iterable[T], room: int) -> list[T]:
+    """The first items, as many as a report has room for."""
+    told: list[T] = []
+    for item in items:
+        room -= len(msgspec.msgpack.encode(item))
+        if room < 0 or len(told) == MAX_REPORTED:
+            break
+        told.append(item)
+    return told
+
+
+def _every_kind_first(problems: list[Incident]) -> list[Incident]:
+    """The first problem of each kind, then the second of each: a flood of one kind hides no other."""
+    seen: Counter[str] = Counter()
+
+    def turn(problem: Incident) -> int:
+        seen[problem.kind] += 1
+        return seen[problem.kind]
+
+    return sorted(problems, key=turn)
+
+
+def _read_problem(kind: str, at_ms: int, source: str, reason: str) -> Incident:
+    reason = reason or f"{kind.replace('_', ' ')}; {WITHHELD}"
+    return Incident(kind=kind, reason=reason, source=source, count=1, at_ms=at_ms, is_lasting=True)
+
+
+def read_report(report: ActivityReport) -> Statistics:
+    """Decode a node's statistics. The node may have another version. Raises ``ProtocolViolation``."""
+    durations = {
+        name: {"total_s": total / MICROSECONDS, "counts": counts} for name, (total, counts) in report.durations.items()
+    }
+    try:
+        return msgspec.convert(report.numbers | durations, Statistics, strict=False)
+    except msgspec.ValidationError as error:
+        raise ProtocolViolation("malformed_note", str(error)) from None

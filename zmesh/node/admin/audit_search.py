@@ -1,0 +1,188 @@
+"""Searches the audit logs of all machines. Each node searches its machine's log when an administrator asks."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from itertools import count
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from zmesh.base.limits import INLINE_BYTES
+from zmesh.base.model import NodeStatus
+from zmesh.base.process.threads import in_thread
+from zmesh.errors import KeystoreError, NetworkError
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.link import Link
+from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, AskAudit, AuditReport
+from zmesh.registry.registry import Registry
+from zmesh.security.auditing.log import AuditEntry, AuditFiles, AuditFindings, AuditQuery, decode_entry, encode_json
+from zmesh.security.ca.inventory import Machine
+from zmesh.security.policy.enforcer import explain_refusal, machine_of
+from zmesh.security.policy.rules import Act
+from zmesh.security.propagation import Cause, Unreached
+
+MAX_FOUND: Final = 1000  # the newest entries of one machine
+MAX_BYTES: Final = 1024 * 1024  # the total of these entries, since notes have no flow control
+REPORT_BYTES: Final = INLINE_BYTES - 64  # a report is one record
+HEADER_BYTES: Final = 5  # for each entry in a report
+MORE: Final = "it has older entries, too: --until finds them"
+AWAY: Final = "it is disconnected, and its log was not searched"
+EARLIER: Final = "it runs an earlier version of zmesh, which does not send its entries"
+SILENT: Final = "it did not answer"
+_CAUSES: Final[dict[str, Cause]] = {AWAY: "off", EARLIER: "earlier_version"}
+
+
+class _Answer:
+    """The entries that one node has sent so far, the newest first."""
+
+    def __init__(self) -> None:
+        self.entries: list[bytes] = []
+        self.trouble: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+
+
+class AuditSearch:
+    """Searches audit logs, for this node and for others. Used on the event loop's thread."""
+
+    def __init__(
+        self,
+        plane: DataPlane,
+        registry: Registry,
+        files: AuditFiles | None,
+        link_to: Callable[[str], Link],
+        expected: Callable[[], Awaitable[list[Machine]]],
+    ) -> None:
+        """``files`` is the log of this machine, if there is one. ``expected`` returns the other machines."""
+        self._expected = expected
+        self._runtime, self._registry, self._files, self._link_to = plane.runtime, registry, files, link_to
+        self._tickets = count(1)
+        self._answers: dict[tuple[str, int], _Answer] = {}  # by the node that was asked, and the ticket
+        self._searching = asyncio.Lock()  # one search at a time, since it may take a second of processor time
+        plane.dispatcher.register_note(AskAudit, self._asked)
+        plane.dispatcher.register_note(AuditReport, self._told)
+
+    async def find(self, query: AuditQuery, timeout_s: float) -> list[AuditFindings]:
+        """See ``AgentNetwork.search_audit_logs``."""
+        own = self._runtime.node_id
+        machines = {machine_of(own): own}  # the nodes of a machine have one log
+        for record in (*self._registry.records_up(), *self._registry._records_here()):  # suspected nodes last
+            if not record.client:
+                machines.setdefault(machine_of(record.node_id), record.node_id)
+        for node in self._registry.nodes(NodeStatus.DISCONNECTED):
+            if not (node.is_client or node.has_left):
+                machines.setdefault(machine_of(node.node_id), node.node_id)
+        found = await asyncio.gather(*(self._findings(name, query, timeout_s) for name in machines.values()))
+        seen: set[AuditEntry] = set()  # nodes of one machine may have names that do not show it
+        for at, each in enumerate(found):
+            found[at] = replace(each, entries=tuple(entry for entry in each.entries if entry not in seen))
+            seen.update(each.entries)
+        off = {each.name for each in await self._expected() if machines.keys().isdisjoint((each.name, each.home))}
+        return [*found, *(AuditFindings(name, (), AWAY, Unreached(name, "off", AWAY)) for name in sorted(off))]
+
+    async def _findings(self, node_id: str, query: AuditQuery, timeout_s: float) -> AuditFindings:
+        entries: Sequence[bytes] = ()
+        if node_id == self._runtime.node_id:
+            entries, trouble = await self._search(query)
+        elif not self._registry.is_alive(node_id):
+            trouble = AWAY
+        elif self._registry._tells_audit(node_id):
+            entries, trouble = await self._ask(node_id, query, timeout_s)
+        else:
+            trouble = EARLIER
+        cause = _CAUSES.get(trouble, "silent" if trouble.startswith(SILENT) else "refused")
+        unreached = Unreached(node_id, cause, trouble) if trouble not in ("", MORE) else None
+        return AuditFindings(node_id, tuple(_decoded(entries))[::-1], trouble, unreached)
+
+    async def _ask(self, node_id: str, query: AuditQuery, timeout_s: float) -> tuple[Sequence[bytes], str]:
+        key = node_id, next(self._tickets)
+        answer = self._answers[key] = _Answer()
+        try:
+            async with asyncio.timeout(timeout_s):
+                link = self._link_to(node_id)
+                link.check_open()
+                link.append_note(AskAudit(key[1], query.words, query.since_ms, query.until_ms, query.refused))
+                return answer.entries, await answer.trouble
+        except TimeoutError:
+            return answer.entries, f"{SILENT} within {timeout_s:g} s"
+        except NetworkError as error:
+            return answer.entries, str(error)
+        finally:
+            del self._answers[key]
+
+    def _told(self, outbox: Outbox, report: AuditReport) -> None:
+        answer = self._answers.get((outbox.origin.node_id, report.ticket))
+        if answer is not None and len(answer.entries) < MAX_FOUND:
+            answer.entries += report.entries
+        if answer is not None and report.is_last and not answer.trouble.done():
+            answer.trouble.set_result(report.trouble)
+
+    # -- for other nodes -----------------------------------------------------------------------------------------------
+
+    def _asked(self, outbox: Outbox, note: AskAudit) -> None:
+        self._runtime.tasks.spawn(self._answer(outbox, note))
+
+    async def _answer(self, outbox: Outbox, note: AskAudit) -> None:
+        if self._runtime.access.may(outbox.origin.node_id, Act.ADMINISTER):
+            query = AuditQuery(note.words, note.since_ms, note.until_ms, note.refused)
+            entries, trouble = await self._search(query)
+        else:
+            entries, trouble = [], explain_refusal(outbox.origin.node_id, Act.ADMINISTER, "")
+        if outbox.closed is None:
+            for part in _parts(entries):
+                outbox.append_note(AuditReport(note.ticket, part, is_last=False))
+            outbox.append_note(AuditReport(note.ticket, [], trouble=trouble[:MAX_DETAIL_CHARS]))
+
+    async def _search(self, query: AuditQuery) -> tuple[list[bytes], str]:
+        """The matching entries of this machine, the newest first, and the reason if some are missing, or ""."""
+        files = self._files
+        if files is None:
+            return [], "it keeps no audit log"
+        async with self._searching:
+            try:
+                return await in_thread(_newest, files, query)
+            except KeystoreError as error:
+                return [], str(error)
+
+
+def _newest(files: AuditFiles, query: AuditQuery) -> tuple[list[bytes], str]:
+    found = deque(query.find(files.entries()), maxlen=MAX_FOUND + 1)
+    told, room = list[bytes](), MAX_BYTES
+    while found and len(told) < MAX_FOUND and room > 0:
+        told.append(_encoded(found.pop()))
+        room -= len(told[-1])
+    return told, MORE if found else ""
+
+
+def _encoded(entry: AuditEntry) -> bytes:
+    """Encode an entry without the proof, which only ``zmesh audit verify`` needs. Shorten it if it is too long.
+
+    A text of control characters is six times as long in JSON.
+    """
+    data = encode_json(replace(entry, proof=b""))
+    if len(data) <= REPORT_BYTES - HEADER_BYTES:
+        return data
+    return encode_json(replace(entry, proof=b"", who=entry.who[:100], target=entry.target[:100], rule="", detail=""))
+
+
+def _decoded(entries: Sequence[bytes]) -> Iterator[AuditEntry]:
+    for data in entries:
+        try:
+            yield decode_entry(data)
+        except msgspec.MsgspecError:  # an event that only a later version knows
+            continue
+
+
+def _parts(entries: Sequence[bytes]) -> Iterator[list[bytes]]:
+    """Split entries into lists that each fit into a report."""
+    part, room = list[bytes](), REPORT_BYTES
+    for data in entries:
+        room -= len(data) + HEADER_BYTES
+        if room < 0:
+            yield part
+            part, room = [], REPORT_BYTES - len(data) - HEADER_BYTES
+        part.append(data)
+    yield part

@@ -1,0 +1,539 @@
+"""Writes what happens on a node into its machine's audit log, and has other nodes countersign that log.
+
+``Auditor.control_notice`` and ``Auditor.incident`` get all notices of the control plane, and all incidents that the
+node reports. Frequent events are counted where they happen, and become one entry now and then. So the log costs nothing
+for each message.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from zmesh.base.incidents import Incident, IncidentKind
+from zmesh.base.model import NodeStatus
+from zmesh.base.process.threads import in_thread
+from zmesh.base.records import MemberEventKind, NodeRecord
+from zmesh.errors import KeystoreError, Refused, UsageError
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.link import Link
+from zmesh.node.admin.witness import Witness
+from zmesh.node.environment import NodeCredentials
+from zmesh.registry.control_events import ControlNotice, ExpelledNotice, PeerNotice, PolicyNotice
+from zmesh.registry.registry import Registry
+from zmesh.security.auditing.log import MAX_TEXT, AuditEntry, AuditEvent, AuditFiles, AuditLog, LogEnd
+from zmesh.security.auditing.reset import SignedBeginning, beginning_of, check_reason, logs_so_far, sign_beginning
+from zmesh.security.auditing.verify import AuditProblem, AuditVerdict, Checkpoint, check_log, end_log
+from zmesh.security.ca.administration import key_label
+from zmesh.security.policy.dry_run import texts_of
+from zmesh.security.policy.enforcer import REFUSES, machine_of
+from zmesh.security.policy.rules import Act
+from zmesh.security.propagation import Reach, Unreached
+from zmesh.security.protocol.amendments import AmendmentKind, amendment_in, is_amendment
+from zmesh.security.protocol.rulings import Ruling, Standing
+
+logger = logging.getLogger("zmesh.audit")
+
+REVIEW_S: Final = 5.0  # between two reviews of the counters and of the authority's rulings
+REVIEW_PULSES: Final = 5  # the same at rest: other threads and processes change them
+FIRST_CHECKPOINT_S: Final = 60.0  # from the first new entry to its checkpoint
+CHECKPOINT_S: Final = 600.0  # between two checkpoints; entries since the last one could be cut off unnoticed
+CHECK_S: Final = 3600.0  # between two checks of the whole log, which take seconds if it is full
+
+# Incidents that are refused connections, besides those whose kind begins with "refused_".
+_REFUSED_CONNECTIONS: Final = {
+    IncidentKind.ABANDONED_HANDSHAKE,
+    IncidentKind.DUPLICATE_NAME,
+    IncidentKind.ENROLMENT_FAILED,
+    IncidentKind.EXPIRED_CERTIFICATE,
+    IncidentKind.FOREIGN_MESH,
+    IncidentKind.MALFORMED_HANDSHAKE,
+    IncidentKind.RENEWAL_REFUSED,
+    IncidentKind.SILENT_CONNECTION,
+    IncidentKind.SUPERSEDED,
+    IncidentKind.UNKNOWN_SENDER,
+}
+
+
+def _is_refused_connection(kind: str) -> bool:
+    return kind.startswith("refused_") or kind in _REFUSED_CONNECTIONS
+
+
+_MEMBER_EVENTS: Final = {
+    MemberEventKind.JOINED: AuditEvent.MEMBER_JOINED,
+    MemberEventKind.RESTARTED: AuditEvent.MEMBER_RESTARTED,
+    MemberEventKind.DIED: AuditEvent.MEMBER_LOST,
+    MemberEventKind.LEFT: AuditEvent.MEMBER_LEFT,
+}
+_CHANGES: Final = {True: AuditEvent.MAINTENANCE_BEGUN, False: AuditEvent.MAINTENANCE_ENDED}
+
+
+class Auditor:
+    """Writes the audit log of a node. Used on the event loop's thread.
+
+    It does nothing on a node that has no log, such as a command or a simulated node.
+    """
+
+    def __init__(
+        self,
+        plane: DataPlane,
+        registry: Registry,
+        credentials: NodeCredentials,
+        link_to: Callable[[str], Link],
+        counted: Callable[[], Mapping[str, int]],
+        *,
+        is_client: bool,
+    ) -> None:
+        """``counted`` returns how often each kind of incident has happened on the control plane.
+
+        A client writes nothing, since ``zmesh`` itself logs its commands.
+        """
+        self._runtime = plane.runtime
+        self._registry = registry
+        self._credentials = credentials
+        self._counted = counted
+        files = credentials.audit if not is_client else None
+        self._log = AuditLog(files, self._tell_trouble) if files is not None else None
+        self._rulings = credentials.open_rulings() if files is not None else None
+        self._known: dict[bytes, Ruling] = {}
+        self._is_looking = False  # whether the rulings are being read
+        self._lost: dict[str, None] = {}  # nodes that have fallen silent
+        self._written: Counter[str] = Counter()  # by kind: the incidents that the entries cover
+        self._counts: Mapping[str, int] = {}  # the result of ``counted`` at the last review
+        # by node and request: the refusals of the policy that the entries cover
+        self._refused: Counter[tuple[str, str, str]] = Counter()
+        self._impostors: Counter[tuple[str, int]] = Counter()
+        self.doors = DoorRefusals()
+        self._review_at = 0.0
+        self._checkpoint_at: float | None = None  # None if nothing was written since the last one
+        self._checkpointed_at = -CHECKPOINT_S
+        self.witness = Witness(plane, registry, credentials, files, link_to, self.note, self._begin_anew)
+        self._noted_at = 0.0
+        self._check_at = self._runtime.clock() + FIRST_CHECKPOINT_S  # when the whole log is checked next
+        self._damaged_log: str | None = None  # the log's id, while an alarm about it stands
+        self._unsigned_since: float | None = None  # the time of the first entry that no other node has signed
+
+    def start(self) -> None:
+        """Start to write the log."""
+        if self._log is None or self._rulings is None:
+            return
+        self._known = {ruling.subject: ruling for ruling in self._rulings.in_force()}
+        self._log.start()
+        self.note(AuditEvent.NODE_STARTED, self._runtime.node_id)
+        self._runtime.alarms.add(self._tick)
+
+    async def close(self) -> None:
+        """Write the last entries, and close the log."""
+        if self._log is not None:
+            await self._look_at_rulings()  # the next start takes those of the last seconds for old ones
+            self.summarize()
+            self._summarize_doors(is_last=True)
+            self.note(AuditEvent.NODE_STOPPED, self._runtime.node_id)
+            await in_thread(self._log.close)
+
+    def note(self, event: AuditEvent, who: str = "", target: str = "", **more: Any) -> None:
+        """Write an entry. ``more`` are further fields of ``AuditEntry``."""
+        if self._log is None:
+            return
+        if self._checkpoint_at is None and not event.startswith("log."):
+            self._checkpoint_at = max(self._runtime.clock() + FIRST_CHECKPOINT_S, self._checkpointed_at + CHECKPOINT_S)
+        if not event.startswith("log."):
+            self._noted_at = self._runtime.clock()
+            self._unsigned_since = self._noted_at if self._unsigned_since is None else self._unsigned_since
+        more.setdefault("key", self._registry._fingerprint_of(who))
+        now_ms = self._runtime.wall_ms()
+        self._log.note(
+            AuditEntry(at_ms=now_ms, event=event, node=self._runtime.node_id, who=who, target=target, **more)
+        )
+
+    def acted(self, event: AuditEvent, count: int = 1, outcome: str = "done") -> None:
+        """Write an entry for something that the program of this node has done to it."""
+        if count:
+            self.note(event, self._runtime.node_id, count=count, outcome=outcome, rule="the program of the node itself")
+
+    # -- events --------------------------------------------------------------------------------------------------------
+
+    def control_notice(self, notice: ControlNotice) -> None:
+        """Handle a notice of the control plane, before the registry gets it."""
+        if self._log is None:
+            return
+        if isinstance(notice, PeerNotice):
+            self._peer(notice)
+        elif isinstance(notice, ExpelledNotice):
+            reason = notice.reason
+            self.note(AuditEvent.CONNECTION_REFUSED, notice.node_id, outcome="refused", rule="revoked", detail=reason)
+        elif isinstance(notice, PolicyNotice):
+            order = notice.order
+            texts = zip(("is in force", "is observed"), texts_of(order), strict=True)
+            detail = "; beside it, another ".join(f"{what}; {_digest_of(text)}" for what, text in texts if text)
+            detail = detail or f"allows everything; {_digest_of(b'')}"
+            self.note(AuditEvent.POLICY_APPLIED, order.by, f"policy {order.number}", outcome="allowed", detail=detail)
+
+    def _peer(self, notice: PeerNotice) -> None:
+        kind, record = notice.event.kind, notice.event.record
+        name = record.node_id
+        was_lost = name in self._lost
+        if kind is MemberEventKind.DIED:
+            self._lost[name] = None
+        elif kind is not MemberEventKind.CHANGED:
+            self._lost.pop(name, None)
+        if kind in _MEMBER_EVENTS:
+            detail = notice.event.reason or ("a command" if record.client else record.software)
+            is_new = kind in (MemberEventKind.JOINED, MemberEventKind.RESTARTED)
+            self.note(
+                _MEMBER_EVENTS[kind],
+                name,
+                notice.host,
+                key=notice.fingerprint or self._registry._fingerprint_of(name),
+                outcome="allowed" if is_new else "",
+                rule="certificate" if is_new else "",
+                detail=detail,
+            )
+        elif kind is MemberEventKind.RECOVERED and was_lost:
+            self.note(AuditEvent.MEMBER_RETURNED, name, notice.host)
+        elif kind is MemberEventKind.CHANGED and self._registry.certificate_of(name) not in (None, record.certificate):
+            self.note(AuditEvent.CERTIFICATE_RENEWED, name)
+
+    def own_record_changed(self, before: NodeRecord, now: NodeRecord) -> None:
+        """Handle a change of this node's own record."""
+        if before.maintenance is not now.maintenance:
+            self.note(_CHANGES[now.maintenance], now.node_id)
+        if before.certificate != now.certificate:
+            self.note(AuditEvent.CERTIFICATE_RENEWED, now.node_id)
+
+    def incident(self, incident: Incident) -> None:
+        """Handle an incident that this node reports to its operator."""
+        kind, source = incident.kind, incident.source
+        self._written[kind] += 1
+        if kind == IncidentKind.REVOKED:  # the ``ExpelledNotice`` has an entry already
+            return
+        event, outcome = AuditEvent.INCIDENT, ""
+        if _is_refused_connection(kind):
+            event, outcome = AuditEvent.CONNECTION_REFUSED, "refused"
+        elif kind == IncidentKind.POLICY_NOT_UNDERSTOOD:
+            event, outcome = AuditEvent.POLICY_REFUSED, "refused"
+        self.note(event, source, outcome=outcome, rule=kind, detail=incident.reason)
+
+    # -- counters and rulings ------------------------------------------------------------------------------------------
+
+    def _tick(self, now: float) -> float:
+        if now < self._review_at:
+            return self._review_at
+        at_rest = self._runtime.alarms.next_pulse(now, REVIEW_PULSES)
+        self._review_at = min(now + REVIEW_S, at_rest)
+        self.summarize()
+        self._summarize_doors()
+        if not self._is_looking:  # on a busy machine, reading them can take longer than the interval
+            self._is_looking = True
+            self._runtime.tasks.spawn(self._look_at_rulings())
+            if self._has_alarm:
+                self._runtime.tasks.spawn(self._review_alarm())
+        if now >= self._check_at:
+            self._check_at = now + CHECK_S
+            self._runtime.tasks.spawn(self._look_for_damage())
+        if self._checkpoint_at is not None and now >= self._checkpoint_at:
+            self._checkpoint_at, self._checkpointed_at = None, now
+            self._runtime.tasks.spawn(self._have_countersigned())
+        return at_rest
+
+    def refused_connections(self) -> int:
+        """See ``Statistics``."""
+        counts = (*self._counted().items(), *self._runtime.incidents.counts().items())
+        return sum(count for kind, count in counts if _is_refused_connection(kind))
+
+    def summarize(self) -> None:
+        """Write one entry for all refusals of the same kind since the last call."""
+        # Use the counts of the last review, since the notice of an incident that was just counted may not be here yet.
+        counts, self._counts = self._counts, self._counted()
+        for kind, total in counts.items():
+            more = total - self._written[kind]
+            if more > 0 and _is_refused_connection(kind):
+                self._written[kind] = total
+                detail = "more refusals, from sources that earlier entries name, or that were too many to name"
+                self.note(AuditEvent.CONNECTION_REFUSED, count=more, outcome="refused", rule=kind, detail=detail)
+        refused = Counter({(one.node, one.what, one.observed): one.count for one in self._runtime.access.refusals()})
+        refused -= self._runtime.access.logged_elsewhere
+        for key, total in refused.items():
+            before = self._refused[key]
+            if total != before:  # it is lower if a new policy has reset the counter
+                more = total - before if total > before else total
+                is_observing = self._runtime.access.is_observing or key[2] == REFUSES
+                outcome = "allowed" if is_observing else "refused"
+                rule = "no line of the policy allows it" + (", which is only observed" if is_observing else "")
+                self.note(AuditEvent.REQUEST_REFUSED, key[0], key[1], count=more, outcome=outcome, rule=rule)
+        self._refused = refused
+        for (name, agent_id), total in self._runtime.access.impostors.items():
+            if more := total - self._impostors[name, agent_id]:
+                self._impostors[name, agent_id] = total
+                rule = "an agent belongs to one node, and only that one speaks for it"
+                target = f"speak for agent {agent_id}"
+                self.note(AuditEvent.REQUEST_REFUSED, name, target, count=more, outcome="refused", rule=rule)
+
+    def _summarize_doors(self, *, is_last: bool = False) -> None:
+        for (who, what, rule, door), count in self.doors.take(self._runtime.clock(), is_last=is_last):
+            detail = door and f"over {door}"
+            self.note(AuditEvent.REQUEST_REFUSED, who, what, count=count, outcome="refused", rule=rule, detail=detail)
+
+    async def _look_at_rulings(self) -> None:
+        """Write an entry for each new ruling of the authority, on whichever machine it was made."""
+        if self._rulings is None:
+            return
+        try:
+            await in_thread(self._rulings.refresh)
+        except KeystoreError as error:
+            logger.debug("rulings cannot be read: %s", error)  # the control plane reports it
+            return
+        finally:
+            self._is_looking = False
+        for ruling in self._rulings.in_force():
+            before = self._known.get(ruling.subject)
+            if before is None or before.number < ruling.number:
+                self._known[ruling.subject] = ruling
+                self._note_ruling(ruling, before)
+
+    def _note_ruling(self, ruling: Ruling, before: Ruling | None) -> None:
+        if is_amendment(ruling):
+            self._note_amendment(ruling)
+            return
+        if ruling.standing is Standing.REVOKED:
+            event = AuditEvent.MEMBER_REVOKED
+        elif ruling.standing is Standing.AUTHORITY:
+            event = AuditEvent.AUTHORITY_GIVEN
+        elif before is not None and before.standing is Standing.AUTHORITY:
+            event = AuditEvent.AUTHORITY_TAKEN
+        else:
+            event = AuditEvent.MEMBER_REINSTATED
+        self.note(event, ruling.by, ruling.name or key_label(ruling), outcome="allowed", rule=f"ruling {ruling.number}")
+
+    def _note_amendment(self, ruling: Ruling) -> None:
+        amendment, rule = amendment_in(ruling), f"ruling {ruling.number}"
+        if amendment is not None and amendment.kind is AmendmentKind.ROLES:
+            name, roles = ruling.name.partition("/")[0], " and ".join(amendment.roles) or "no role"
+            self.note(AuditEvent.ROLES_CHANGED, ruling.by, name, outcome="allowed", rule=rule, detail=roles)
+        elif amendment is not None:
+            label = ruling.name.replace("/", " ")
+            self.note(AuditEvent.INVITATION_WITHDRAWN, ruling.by, label, outcome="allowed", rule=rule)
+
+    # -- when the log cannot be written --------------------------------------------------------------------------------
+
+    def _tell_trouble(self, reason: str) -> None:
+        """Called on the log's thread."""
+        try:
+            self._runtime.loop.call_soon_threadsafe(self._take_trouble, reason)
+        except RuntimeError:
+            logger.warning("the audit log: %s", reason or "it is written again")  # the loop is closed
+
+    def _take_trouble(self, reason: str) -> None:
+        access, incidents, own = self._runtime.access, self._runtime.incidents, self._runtime.node_id
+        access.note_audit(is_written=not reason)
+        if reason:
+            what = "until then the policy lets no message in" if access.is_suspended else "the node goes on"
+            reason = f"the audit log cannot be written, and is tried again each second; {what}: {reason}"
+            incidents.begin(IncidentKind.AUDIT_FAILED, source=own, reason=reason)
+        else:
+            incidents.end(IncidentKind.AUDIT_FAILED, source=own)
+            reason = "the audit log is written again"
+            incidents.report(IncidentKind.AUDIT_RESTORED, source=own, reason=reason, always=True)
+
+    # -- countersignatures ---------------------------------------------------------------------------------------------
+
+    @property
+    def unsigned_s(self) -> int:
+        """See ``Statistics.audit_unsigned_s``."""
+        return 0 if self._unsigned_since is None else int(self._runtime.clock() - self._unsigned_since)
+
+    @property
+    def _files(self) -> AuditFiles:
+        files = self._credentials.audit
+        if files is None:
+            raise KeystoreError("this node has no key directory, and so no audit log")
+        return files
+
+    async def _remembered(
+        self, among: Sequence[str] | None = None, log: str | None = None
+    ) -> tuple[list[Checkpoint], list[str]]:
+        names = {machine_of(self._runtime.node_id), *(node.node_id for node in self._credentials.neighbours())}
+        found = [await self.witness.remembered(name, among, log) for name in sorted(names)]
+        asked = sorted({name for _, answered in found for name in answered})
+        return [checkpoint for checkpoints, _ in found for checkpoint in checkpoints], asked
+
+    async def check(self, among: Sequence[str] | None = None) -> AuditVerdict:
+        """See ``AgentNetwork.check_audit_log``. ``among`` has the nodes to ask, if not all."""
+        files, identity = self._files, self._credentials.identity
+        log = await in_thread(files.log_id)
+        remembered, asked = await self._remembered(among, log)
+        verdict = await in_thread(check_log, files, identity.mesh_id, identity.authority_public, remembered)
+        if verdict.problem is not None and self._log is not None:
+            reason = f"the audit log is damaged: {verdict.problem.text}. Find out why, then run 'zmesh audit accept'"
+            self._damaged_log = log
+            self._runtime.incidents.begin(
+                IncidentKind.AUDIT_CHANGED, source=machine_of(identity.node_id), reason=reason
+            )
+        return replace(verdict, asked=tuple(asked))
+
+    async def _look_for_damage(self) -> None:
+        with suppress(KeystoreError):  # writing fails too, and is reported
+            await self.check(self.witness.choose())
+
+    async def _have_countersigned(self) -> None:
+        if not await self.checkpoint():  # no other node was there
+            self._checkpoint_at = self._runtime.clock() + FIRST_CHECKPOINT_S
+
+    # -- a new beginning -----------------------------------------------------------------------------------------------
+
+    @property
+    def _has_alarm(self) -> bool:
+        return any(each.kind == IncidentKind.AUDIT_CHANGED for each in self._runtime.incidents.problems())
+
+    async def _review_alarm(self) -> None:
+        """End the alarm if the log has begun anew. Any process of the machine may have done that."""
+        identity = self._credentials.identity
+        with suppress(KeystoreError):
+            signed = await in_thread(beginning_of, self._files, identity.mesh_id, identity.authority_public)
+            if signed is not None and self._damaged_log not in (None, signed.beginning.log):
+                self._end_alarm()
+
+    def _end_alarm(self) -> None:
+        self._damaged_log = None
+        self._runtime.incidents.end(IncidentKind.AUDIT_CHANGED, source=machine_of(self._runtime.node_id))
+        self._check_at = self._checkpoint_at = self._runtime.clock()
+
+    async def _begin_anew(self, signed: SignedBeginning) -> None:
+        problem = (await self.check()).problem
+        for each in self._runtime.incidents.problems():  # the witness that has shown the damage may be away now
+            if problem is None and each.kind == IncidentKind.AUDIT_CHANGED:
+                problem = AuditProblem(0, "", f"this was reported: {each.reason}")
+        await in_thread(end_log, self._files, signed, problem, self._runtime.wall_ms())
+        self._end_alarm()
+
+    async def accept(self, reason: str, machine: str | None, timeout_s: float) -> Reach:
+        """See ``AgentNetwork.accept_audit_log``."""
+        identity, reason, others = self._credentials.identity, check_reason(reason), self.witness.others()
+        machine = machine_of(identity.node_id if machine is None else machine)
+        self._runtime.access.check(Act.ADMINISTER)
+        if machine == machine_of(identity.node_id):
+            ended = await in_thread(logs_so_far, self._files, identity.mesh_id, identity.authority_public)
+            ended += await self.witness.own_logs_of(machine)
+            ended += [each.log for each in (await self._remembered())[0]]
+            signed = sign_beginning(identity, machine, ended, reason, self._runtime.wall_ms())
+            await self._begin_anew(signed)
+        else:
+            signed = await self._order_beginning(machine, reason, timeout_s)
+        await self.witness.accept(signed)
+        answers = await asyncio.gather(*(self.witness.tell(name, signed) for name in others))
+        away = [each for each in self._registry.nodes(NodeStatus.DISCONNECTED) if not (each.is_client or each.has_left)]
+        later = [Unreached(each.node_id, "off", "it is told when it is next asked about the log") for each in away]
+        told = tuple(name for name, answer in zip(others, answers, strict=True) if answer is None)
+        return Reach(told, (*filter(None, answers), *later))
+
+    async def _order_beginning(self, machine: str, reason: str, timeout_s: float) -> SignedBeginning:
+        nodes = [name for name in self.witness.others() if machine_of(name) == machine]
+        if not nodes:
+            raise UsageError(f"no node of a machine {machine!r:.80} is up: start one ('zmesh members' lists them)")
+        ended = await self.witness.own_logs_of(machine)
+        for name in dict.fromkeys((machine, *nodes)):
+            ended += [each.log for each in (await self.witness.remembered(name))[0]]
+        signed = sign_beginning(self._credentials.identity, machine, ended, reason, self._runtime.wall_ms())
+        if refusal := await self.witness.tell(nodes[0], signed, timeout_s):
+            why = "it runs an earlier version: update it" if refusal.cause == "earlier_version" else refusal.detail
+            raise Refused(f"{nodes[0]} has not confirmed a new audit log: {why}")
+        return signed
+
+    async def checkpoint(self) -> int:
+        """Have other nodes countersign the end of the log. Returns how many have done so."""
+        if self._log is None:
+            return 0
+        ended: asyncio.Future[LogEnd] = self._runtime.loop.create_future()
+
+        def take(end: LogEnd) -> None:
+            if not ended.done():
+                ended.set_result(end)
+
+        def hand_over(end: LogEnd) -> None:
+            with suppress(RuntimeError):  # the loop is closed, and the log's thread must go on
+                self._runtime.loop.call_soon_threadsafe(take, end)
+
+        self._log.call_with_end(hand_over)
+        end, asked_at = await ended, self._runtime.clock()
+        count = await self.witness.have_countersigned(end)
+        if count:
+            self._unsigned_since = asked_at if self._noted_at > asked_at else None
+        if self._damaged_log is None and self._has_alarm:
+            self._damaged_log = end.log
+        return count
+
+
+def _digest_of(text: bytes) -> str:
+    return f"{len(text)} bytes, BLAKE2b {hashlib.blake2b(text, digest_size=16).hexdigest()}"
+
+
+AT_ONCE: Final = 20  # entries that a ration holds
+ENTRY_S: Final = 60.0  # after which it holds one more: some 1,400 a day, of the log's 200,000
+MAX_WAITING: Final = 20  # different refusals that wait for a ration; further ones are counted together
+MAX_NAMED: Final = 1000  # tokens with a ration of their own; further ones share that of the strangers
+MAX_KINDS: Final = 100  # pairs of a door and a cause
+OTHERS: Final = "others"
+TOO_MANY: Final = "too many different refusals to name"
+
+
+class DoorRefusal(NamedTuple):
+    """Equal refusals, which become one entry."""
+
+    who: str
+    what: str
+    rule: str
+    door: str
+
+
+class _Ration:
+    def __init__(self, who: str, now: float) -> None:
+        self._overflow = DoorRefusal(who, "", TOO_MANY, "")
+        self._waiting: Counter[DoorRefusal] = Counter()
+        self._left, self._at = float(AT_ONCE), now
+
+    def add(self, refusal: DoorRefusal) -> None:
+        has_room = refusal in self._waiting or len(self._waiting) < MAX_WAITING
+        self._waiting[refusal if has_room else self._overflow] += 1
+
+    def take(self, now: float, *, is_last: bool) -> list[tuple[DoorRefusal, int]]:
+        self._left, self._at = min(AT_ONCE, self._left + (now - self._at) / ENTRY_S), now
+        oldest = list(self._waiting)[: None if is_last else max(0, int(self._left))]
+        self._left -= len(oldest)
+        return [(refusal, self._waiting.pop(refusal)) for refusal in oldest]
+
+    @property
+    def is_unused(self) -> bool:
+        return not self._waiting and self._left >= AT_ONCE
+
+
+class DoorRefusals:
+    """Each token has a ration of entries, and all strangers together have one. What exceeds it is written later."""
+
+    def __init__(self) -> None:
+        self.counts: Counter[tuple[str, str]] = Counter()  # by door and cause
+        self._rations: dict[str, _Ration] = {}
+
+    def add(self, refusal: DoorRefusal, cause: str, now: float) -> None:
+        """Count a refusal. It is logged only if it has a ``who``."""
+        kind = refusal.door, cause
+        self.counts[kind if kind in self.counts or len(self.counts) < MAX_KINDS else (OTHERS, OTHERS)] += 1
+        if not (who := refusal.who):
+            return
+        if who not in self._rations and not (who.startswith("token ") and len(self._rations) < MAX_NAMED):
+            who = OTHERS
+        if who not in self._rations:
+            self._rations[who] = _Ration(who, now)
+        self._rations[who].add(refusal._replace(what=refusal.what[: MAX_TEXT + 1]))
+
+    def take(self, now: float, *, is_last: bool = False) -> list[tuple[DoorRefusal, int]]:
+        """The refusals that may be written now, with their numbers. With ``is_last``, all of them."""
+        found = [each for ration in self._rations.values() for each in ration.take(now, is_last=is_last)]
+        self._rations = {who: ration for who, ration in self._rations.items() if not ration.is_unused}
+        return found

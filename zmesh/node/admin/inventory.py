@@ -1,0 +1,265 @@
+"""Keeps the inventory of a running node: notes its contacts, and exchanges entries with the holders of the authority.
+
+Each holder knows whom it has admitted. It tells the other holders of every change, so that they know a machine that has
+never started even while the holder is off.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from math import inf
+from typing import Final
+
+from msgspec.structs import replace
+
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.process.threads import in_thread
+from zmesh.base.records import AuthorityPart, MemberEventKind, NodeRecord
+from zmesh.errors import KeystoreError, NetworkError, UsageError
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.dispatcher import Questions
+from zmesh.messaging.links.link import Link
+from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, AskInventory, InventoryNews, InventoryPage
+from zmesh.node.environment import NodeCredentials
+from zmesh.registry.control_events import ControlNotice, PeerNotice
+from zmesh.registry.registry import Registry
+from zmesh.security.ca.administration import holders
+from zmesh.security.ca.inventory import FOUNDER, Inventory, InventoryListing, warnings_about
+from zmesh.security.policy.enforcer import explain_refusal, machine_of
+from zmesh.security.policy.rules import Act
+from zmesh.security.propagation import Reach, Unreached
+
+REVIEW_S: Final = 2.0  # changes within this time are stored together
+PER_NODE_S: Final = 0.25  # and this for each node, because the file grows with the mesh
+SLACK_MS: Final = 60_000  # programs that end within this time of each other do not all write the file
+MAX_AT_THE_END: Final = 64  # in a larger mesh, a node that leaves stores nothing: enough others have seen it go
+CONTACT_S: Final = 600.0  # how often the contact with nodes that stay is stored
+ANSWER_S: Final = 10.0  # for the pages that are fetched in the background
+MAX_PAGES: Final = 2048  # enough for the largest inventory
+MAX_ANSWERING: Final = 32  # questions that wait for the disk
+
+
+class MeshInventory:
+    """Used on the event loop's thread."""
+
+    def __init__(
+        self, plane: DataPlane, registry: Registry, credentials: NodeCredentials, link_to: Callable[[str], Link]
+    ) -> None:
+        self._runtime, self._registry, self._credentials, self._link_to = plane.runtime, registry, credentials, link_to
+        self._heard: dict[str, tuple[NodeRecord, int]] = {}  # by machine: contacts that are not stored yet
+        self._certificates: dict[str, bytes] = {}  # by node that is here: the one that was noted
+        self._to_ask: set[str] = set()  # holders of the authority that have news
+        self._answering = 0
+        self._news = plane.runtime.alarms.news()
+        self._questions = Questions(plane.runtime, plane.dispatcher, InventoryPage)
+        plane.dispatcher.register_note(AskInventory, self._asked)
+        plane.dispatcher.register_note(InventoryNews, lambda outbox, _: self._to_ask.add(outbox.origin.node_id))
+
+    async def listing(self, timeout_s: float) -> InventoryListing:
+        """See ``AgentNetwork.inventory``."""
+        asked = self._other_holders()
+        verdicts = await asyncio.gather(*(self._fetch(record, timeout_s) for record in asked))
+        self._note_all()
+        await self.store()
+        inventory, now_ms = await self._open(), self._runtime.wall_ms()
+        listing = await in_thread(inventory.listing, now_ms)
+        up = {machine_of(record.node_id): record for record in self._registry.records_up() if not record.client}
+        machines = tuple(
+            replace(each, is_there=True, has_authority=each.has_authority or bool(up[each.name].authority))
+            if each.name in up and not each.is_revoked and self._is_shown_by(up[each.name], each.fingerprint)
+            else each
+            for each in listing.machines
+        )
+        met = {
+            *inventory.own,
+            *(
+                machine_of(each.node_id)
+                for each in self._registry._records_here()
+                if each.authority and not each.client
+            ),
+        }
+        off = {
+            each.name
+            for each in listing.expected(now_ms)
+            if each.has_authority and met.isdisjoint((each.name, each.home))
+        }
+        if not (off or asked or self._is_holder()):
+            off = {FOUNDER}
+        unreached = (*filter(None, verdicts), *(Unreached(name, "off", "off or cut off") for name in sorted(off)))
+        reached = tuple(record.node_id for record, verdict in zip(asked, verdicts, strict=True) if verdict is None)
+        return InventoryListing(machines, listing.invitations, Reach(reached, unreached))
+
+    async def warnings(self) -> tuple[str, ...]:
+        """A sentence for each role that machines have, and that the policy does not name."""
+        with suppress(KeystoreError):  # reported where the inventory is written
+            if (inventory := await in_thread(self._credentials.inventory)) is not None:
+                return tuple(warnings_about((await in_thread(inventory.listing, self._runtime.wall_ms())).machines))
+        return ()
+
+    def _is_shown_by(self, record: NodeRecord, fingerprint: str) -> bool:
+        """Whether a running node has this key: an earlier machine of its name is listed too."""
+        return "/" in record.node_id or self._registry._fingerprint_of(record.node_id) == fingerprint
+
+    async def _open(self) -> Inventory:
+        inventory = await in_thread(self._credentials.inventory)
+        if inventory is None:
+            raise UsageError("a simulated mesh has no inventory: its registry lists the nodes")
+        return inventory
+
+    # -- contacts ------------------------------------------------------------------------------------------------------
+
+    def control_notice(self, notice: ControlNotice) -> None:
+        """Note a node that comes, goes, or has a new certificate. Call this before the registry gets the notice."""
+        if not isinstance(notice, PeerNotice) or not (record := notice.event.record).certificate:
+            return
+        name, kind = record.node_id, notice.event.kind
+        if record.authority and not record.client and kind in (MemberEventKind.JOINED, MemberEventKind.RESTARTED):
+            self._to_ask.add(name)
+        if kind in (MemberEventKind.DIED, MemberEventKind.LEFT):
+            self._certificates.pop(name, None)
+            self._note(record, self._registry._last_heartbeat_of(name))
+        elif self._certificates.get(name) != record.certificate:
+            self._certificates[name] = record.certificate
+            self._note(record, self._runtime.wall_ms())
+
+    def _note(self, record: NodeRecord, at_ms: int) -> None:
+        if at_ms >= self._heard.get(machine := machine_of(record.node_id), (record, 1))[1]:
+            self._heard[machine] = record, at_ms
+
+    def _note_all(self) -> None:
+        for record in self._registry._records_here():
+            is_own = record.node_id == self._runtime.node_id
+            self._note(record, self._runtime.wall_ms() if is_own else self._registry._last_heartbeat_of(record.node_id))
+
+    async def store(self, slack_ms: int = 0) -> None:
+        """Store the contacts that were noted."""
+        heard, self._heard = self._heard, {}
+        contacts = [(each.node_id, each.certificate, each.software, at_ms) for each, at_ms in heard.values()]
+        if not any(certificate for _, certificate, _, _ in contacts):
+            return
+        own = self._runtime.node_id
+        try:
+            if (inventory := await in_thread(self._credentials.inventory)) is not None:
+                await in_thread(inventory.note_contacts, contacts, self._runtime.wall_ms(), slack_ms)
+        except KeystoreError as error:
+            reason = f"'zmesh machines' will lack recent contacts: {error}"
+            self._runtime.incidents.begin(IncidentKind.INVENTORY_NOT_STORED, source=own, reason=reason)
+        else:
+            self._runtime.incidents.end(IncidentKind.INVENTORY_NOT_STORED, source=own)
+
+    async def leave(self) -> None:
+        """Store the last contacts."""
+        if len(self._registry.names()) <= MAX_AT_THE_END:
+            self._note_all()
+            await self.store(SLACK_MS)
+
+    async def keep(self) -> None:
+        """Store contacts, and exchange news with the other holders of the authority. Runs until cancelled."""
+        all_at, store_at, stored_at, told = 0.0, 0.0, -inf, None
+        others: list[NodeRecord] = []
+        while True:
+            if not others:  # else other processes may change the ledger, and nobody announces that
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(
+                        (min(all_at, store_at) if self._heard else all_at) - self._runtime.clock()
+                    ):
+                        await self._news.wait()
+            await asyncio.sleep(REVIEW_S)
+            self._news.clear()
+            if self._runtime.clock() >= all_at:
+                all_at = self._runtime.clock() + CONTACT_S
+                self._note_all()
+            store_at = stored_at + PER_NODE_S * len(self._registry.names())  # by the present size: joins come first
+            if self._heard and self._runtime.clock() >= store_at:
+                stored_at = self._runtime.clock()
+                await self.store()
+            others = self._other_holders() if self._is_holder() else []
+            if not others:
+                continue
+            with suppress(KeystoreError):  # reported by those who use the ledger
+                issued = await in_thread(lambda: self._credentials.authority().stamp())
+                if (news := (issued, [(each.node_id, each.incarnation) for each in others])) != told:
+                    told = news
+                    self._tell(others)
+            asked, self._to_ask = self._to_ask, set()
+            verdicts = await asyncio.gather(*(self._fetch(each, ANSWER_S) for each in others if each.node_id in asked))
+            self._to_ask.update(each.node_id for each in verdicts if each is not None and each.cause == "silent")
+
+    # -- the other holders of the authority ----------------------------------------------------------------------------
+
+    def _is_holder(self) -> bool:
+        return any(each.authority for each in self._registry.records_up() if each.node_id == self._runtime.node_id)
+
+    def _other_holders(self) -> list[NodeRecord]:
+        """One node of each other machine that says that it holds the authority. Its signature proves it."""
+        here = [each for each in self._registry._records_here() if each.authority]
+        own = {_directory_of(each) for each in here if each.node_id == self._runtime.node_id}
+        found = {
+            _directory_of(each): each for each in sorted(here, key=lambda each: each.tells_rulings) if not each.client
+        }
+        return [record for directory, record in found.items() if directory not in own]
+
+    def _tell(self, others: list[NodeRecord]) -> None:
+        for record in others:
+            if record.tells_rulings:
+                with suppress(NetworkError):  # it asks when it is back
+                    self._link_to(record.node_id).append_note(InventoryNews())
+
+    async def _fetch(self, record: NodeRecord, timeout_s: float) -> Unreached | None:
+        """Store the entries of a holder."""
+        name, pages, first = record.node_id, list[bytes](), 0
+        if not record.tells_rulings:
+            return Unreached(name, "earlier_version", "an earlier version, which does not say whom it has admitted")
+        try:
+            async with asyncio.timeout(timeout_s):
+                while (first or not pages) and len(pages) < MAX_PAGES:
+                    page = await self._questions.ask(self._link_to(name), partial(AskInventory, first=first))
+                    if page.refusal:
+                        return Unreached(name, "refused", page.refusal)
+                    pages.append(page.entries)
+                    first = page.next
+            await in_thread((await self._open()).add_pages, pages, self._runtime.wall_ms())
+        except TimeoutError:
+            return Unreached(name, "silent", f"no answer within {timeout_s:g} s")
+        except KeystoreError as error:
+            return Unreached(name, "not_stored", f"its answer cannot be stored here: {error}")
+        except NetworkError as error:
+            return Unreached(name, "refused", str(error))
+        return None
+
+    def _asked(self, outbox: Outbox, note: AskInventory) -> None:
+        if self._answering >= MAX_ANSWERING:
+            outbox.append_note(InventoryPage(note.ticket, refusal="too many nodes ask it at once: try again"))
+            return
+        self._answering += 1
+        self._runtime.tasks.spawn(self._answer(outbox, note))
+
+    async def _answer(self, outbox: Outbox, note: AskInventory) -> None:
+        asker = outbox.origin.node_id
+        try:
+            inventory = await self._open()
+            is_holder = any(each.name == machine_of(asker) for each in holders(inventory.rulings))
+            if is_holder or self._runtime.access.may(asker, Act.ADMINISTER):
+                now_ms = self._runtime.wall_ms()
+                page = await in_thread(lambda: inventory.page(self._credentials.authority(), note.first, now_ms))
+                answer = InventoryPage(note.ticket, *page)
+            else:
+                answer = InventoryPage(
+                    note.ticket, refusal=explain_refusal(asker, Act.ADMINISTER, "")[:MAX_DETAIL_CHARS]
+                )
+        except NetworkError:
+            answer = InventoryPage(note.ticket, refusal="it cannot read its inventory: run 'zmesh machines' there")
+        finally:
+            self._answering -= 1
+        if outbox.closed is None:
+            outbox.append_note(answer)
+
+
+def _directory_of(record: NodeRecord) -> tuple[bool, str]:
+    """What the nodes of one key directory have in common. With the founding key, they can have any names."""
+    is_founding = record.authority is AuthorityPart.FOUNDING
+    return is_founding, record.machine if is_founding else machine_of(record.node_id)

@@ -1,0 +1,459 @@
+"""Pairing over the network: a machine asks to join, and its user types the code that it shows on a member's machine.
+
+``PairingListener`` listens on the machine that admits others. ``ask_to_join`` runs on the machine that wants to join.
+They use plain TCP, since neither has a key of the other yet; ``zmesh.security.crypto.pairing_code`` protects the
+exchange. A frame is a length of two bytes and a MessagePack array (docs/spec/04-trust.md).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from typing import Annotated, Final, TypeVar
+
+import msgspec
+from msgspec import Meta
+
+from zmesh.base.config import PORTS_PER_NODE, parse_peer_address
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.process.loop import outcome
+from zmesh.base.process.threads import in_thread
+from zmesh.errors import InvitationError, NetworkError
+from zmesh.registry.discovery.addresses import Announcement, is_numeric
+from zmesh.registry.registry import EventStream
+from zmesh.security.crypto.pairing_code import (
+    CODE_DIGITS,
+    MESSAGE_BYTES,
+    PROOF_BYTES,
+    WRONG_CODE,
+    PairingGuest,
+    PairingHost,
+    new_code,
+    parse_code,
+    show_code,
+)
+from zmesh.transport.interfaces import endpoint_of
+
+logger = logging.getLogger("zmesh")
+
+MAX_GUESTS: Final = 8  # limits the connections that strangers can keep open
+ANSWER_S: Final = 10.0  # for an answer that needs no user
+TYPING_S: Final = 600.0  # time for the user to go to the other machine
+ADVICE_AFTER_S: Final = 5.0  # a node may open its door some time after it was discovered
+GREETING_S: Final = 1.0  # for an answer that needs no user, while the user's program waits
+GREET_AGAIN_S: Final = 2.0  # between two attempts at an address that the user has given
+MAX_MESHES: Final = 64  # limited, because anyone can announce meshes that do not exist
+CODES: Final = 3  # each allows one guess; after that, the program must be started again
+
+_FrameT = TypeVar("_FrameT", bound=msgspec.Struct)
+
+
+class Greeting(msgspec.Struct, array_like=True, tag=0, frozen=True, forbid_unknown_fields=True):
+    """The host's first frame. It has everything that a guest needs to know, apart from the address."""
+
+    node_id: Annotated[str, Meta(min_length=1, max_length=64)]
+    mesh: Annotated[str, Meta(max_length=64)]
+    mesh_id: Annotated[str, Meta(max_length=64)]
+
+
+class _Offer(msgspec.Struct, array_like=True, tag=1, frozen=True, forbid_unknown_fields=True):
+    name: Annotated[str, Meta(min_length=1, max_length=64)]
+    message: Annotated[bytes, Meta(min_length=MESSAGE_BYTES, max_length=MESSAGE_BYTES)]
+
+
+class _Reply(msgspec.Struct, array_like=True, tag=2, frozen=True, forbid_unknown_fields=True):
+    message: Annotated[bytes, Meta(min_length=MESSAGE_BYTES + PROOF_BYTES, max_length=MESSAGE_BYTES + PROOF_BYTES)]
+
+
+class _Proof(msgspec.Struct, array_like=True, tag=3, frozen=True, forbid_unknown_fields=True):
+    proof: Annotated[bytes, Meta(min_length=PROOF_BYTES, max_length=PROOF_BYTES)]
+
+
+class _Invitation(msgspec.Struct, array_like=True, tag=4, frozen=True, forbid_unknown_fields=True):
+    sealed: bytes
+
+
+class _Connection:
+    """Frames over TCP."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader = reader
+        self._writer = writer
+
+    @property
+    def peer_host(self) -> str:
+        return str(self._writer.get_extra_info("peername")[0])
+
+    async def send(self, frame: msgspec.Struct) -> None:
+        data = msgspec.msgpack.encode(frame)
+        with contextlib.suppress(OSError):  # ``receive`` reports that the other side has hung up
+            self._writer.write(len(data).to_bytes(2) + data)
+            await self._writer.drain()
+
+    async def receive(self, kind: type[_FrameT], timeout_s: float) -> _FrameT:
+        """Receive a frame of this kind. Raises ``InvitationError`` if another one arrives, or none."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                size = int.from_bytes(await self._reader.readexactly(2))
+                return msgspec.msgpack.decode(await self._reader.readexactly(size), type=kind)
+        except msgspec.DecodeError as error:
+            raise InvitationError(f"the other machine sent something that is no part of a pairing: {error}") from None
+        except TimeoutError:
+            raise InvitationError(f"the other machine has not answered for {timeout_s:g} s") from None
+        except (OSError, asyncio.IncompleteReadError):
+            raise InvitationError("the other machine has hung up") from None
+
+    async def wait_closed(self) -> None:
+        """Wait until the other side closes the connection, or sends something out of turn."""
+        with contextlib.suppress(OSError):
+            await self._reader.read(1)
+
+    def close(self) -> None:
+        self._writer.close()
+
+
+class JoinRequest:
+    """A request of another machine to join this mesh. That machine shows a code to its user."""
+
+    def __init__(self, name: str, host: str) -> None:
+        self.name = name  # the name that the machine gives itself, which is not verified
+        self.host = host  # the address that the request comes from
+        loop = asyncio.get_running_loop()
+        self._typed: asyncio.Future[str] = loop.create_future()
+        self._outcome: asyncio.Future[None] = loop.create_future()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the machine still waits for its code to be typed."""
+        return not self._typed.done()
+
+    async def admit(self, code: str) -> None:
+        """Admit the machine, with the code that it shows. Raises ``InvitationError``.
+
+        A wrong code ends the request. The machine then shows another code, and asks again.
+        """
+        digits = parse_code(code)
+        if digits is None:
+            raise InvitationError(f"{code!r} is no code: it has {CODE_DIGITS} digits, as in {show_code('482913')}")
+        if not self.is_open:
+            raise InvitationError(f"{self.name} does not ask to join any more")
+        self._typed.set_result(digits)
+        await outcome(self._outcome)
+
+
+class PairingListener:
+    """Accepts requests to join. ``asked`` is called with each of them, and ``invite`` creates a join string."""
+
+    def __init__(self, greeting: Greeting, invite: Callable[[], str], asked: Callable[[JoinRequest], None]) -> None:
+        self._greeting = greeting
+        self._invite = invite
+        self._asked = asked
+        self._server: asyncio.Server | None = None
+        self._guests: dict[asyncio.Task[None], _Connection] = {}
+
+    async def open(self, host: str, port: int) -> int:
+        """Listen on this port, or on any other if it is in use. Returns the port. Raises ``OSError``."""
+        listen_on = None if host == "*" else host
+        try:
+            self._server = await asyncio.start_server(self._serve, listen_on, port)
+        except OSError:
+            self._server = await asyncio.start_server(self._serve, listen_on or "0.0.0.0", 0)
+        found: int = self._server.sockets[0].getsockname()[1]
+        return found
+
+    async def close(self) -> None:
+        """Stop listening, and close all connections."""
+        if self._server is not None:
+            self._server.close()
+            for connection in self._guests.values():
+                connection.close()
+            await asyncio.gather(*self._guests, return_exceptions=True)
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        connection = _Connection(reader, writer)
+        task = asyncio.current_task()
+        if task is None or len(self._guests) >= MAX_GUESTS:
+            connection.close()
+            return
+        self._guests[task] = connection
+        try:
+            await self._receive(connection)
+        except InvitationError as error:
+            logger.info("%s has connected, and does not ask to join: %s", connection.peer_host, error)
+        finally:
+            del self._guests[task]
+            connection.close()
+
+    async def _receive(self, connection: _Connection) -> None:
+        await connection.send(self._greeting)
+        offer = await connection.receive(_Offer, ANSWER_S)
+        request = JoinRequest(offer.name, connection.peer_host)
+        self._asked(request)
+        closed = asyncio.ensure_future(connection.wait_closed())
+        await asyncio.wait((request._typed, closed), timeout=TYPING_S, return_when=asyncio.FIRST_COMPLETED)
+        closed.cancel()
+        if not request._typed.done():
+            request._typed.cancel()
+            return
+        try:
+            await self._admit(connection, offer, request._typed.result())
+        except NetworkError as error:
+            request._outcome.set_exception(error)
+        else:
+            request._outcome.set_result(None)
+        finally:
+            request._outcome.cancel()  # only after a bug, so that ``admit`` does not wait for ever
+
+    async def _admit(self, connection: _Connection, offer: _Offer, code: str) -> None:
+        host = await in_thread(PairingHost, code, offer.message, offer.name, self._greeting.mesh_id)
+        await connection.send(_Reply(host.reply))
+        try:
+            proof = await connection.receive(_Proof, ANSWER_S)
+        except InvitationError:
+            raise InvitationError(WRONG_CODE) from None  # the guest closes the connection if the reply is wrong
+        await connection.send(_Invitation(host.admit(proof.proof, self._invite())))
+
+
+async def ask_to_join(hosts: Sequence[str], port: int, name: str, show: Callable[[str], None]) -> str:
+    """Ask to join the mesh whose ``PairingListener`` is at this address. Returns its join string.
+
+    ``show`` gets the code that the user has to type on that machine, and another one after each mistake. Raises
+    ``InvitationError``.
+    """
+    for _ in range(CODES):
+        connection = await _connect(hosts, port)
+        try:
+            mesh_id = (await connection.receive(Greeting, ANSWER_S)).mesh_id
+            code = new_code()
+            guest = await in_thread(PairingGuest, code, name, mesh_id)
+            await connection.send(_Offer(name, guest.offer))
+            show(show_code(code))
+            reply = await connection.receive(_Reply, TYPING_S)
+            try:
+                proof = await in_thread(guest.answer, reply.message)
+            except InvitationError:
+                continue
+            await connection.send(_Proof(proof))
+            return guest.open((await connection.receive(_Invitation, ANSWER_S)).sealed)
+        finally:
+            connection.close()
+    raise InvitationError(f"{CODES} wrong codes were typed: start this program again to try once more")
+
+
+async def _connect(hosts: Sequence[str], port: int, timeout_s: float = ANSWER_S) -> _Connection:
+    why = ""
+    for host in hosts:
+        try:
+            async with asyncio.timeout(timeout_s):
+                return _Connection(*await asyncio.open_connection(host, port))
+        except (OSError, TimeoutError) as error:
+            why = why or str(error) or "no answer"
+    raise InvitationError(
+        f"port {port} of {', '.join(hosts)} cannot be reached: {why}. Open it there and start this program again, or "
+        "run `zmesh invite` there, and `zmesh-node --join STRING` here"
+    )
+
+
+# -- pairing within a node ---------------------------------------------------------------------------------------------
+
+
+class NearbyMesh(msgspec.Struct, frozen=True):
+    """Another mesh on this network. This node is alone in its own mesh, and can join that one."""
+
+    name: str  # the mesh's name
+    mesh_id: str  # 32 hexadecimal digits
+    node_id: str  # the name of the node that was found
+    hosts: tuple[str, ...]  # its addresses, best first
+    door: int  # the port for requests to join; 0 if nobody there can type a code
+
+
+# The greeting of a client in ZMTP 3.0: signature, version, mechanism, and role.
+ZMTP_GREETING: Final = b"\xff" + bytes(8) + b"\x7f\x03\x00" + b"CURVE".ljust(20, b"\0") + bytes(32)
+
+
+async def speaks_curve(host: str, port: int, timeout_s: float) -> bool:
+    """Whether a node of any mesh may listen there. A proxy closes the connection if its server is not running."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            reader, writer = await asyncio.open_connection(host, port)
+            try:
+                writer.write(ZMTP_GREETING)
+                return b"CURVE" in await reader.readexactly(len(ZMTP_GREETING))
+            finally:
+                writer.close()
+    except (OSError, TimeoutError, asyncio.IncompleteReadError):
+        return False
+
+
+class Pairing:
+    """The door of this node, and the meshes that it could join.
+
+    Two nodes that were started on two machines each have a mesh of their own. The mesh that has only one node gives
+    way. If both have only one, that of the node that started later gives way.
+    """
+
+    def __init__(
+        self,
+        *,
+        greeting: Greeting,
+        incarnation: int,
+        given: Sequence[tuple[str, int]],
+        listen_on: tuple[str, int],
+        is_alone: Callable[[], bool],
+        invite: Callable[[], str],
+        update_pairing_port: Callable[[int], Awaitable[None]],
+        incidents: IncidentLog,
+        least_wait_s: float = 0.0,
+    ) -> None:
+        self._greeting = greeting
+        self._greeting_s = max(GREETING_S, least_wait_s)
+        self._given = given
+        self._incarnation = incarnation
+        self._listen_on = listen_on
+        self._is_alone = is_alone
+        self._invite = invite
+        self._update_pairing_port = update_pairing_port
+        self._incidents = incidents
+        self._nearby: dict[str, NearbyMesh] = {}  # by mesh id
+        self._asked: set[str] = set()  # mesh ids
+        self._timers: list[asyncio.TimerHandle] = []
+        self._refusals: set[str] = set()  # "tcp://HOST:PORT" of nodes that are not in this mesh
+        self._refused = asyncio.Event()
+        self._meshes: EventStream[NearbyMesh] = EventStream()
+        self._requests: EventStream[JoinRequest] = EventStream()
+
+    def heard(self, node: Announcement) -> None:
+        """Handle the announcement of a node of another mesh."""
+        known = self._nearby.get(node.mesh_id)
+        if known is not None and not (node.door and node.door != known.door):
+            return  # another node of that mesh, or nothing new
+        if len(self._nearby) >= MAX_MESHES or not self._should_join(node):
+            return
+        self._add(NearbyMesh(node.mesh, node.mesh_id, node.node_id, node.hosts, node.door))
+        if known is None:
+            self._timers.append(asyncio.get_running_loop().call_later(ADVICE_AFTER_S, self._advise, node.mesh_id))
+
+    def _add(self, mesh: NearbyMesh) -> None:
+        self._nearby[mesh.mesh_id] = mesh
+        self._meshes.emit(mesh)
+
+    def _advise(self, mesh_id: str) -> None:
+        """Report how to join without a code, unless this node has asked to join by one."""
+        mesh = self._nearby[mesh_id]
+        if mesh_id not in self._asked:
+            self._incidents.report(IncidentKind.OTHER_MESH, source=mesh.node_id, reason=advice(mesh), always=True)
+
+    def _should_join(self, node: Announcement) -> bool:
+        if not self._is_alone():
+            return False
+        return not node.is_alone or (node.incarnation, node.mesh_id) < (self._incarnation, self._greeting.mesh_id)
+
+    async def meshes(self) -> AsyncGenerator[NearbyMesh, None]:
+        """Yield the meshes that this node could join now, and then each one that appears or opens its door."""
+        asking = [asyncio.create_task(self._greet(host, port + PORTS_PER_NODE)) for host, port in self._given]
+        try:
+            async for mesh in self._meshes.watch(lambda: tuple(self._nearby.values())):
+                yield mesh
+        finally:
+            for task in asking:
+                task.cancel()
+
+    async def _greet(self, host: str, port: int) -> None:
+        """Find out without mDNS which mesh is at an address that the user has given."""
+        while self._is_alone():
+            with contextlib.suppress(InvitationError):
+                greeting = await _greeting_of(host, port, ANSWER_S)
+                if greeting.mesh_id != self._greeting.mesh_id:
+                    self._add(NearbyMesh(greeting.mesh, greeting.mesh_id, greeting.node_id, (host,), port))
+                return
+            await asyncio.sleep(GREET_AGAIN_S)
+
+    def refused_at(self, address: str) -> None:
+        """Note that the node at this address is not in this mesh."""
+        self._refusals.add(address)
+        self._refused.set()
+
+    async def refused_everywhere(self, addresses: Sequence[str]) -> None:
+        """Wait until no node of this mesh can be expected at any of these addresses."""
+        while not all(map(self._is_refused, addresses)):
+            self._refused.clear()
+            await self._refused.wait()
+
+    def _is_refused(self, address: str) -> bool:
+        host, port = parse_peer_address(address)
+        if is_numeric(host):
+            return endpoint_of(host, port) in self._refusals
+        # a name is dialled by its addresses, so compare the port only
+        return any(refused.endswith(f":{port}") for refused in self._refusals)
+
+    async def other_mesh_at(self, addresses: Sequence[str]) -> tuple[str, NearbyMesh] | None:
+        """The first of these addresses where another mesh answers, with what is known of it; None if there is none."""
+        for address in filter(self._is_refused, addresses):
+            host, port = parse_peer_address(address)
+            door = port + PORTS_PER_NODE
+            with contextlib.suppress(InvitationError):
+                greeting = await _greeting_of(host, door, self._greeting_s)
+                return address, NearbyMesh(greeting.mesh, greeting.mesh_id, greeting.node_id, (host,), door)
+            if await speaks_curve(host, port, self._greeting_s):
+                known = (mesh for mesh in self._nearby.values() if host in mesh.hosts)
+                return address, next(known, NearbyMesh("", "", "", (host,), 0))
+        return None
+
+    async def ask_to_join(self, mesh: NearbyMesh, show: Callable[[str], None]) -> str:
+        """See ``ask_to_join``."""
+        self._asked.add(mesh.mesh_id)
+        return await ask_to_join(mesh.hosts, mesh.door, self._greeting.node_id, show)
+
+    async def requests(self) -> AsyncGenerator[JoinRequest, None]:
+        """Yield each machine that asks to join. The door is open while this is being iterated."""
+        door = PairingListener(self._greeting, self._invite, self._requests.emit)
+        await self._update_pairing_port(await door.open(*self._listen_on))
+        try:
+            async for request in self._requests.watch(lambda: ()):
+                yield request
+        finally:
+            await door.close()
+            await self._update_pairing_port(0)
+
+    def close(self) -> None:
+        """Stop reporting meshes and requests."""
+        for timer in self._timers:
+            timer.cancel()
+        self._meshes.close()
+        self._requests.close()
+
+
+async def _greeting_of(host: str, port: int, timeout_s: float) -> Greeting:
+    """The greeting of the door at this port. Raises ``InvitationError``."""
+    connection = await _connect((host,), port, timeout_s)
+    try:
+        return await connection.receive(Greeting, timeout_s)
+    finally:
+        connection.close()
+
+
+def how_to_join(address: str, mesh: NearbyMesh, *, by_program: bool) -> str:
+    """Advice for a user who has given the address of another mesh, to a program or to ``zmesh-node``."""
+    name = f", {mesh.name!r} of {mesh.node_id}" if mesh.node_id else ""
+    what = f"{address} is a node of another mesh{name}, and this machine is not a member of it."
+    if by_program:
+        return (
+            f"{what} To join it, run `zmesh-node --bootstrap {address}` here, and type the code that it shows into the "
+            "`zmesh-node` over there; or run `zmesh invite` on the machine that founded that mesh, and give the string "
+            "to NetworkConfig(join=...)"
+        )
+    door = parse_peer_address(address)[1] + PORTS_PER_NODE
+    return (
+        f"{what} To join it by a code, run `zmesh-node` in a terminal of the machine that founded it, and open port "
+        f"{door} there. Without a code, run `zmesh invite` there, and `zmesh-node --join STRING` here"
+    )
+
+
+def advice(mesh: NearbyMesh) -> str:
+    """Advice on how to join without a code."""
+    return (
+        f"the mesh {mesh.name!r} of {mesh.node_id} ({mesh.hosts[0]}) is on this network too, and this machine is alone "
+        "in its own: to join it, run `zmesh invite` on the machine that founded it, and here `zmesh-node --join STRING`"
+    )

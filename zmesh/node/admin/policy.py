@@ -1,0 +1,340 @@
+"""The mesh's policy on one node: puts it in force, and asks other nodes which policies they have and had.
+
+The authority signs the policy, and ``AccessControl`` decides by it. Nodes of earlier versions enforce no policy, which
+their records show.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from itertools import chain
+from typing import Final, NamedTuple
+
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.process.threads import in_thread
+from zmesh.errors import NetworkError, ProtocolViolation, UsageError
+from zmesh.messaging.agent import Messenger
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.dispatcher import Questions
+from zmesh.messaging.links.link import Link
+from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, MAX_REFUSALS, AskPolicy, PolicyReport, RefusalsLeft
+from zmesh.registry.registry import Registry
+from zmesh.security.policy.dry_run import texts_of
+from zmesh.security.policy.enforcer import (
+    ALLOWS,
+    OTHERS,
+    REFUSES,
+    NodePolicy,
+    PolicyStatus,
+    Refusal,
+    explain_refusal,
+    machine_of,
+)
+from zmesh.security.policy.history import MAX_VERSIONS, changes_among
+from zmesh.security.policy.parser import PolicyError, read_policy
+from zmesh.security.policy.rules import Act, Policy
+from zmesh.security.policy.sentences import PolicyAnswer, PolicySentence, ask_policy, parse_sentence
+from zmesh.security.policy.signed import PolicyOrder
+from zmesh.security.rulings_file import Rulings
+
+logger = logging.getLogger("zmesh.policy")
+ANSWER_S: Final = 2.0  # for the report of one node
+MAX_INHERITED: Final = 2**32  # refusals of one kind from one node, so that the sum fits into a report
+POLL_S: Final = 0.05  # between two checks how many nodes have a new policy
+READ_AT_ONCE_BYTES: Final = 8192  # a few milliseconds; larger policies are read on another thread
+KINDS: Final = ("", REFUSES, ALLOWS)  # of refusals, in the order of their lists in notes
+
+
+class _ReadOrder(NamedTuple):
+    """The policies of an order, as far as this version understands them."""
+
+    enforced: Policy | PolicyError | None
+    observed: Policy | PolicyError | None
+
+
+def _read(texts: tuple[bytes, bytes]) -> _ReadOrder:
+    def read(text: bytes) -> Policy | PolicyError | None:
+        try:
+            return read_policy(text, is_signed=True) if text else None
+        except PolicyError as error:
+            return error
+
+    return _ReadOrder(*map(read, texts))
+
+
+class MeshPolicy:
+    """Puts policies in force, and reports their status. Used on the event loop's thread."""
+
+    def __init__(
+        self,
+        plane: DataPlane,
+        registry: Registry,
+        messenger: Messenger,
+        link_to: Callable[[str], Link],
+        rulings: Callable[[], Rulings],
+    ) -> None:
+        """``rulings`` returns those of this machine, and may block."""
+        self._runtime = plane.runtime
+        self._access = plane.runtime.access
+        self._registry, self._messenger, self._link_to = registry, messenger, link_to
+        self._questions = Questions(self._runtime, plane.dispatcher, PolicyReport)
+        self._rulings = rulings
+        self._order: PolicyOrder | None = None
+        self._texts = b"", b""  # of the policy in force, and of the observed one
+        self._to_read: PolicyOrder | None = None  # the newest order, while one is being read
+        plane.dispatcher.register_note(AskPolicy, self._asked)
+        plane.dispatcher.register_note(RefusalsLeft, self._inherit)
+        self._access.on_policy.append(self._rights_changed)
+
+    async def start(self, order: PolicyOrder | None) -> None:
+        """Put the policy in force that this machine has stored, before the node lets anything in."""
+        if order is not None and _is_large(order):
+            self._to_read = order
+            await self._read_newest()
+        elif order is not None:
+            self.take(order)
+
+    def take(self, order: PolicyOrder) -> None:
+        """Put a policy in force: a large one as soon as it is read."""
+        if self._to_read is not None:
+            self._to_read = order
+        elif _is_large(order):
+            self._to_read = order
+            self._access.await_policy({record.node_id for record in self._registry.records_up()})
+            self._runtime.tasks.spawn(self._read_newest(), "reading the policy")
+        else:
+            self._install(order, texts := texts_of(order), _read(texts))
+
+    async def _read_newest(self) -> None:
+        try:
+            while (order := self._to_read) is not None:
+                texts = await in_thread(texts_of, order)
+                read = await in_thread(_read, texts)
+                if order is self._to_read:
+                    self._to_read = None
+                    self._install(order, texts, read)
+        finally:
+            self._to_read = None
+
+    def _install(self, order: PolicyOrder, texts: tuple[bytes, bytes], read: _ReadOrder) -> None:
+        """If this version cannot read the policy, the previous one stays in force."""
+        incidents, (enforced, observed) = self._runtime.incidents, read
+        for author in incidents.sources(IncidentKind.POLICY_NOT_UNDERSTOOD):
+            incidents.end(IncidentKind.POLICY_NOT_UNDERSTOOD, source=author)
+        if isinstance(enforced, PolicyError):
+            reason = (
+                f"this version of zmesh does not understand the mesh's policy, and keeps the previous one: {enforced}"
+            )
+            incidents.begin(IncidentKind.POLICY_NOT_UNDERSTOOD, source=order.by, reason=reason)
+            self._access.end_waiting()
+            return
+        if isinstance(observed, PolicyError):
+            reason = f"this version of zmesh does not understand the observed policy, and counts nothing: {observed}"
+            incidents.begin(IncidentKind.POLICY_NOT_UNDERSTOOD, source=order.by, reason=reason)
+            observed = None
+        self._order, self._texts = order, texts
+        self._access.install(enforced, beside=observed)
+        what = "is in force" if enforced else "is observed" if observed else "allows everything"
+        beside = ", and another is observed" if enforced and observed else ""
+        logger.info("policy %d of %s %s%s", order.number, order.by, what, beside)
+
+    def _rights_changed(self) -> None:
+        self._messenger.policy_changed()
+        for agent in self._registry.agents_of(self._runtime.node_id).values():
+            self.warn_of(agent.capabilities)
+
+    def warn_of(self, capabilities: Iterable[str]) -> None:
+        """Warn if the policy forbids this node to offer these capabilities, since its agents then get no requests."""
+        own = self._runtime.node_id
+        for capability in capabilities:
+            if not self._access.may_offer(own, capability):
+                logger.warning("no agent here gets work: %s", explain_refusal(own, Act.OFFER, capability))
+
+    @property
+    def is_in_force(self) -> bool:
+        """Whether a policy is in force that can refuse requests."""
+        return self._access.enforced is not None
+
+    def explain(self, question: str) -> tuple[PolicySentence, PolicyAnswer]:
+        """See ``AgentNetwork.explain_policy``."""
+        policy = self._access.policy
+        if policy is None:
+            raise UsageError("there is no policy: every node may do everything")
+        sentence = parse_sentence(question, policy)
+        is_there = sentence.who not in policy.parties and sentence.who in self._registry.names()
+        return sentence, ask_policy(policy, sentence, self._access.actor_of(sentence.who) if is_there else None)
+
+    # -- status on all nodes -------------------------------------------------------------------------------------------
+
+    async def status(self) -> PolicyStatus:
+        """The present policy, and which nodes have it."""
+        own = self._runtime.node_id
+        records = [record for record in self._registry._records_here() if not record.client]
+        asked = [record.node_id for record in records if record.has_policies and record.node_id != own]
+        nodes = await asyncio.gather(*map(self._ask, asked))
+        nodes += [self._own()] if own in [record.node_id for record in records] else []  # as it is after the wait
+        nodes += [NodePolicy(record.node_id, enforces=False) for record in records if not record.has_policies]
+        nodes.sort(key=lambda node: node.node_id)
+        order = self._order
+        if order is None:
+            return PolicyStatus(0, "", False, "", 0, tuple(nodes))
+        in_force, observed = (text.decode("utf-8-sig", "replace") for text in self._texts)
+        is_observed = bool(observed) and not in_force
+        return PolicyStatus(
+            order.number, in_force or observed, is_observed, order.by, order.at_ms, tuple(nodes), observed
+        )
+
+    async def wait_until_everywhere(self, number: int, timeout_s: float) -> PolicyStatus:
+        """Wait until this policy is in force on all nodes that enforce policies, for ``timeout_s`` at most.
+
+        This node is waited for as long as it reads a large policy: the status would be that of the previous one.
+        """
+        until = self._runtime.clock() + timeout_s
+        while True:
+            status = await self.status()
+            is_late = self._runtime.clock() >= until and self._to_read is None
+            if (status.number >= number and not status.missing) or is_late:
+                return status
+            await asyncio.sleep(POLL_S)
+
+    def _own(self) -> NodePolicy:
+        number = self._order.number if self._order is not None else 0
+        refusals = self._access.refusals()
+        return NodePolicy(self._runtime.node_id, number, refusals=tuple(chain(*_by_kind(refusals))))
+
+    async def _ask(self, node_id: str) -> NodePolicy:
+        said = await self._report_of(node_id, AskPolicy)
+        if said is None:
+            return NodePolicy(node_id)
+        lists = zip(KINDS, (said.refusals, said.would_refuse, said.would_allow), strict=True)
+        refusals = (Refusal(*refusal, observed=kind) for kind, listed in lists for refusal in listed)
+        return NodePolicy(node_id, said.number, refusals=tuple(refusals))
+
+    async def _report_of(self, node_id: str, question: Callable[[int], AskPolicy]) -> PolicyReport | None:
+        try:
+            async with asyncio.timeout(self._runtime.patient(ANSWER_S)):
+                return await self._questions.ask(self._link_to(node_id), question)
+        except (TimeoutError, NetworkError):
+            return None
+
+    def _asked(self, outbox: Outbox, note: AskPolicy) -> None:
+        order, asker = self._order, outbox.origin.node_id
+        is_administrator = order is not None and self._administers(asker, order)
+        if (note.wants_history or note.wanted) and (is_administrator or self._access.may_some(asker, Act.ADMINISTER)):
+            self._runtime.tasks.spawn(self._tell_history(outbox, note))
+            return
+        shown = _by_kind(self._access.refusals() if is_administrator else [])
+        refused, refuses, allows = ([(one.node, _short(one), one.count) for one in each] for each in shown)
+        if outbox.closed is None:
+            outbox.append_note(PolicyReport(note.ticket, order.number if order else 0, refused, refuses, allows))
+
+    def _administers(self, node_id: str, order: PolicyOrder) -> bool:
+        """Whether a node may see the refusals: it is an administrator, or on the machine that signed the policy."""
+        return machine_of(node_id) == machine_of(order.by) or self._access.is_granted(node_id, Act.ADMINISTER)
+
+    # -- the history ---------------------------------------------------------------------------------------------------
+
+    async def history(self) -> list[PolicyOrder]:
+        """See ``AgentNetwork.policy_history``."""
+        rulings, own = await in_thread(self._refreshed), self._runtime.node_id
+        orders = await in_thread(_orders_in, rulings, None)
+        records = [each for each in self._registry.records_up() if each.has_policies and not each.client]
+        nodes = {machine_of(each.node_id): each.node_id for each in records}  # one of each machine
+        asked = [node_id for machine, node_id in nodes.items() if machine != machine_of(own)]
+        reports = await asyncio.gather(
+            *(self._report_of(each, partial(AskPolicy, wants_history=True)) for each in asked)
+        )
+        for node_id, report in zip(asked, reports, strict=True):
+            for number in report.history[-MAX_VERSIONS:] if report is not None else ():
+                if number not in orders:
+                    if (said := await self._report_of(node_id, partial(AskPolicy, wanted=number))) is None:
+                        break
+                    orders |= await in_thread(_orders_in, rulings, said.wanted)
+        newest = rulings.policy.order.number if rulings.policy is not None else 0
+        return await in_thread(changes_among, [order for order in orders.values() if order.number <= newest])
+
+    def _refreshed(self) -> Rulings:
+        rulings = self._rulings()
+        rulings.refresh()
+        return rulings
+
+    async def _tell_history(self, outbox: Outbox, note: AskPolicy) -> None:
+        def read() -> tuple[list[int], bytes]:
+            history = self._refreshed().history
+            return history.numbers(), history.signed(note.wanted)
+
+        with suppress(NetworkError):  # the files cannot be read: other machines are asked too
+            numbers, wanted = await in_thread(read)
+            if outbox.closed is None:
+                outbox.append_note(PolicyReport(note.ticket, self._own().number, history=numbers, wanted=wanted))
+
+    # -- refusals of programs that end ---------------------------------------------------------------------------------
+
+    def leave(self) -> None:
+        """Pass what was refused to this machine on to a node that stays, so that short programs are listed too.
+
+        That is the oldest node of this machine, or else of those that may see refusals.
+        """
+        own, order = self._runtime.node_id, self._order
+        machine = machine_of(own)
+        refusals = [each for each in self._access.refusals() if each.node == machine]
+        if order is None or not refusals:
+            return
+        lists = ([(_short(one), one.count) for one in each] for each in _by_kind(refusals))
+        heirs = [
+            (not is_near, record.incarnation, record.node_id)
+            for record in self._registry.records_up()
+            if record.has_policies and not record.client and record.node_id != own
+            if (is_near := machine_of(record.node_id) == machine) or self._administers(record.node_id, order)
+        ]
+        if heirs:
+            with suppress(NetworkError):  # that node is leaving too
+                self._link_to(min(heirs)[-1]).append_note(RefusalsLeft(order.number, *lists))
+
+    def _inherit(self, outbox: Outbox, note: RefusalsLeft) -> None:
+        if self._order is None or self._order.number != note.number:
+            return
+        sender = outbox.origin.node_id
+        has_log = not any(record.node_id == sender and record.client for record in self._registry.records_up())
+        for kind, listed in zip(KINDS, (note.refusals, note.would_refuse, note.would_allow), strict=True):
+            for what, count in listed:
+                self._access.count_refusal(sender, what, min(count, MAX_INHERITED), is_logged=has_log, observed=kind)
+
+
+def _is_large(order: PolicyOrder) -> bool:
+    """A short text can have a long observed policy, which is compressed."""
+    return len(order.text) > READ_AT_ONCE_BYTES or len(texts_of(order)[1]) > READ_AT_ONCE_BYTES
+
+
+def _by_kind(refusals: list[Refusal]) -> list[list[Refusal]]:
+    """The most frequent refusals of each of the ``KINDS``. Where they do not fit into a note, the last is the rest."""
+    lists = [[each for each in refusals if each.observed == kind] for kind in KINDS]
+    for kind, listed in zip(KINDS, lists, strict=True):
+        if len(listed) > MAX_REFUSALS:
+            listed[MAX_REFUSALS - 1 :] = [
+                Refusal(OTHERS, "", sum(one.count for one in listed[MAX_REFUSALS - 1 :]), kind)
+            ]
+    return lists
+
+
+def _short(refusal: Refusal) -> str:
+    return refusal.what[:MAX_DETAIL_CHARS]
+
+
+def _orders_in(rulings: Rulings, signed: bytes | None) -> dict[int, PolicyOrder]:
+    """The orders of this machine's history, or the one that another node has sent, by number. Blocks.
+
+    Another node's counts only if its signer has the authority now: whoever has lost its share can sign any date.
+    """
+    found = {}
+    for data in map(rulings.history.signed, rulings.history.numbers()) if signed is None else (signed,):
+        with suppress(ProtocolViolation):
+            policy = rulings.read_policy(data)
+            if signed is None or rulings.is_authority(policy.signer):
+                found[policy.order.number] = policy.order
+    return found

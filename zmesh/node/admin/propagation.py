@@ -1,0 +1,188 @@
+"""Finds out which machines have the authority's decisions: revocations, shares, roles, invitations and the policy.
+
+Nodes with the same decisions have the same digest of them. So one question serves for every kind of decision.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from typing import Final
+
+from zmesh.base.incidents import Incident, IncidentKind
+from zmesh.base.process.threads import in_thread
+from zmesh.base.records import NodeRecord
+from zmesh.errors import KeystoreError, NetworkError
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.dispatcher import Questions
+from zmesh.messaging.links.link import Link
+from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.protocol.frames import AskRulings, RulingsReport
+from zmesh.node.environment import Control, NodeCredentials
+from zmesh.registry.registry import Registry
+from zmesh.security.ca.inventory import Machine
+from zmesh.security.policy.enforcer import machine_of
+from zmesh.security.propagation import Reach, Unreached
+from zmesh.security.rulings_file import Rulings
+
+OWN_S: Final = 5.0  # for the control thread of this node, which needs milliseconds
+FIRST_POLL_S: Final = 0.02
+LONGEST_POLL_S: Final = 0.5
+OFF: Final = "off or cut off: told when back"
+NOT_STORED: Final = "cannot store it, and will forget it at a restart: 'zmesh doctor' there says why"
+IGNORES: Final = "an earlier version, which ignores it: install this one"
+
+
+class ReachCheck:
+    """Asks other nodes for the digest of their rulings, and tells them this node's. Used on the event loop's thread."""
+
+    def __init__(
+        self,
+        plane: DataPlane,
+        registry: Registry,
+        credentials: NodeCredentials,
+        control: Control,
+        link_to: Callable[[str], Link],
+        problems: Callable[[], list[Incident]],
+        revocation_of: Callable[[str], str],
+    ) -> None:
+        """``problems`` returns those of this node, and ``revocation_of`` why a listed node was revoked."""
+        self._runtime, self._registry, self._credentials, self._control = plane.runtime, registry, credentials, control
+        self._link_to, self._problems, self._revocation_of = link_to, problems, revocation_of
+        self._stored: Rulings | None = None  # it learns only from the disk
+        self._answering: dict[Outbox, list[int]] = {}  # the tickets that wait for an answer
+        self._questions = Questions(plane.runtime, plane.dispatcher, RulingsReport)
+        plane.dispatcher.register_note(AskRulings, self._asked)
+
+    async def wait(
+        self, timeout_s: float, *, concerns: Callable[[str], bool] = lambda machine: True, ignored: str = ""
+    ) -> Reach:
+        """Wait until all nodes have this machine's decisions in force and on their disks, for ``timeout_s`` at most.
+
+        ``concerns`` chooses the machines, by name. ``ignored`` says what nodes of earlier versions do in place of
+        following the decision, if they only store it and pass it on.
+        """
+        own = self._runtime.node_id
+        records = [
+            record
+            for record in self._registry._records_here()
+            if (not record.client or record.node_id == own) and concerns(machine_of(record.node_id))
+            if not self._revocation_of(record.node_id)
+        ]
+        until = self._runtime.clock() + timeout_s
+        try:
+            async with asyncio.timeout(self._runtime.patient(OWN_S)):
+                await self._until_own_applied()
+        except TimeoutError:
+            return Reach((), (Unreached(own, "silent", "it has not read the decision yet, and has told nobody"),))
+        verdicts = await asyncio.gather(*(self._confirm(record, until, timeout_s, ignored) for record in records))
+        reached = [
+            machine_of(record.node_id) if record.client else record.node_id
+            for record, verdict in zip(records, verdicts, strict=True)
+            if verdict is None
+        ]
+        off = await self.absent([record.node_id for record in records], concerns)
+        unreached = [*filter(None, verdicts), *(Unreached(name, "off", OFF) for name in off)]
+        return Reach(tuple(sorted(set(reached))), tuple(sorted(unreached, key=lambda each: each.node_id)))
+
+    async def absent(self, nodes: Collection[str], concerns: Callable[[str], bool] = lambda machine: True) -> set[str]:
+        """The machines and nodes that are off or cut off, if only these nodes are there."""
+        asked = {machine_of(each) for each in (self._runtime.node_id, *nodes)}
+        expected = await self.expected()
+        off = {each.name for each in expected if concerns(each.name) and asked.isdisjoint((each.name, each.home))}
+        off |= {
+            name for name in await self._lost(expected) if concerns(machine_of(name)) and machine_of(name) not in off
+        }
+        return off.difference(nodes)
+
+    async def expected(self) -> list[Machine]:
+        """The other machines that can take part."""
+        now_ms = self._runtime.wall_ms()
+        with suppress(KeystoreError):  # reported where the inventory is written; the decision is made all the same
+            if (inventory := await in_thread(self._credentials.inventory)) is not None:
+                listing = await in_thread(inventory.listing, now_ms, warns=False)
+                return [each for each in listing.expected(now_ms) if each.name not in inventory.own]
+        names = [each.node_id for each in self._registry.nodes() if not each.is_client]
+        return [Machine(name=machine_of(name)) for name in names if not self._revocation_of(name)]
+
+    async def _lost(self, expected: list[Machine]) -> set[str]:
+        """Nodes that may be frozen or cut off, although another node of their machine has answered."""
+        machines = {each.name for each in expected}
+        gone = [each for each in self._registry.nodes() if self._registry._is_gone(each.node_id)]
+        silent = {each.node_id for each in gone if not (each.has_left or each.is_client)}
+        running: set[str] = set()  # on this machine, the others are known to have ended
+        if silent:
+            with suppress(KeystoreError):
+                running = {each.node_id for each in await in_thread(self._credentials.neighbours)}
+        return {name for name in silent if name in running or machine_of(name) in machines}
+
+    async def _until_own_applied(self) -> None:
+        """Wait until this node has read the decision from the disk. Until then, its digest is that of the others."""
+        self._control.refresh_rulings()
+        while (own := await self._own()).digest != own.stored and not own.cannot_store:  # noqa: ASYNC110 -- no event
+            await asyncio.sleep(FIRST_POLL_S)
+
+    async def _confirm(self, record: NodeRecord, until: float, timeout_s: float, ignored: str) -> Unreached | None:
+        name = record.node_id
+        if not record.has_policies:
+            return Unreached(name, "earlier_version", IGNORES)
+        if ignored and not record.tells_rulings:
+            return Unreached(name, "earlier_version", f"an earlier version, which {ignored}: install this one")
+        pause_s = FIRST_POLL_S
+        with suppress(TimeoutError):
+            async with asyncio.timeout(max(until - self._runtime.clock(), FIRST_POLL_S)):
+                while not self._registry._is_gone(name):
+                    report = await self._report_of(record)
+                    if report is not None and report.digest == self._control.rulings_digest(self._runtime.node_id):
+                        if report.stored == report.digest:
+                            return None
+                        if report.cannot_store:
+                            return Unreached(name, "not_stored", NOT_STORED)
+                    await asyncio.sleep(pause_s)
+                    pause_s = min(2 * pause_s, LONGEST_POLL_S)
+                return Unreached(name, "off", OFF)
+        return Unreached(name, "silent", f"no confirmation within {timeout_s:g} s: told as soon as possible")
+
+    async def _report_of(self, record: NodeRecord) -> RulingsReport | None:
+        if record.node_id == self._runtime.node_id:
+            return await self._own()
+        if not record.tells_rulings:  # an earlier version, whose heartbeats say nothing about its disk
+            digest = self._control.rulings_digest(record.node_id)
+            return RulingsReport(0, digest, digest)
+        try:
+            return await self._questions.ask(self._link_to(record.node_id), AskRulings)
+        except NetworkError:  # it has restarted, or is gone
+            return None
+
+    # -- this node -----------------------------------------------------------------------------------------------------
+
+    async def _own(self) -> RulingsReport:
+        # Read before the wait, during which the loop handles the notices that put these rulings in force.
+        digest = self._control.rulings_digest(self._runtime.node_id)
+        stored = await in_thread(self._stored_digest)
+        cannot_store = any(problem.kind == IncidentKind.RULINGS_NOT_STORED for problem in self._problems())
+        return RulingsReport(0, digest, stored, cannot_store or not stored)
+
+    def _stored_digest(self) -> int:
+        try:
+            self._stored = self._stored or self._credentials.open_rulings()
+            self._stored.refresh()
+        except KeystoreError:
+            return 0
+        return self._stored.digest
+
+    def _asked(self, outbox: Outbox, note: AskRulings) -> None:
+        if outbox not in self._answering:
+            self._runtime.tasks.spawn(self._answer(outbox))
+        self._answering.setdefault(outbox, []).append(note.ticket)
+
+    async def _answer(self, outbox: Outbox) -> None:
+        """One thread for each node that asks, however often it does."""
+        try:
+            own = await self._own()
+        finally:
+            tickets = self._answering.pop(outbox)
+        if outbox.closed is None:
+            for ticket in tickets:
+                outbox.append_note(RulingsReport(ticket, own.digest, own.stored, own.cannot_store))

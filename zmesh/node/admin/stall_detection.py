@@ -1,0 +1,320 @@
+"""Whether a node gets its work done: heartbeats only say that its process lives.
+
+``ProgressWatch`` looks at numbers that links, subscriptions and mailboxes keep anyway, once a second while the node
+works, and begins and ends the problems of this node (``IncidentLog.begin``). Time is counted in looks, so a pause of
+this process is not held against its peers.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from math import inf
+from typing import Final, NamedTuple
+
+from msgspec import Struct
+
+from zmesh.base.incidents import IncidentKind
+from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.groups.local_members import BROADCAST_TOPIC
+from zmesh.messaging.groups.subscriber import Subscriptions, TopicFeed
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.link import LinkTable
+from zmesh.messaging.mailboxes.mailbox import Mailbox, Mailboxes
+from zmesh.registry.registry import Registry
+from zmesh.security.policy.enforcer import KEYED
+
+LOOK_S: Final = 1.0
+
+
+class ProgressWatch:
+    """Runs the watches of this module. Used on the event loop's thread."""
+
+    def __init__(
+        self,
+        plane: DataPlane,
+        registry: Registry,
+        subscriptions: Subscriptions,
+        ways: Callable[[], Mapping[str, str]],
+    ) -> None:
+        """``ways`` returns the state of each way of discovery."""
+        self._runtime = runtime = plane.runtime
+        self._ways = ways
+        self._links = LinkWatch(runtime, plane.links, registry)
+        self._feeds = FeedWatch(runtime, subscriptions, registry)
+        self._loop = LoopWatch(runtime)
+        self._agents = AgentWatch(runtime, plane.mailboxes, registry)
+        for look in (self._links.look, self._feeds.look, self._agents.look):
+            runtime.alarms.add(look, LOOK_S)
+        runtime.alarms.add(self._loop.look)
+        runtime.alarms.add(self._look_at_discovery, LOOK_S / 2)
+        runtime.alarms.on_ring.append(self._loop.note_delay)
+
+    def _look_at_discovery(self, now: float) -> float:
+        incidents = self._runtime.incidents
+        for way in incidents.sources(IncidentKind.DISCOVERY_FAILED):  # the ways report only when they fail
+            state = self._ways().get(way, "failed")
+            if not state.startswith("failed") and "cannot resolve" not in state:
+                incidents.end(IncidentKind.DISCOVERY_FAILED, source=way)
+        return self._runtime.alarms.next_pulse(now)
+
+
+def _is_there(registry: Registry, node_id: str) -> bool:
+    """A node that is dead or has left is reported as that, and not by what does not reach it."""
+    return bool(registry.incarnation_of(node_id)) and registry.is_alive(node_id)
+
+
+# -- links -------------------------------------------------------------------------------------------------------------
+
+STALLED_S: Final = 10.0  # twice as long as a connection takes to break and to be made anew
+BY_MTU: Final = (
+    "the line may drop large packets, as a VPN or tunnel with a wrong MTU does (try 'ping -M do -s 1472' to that "
+    "machine, and lower the MTU)"
+)
+
+
+class _Stall(Struct):
+    incarnation: int
+    session: int
+    acked: int
+    waited_s: float = 0.0
+
+
+class LinkWatch:
+    """Finds peers that live, and acknowledge nothing. It does not matter which transport or direction fails."""
+
+    def __init__(self, runtime: NodeRuntime, links: LinkTable, registry: Registry) -> None:
+        self._incidents, self._limit_s = runtime.incidents, runtime.patient(STALLED_S)
+        self._links, self._registry = links, registry
+        self._stalls: dict[str, _Stall] = {}  # by peer, because a link that cannot connect is replaced
+
+    def look(self, now: float) -> float:
+        for node_id, stall in list(self._stalls.items()):
+            if self._goes_on(node_id, stall):
+                self._wait(node_id, stall)
+            else:
+                del self._stalls[node_id]
+                self._incidents.end(IncidentKind.LINK_STALLED, source=node_id)
+        for link in self._links.awake():
+            if link.sending.held and link.node_id not in self._stalls:
+                incarnation = self._registry.incarnation_of(link.node_id)
+                self._stalls[link.node_id] = _Stall(incarnation, link.session, link.sending.acked)
+        return now if self._stalls else inf
+
+    def _goes_on(self, node_id: str, stall: _Stall) -> bool:
+        if not _is_there(self._registry, node_id) or self._registry.incarnation_of(node_id) != stall.incarnation:
+            return False
+        link = self._links.link_to_node(node_id)
+        if link.session != stall.session:
+            stall.session, stall.acked = link.session, 1
+            link.ask_after(0)  # what waited was given up, which proves nothing: this must be acknowledged instead
+        return link.sending.acked == stall.acked
+
+    def _wait(self, node_id: str, stall: _Stall) -> None:
+        if all(record.node_id != node_id for record in self._registry.records_up()):
+            return  # it sends no heartbeats either
+        stall.waited_s += LOOK_S
+        if stall.waited_s >= self._limit_s:
+            reason = (
+                f"messages to {node_id} do not get through: it sends heartbeats, but has acknowledged nothing for "
+                f"{stall.waited_s:.0f} s. Its event loop may be blocked; {BY_MTU}; or a firewall closes some of the "
+                "four ports of either node"
+            )
+            self._incidents.begin(IncidentKind.LINK_STALLED, source=node_id, reason=reason)
+
+
+# -- messages to groups ------------------------------------------------------------------------------------------------
+
+# A publisher gives up messages that a subscriber lacks after some seconds, and the next ones stall anew. So the seconds
+# without progress add up, until there has been none for ``FLOWING_S``.
+FLOWING_S: Final = 15.0
+
+
+class _Gaps(Struct):
+    waited_s: float = 0.0
+    flowing_s: float = 0.0
+
+
+class FeedWatch:
+    """Finds peers whose messages to groups do not arrive. These have a port of their own, and no acknowledgements."""
+
+    def __init__(self, runtime: NodeRuntime, subscriptions: Subscriptions, registry: Registry) -> None:
+        self._runtime, self._limit_s = runtime, runtime.patient(STALLED_S)
+        self._subscriptions, self._registry = subscriptions, registry
+        self._lacking: dict[TopicFeed, int | None] = {}  # the first missing message, at the last look
+        self._gaps: dict[str, _Gaps] = {}
+
+    def look(self, now: float) -> float:
+        stalled = self._stalled_peers()
+        if stalled:  # of the others, no heartbeats arrive either
+            stalled = {each.node_id: None for each in self._registry.records_up() if each.node_id in stalled}
+        for node_id in stalled:
+            self._gaps.setdefault(node_id, _Gaps())
+        for node_id, gaps in list(self._gaps.items()):
+            if node_id in stalled:
+                gaps.waited_s, gaps.flowing_s = gaps.waited_s + LOOK_S, 0.0
+            else:
+                gaps.flowing_s += LOOK_S
+            if gaps.flowing_s >= FLOWING_S or not _is_there(self._registry, node_id):
+                del self._gaps[node_id]
+                self._runtime.incidents.end(IncidentKind.GROUPS_STALLED, source=node_id)
+            elif gaps.waited_s >= self._limit_s:
+                reason = (
+                    f"messages that {node_id} publishes to groups do not arrive, although its heartbeats do: a "
+                    f"firewall may close the last of its four ports; {BY_MTU}; or its event loop is blocked"
+                )
+                self._runtime.incidents.begin(IncidentKind.GROUPS_STALLED, source=node_id, reason=reason)
+        return now if self._gaps or self._lacking else inf
+
+    def _stalled_peers(self) -> dict[str, None]:
+        """Those that confirm no subscription, and those that have not repaired a gap since the last look."""
+        before = self._lacking
+        self._lacking = {feed: feed.subscriber.expected for feed in self._subscriptions.unreported if self._lacks(feed)}
+        stalled = {feed.node_id: None for feed, first in self._lacking.items() if before.get(feed) == first}
+        for node_id, peer in self._subscriptions.peers.items():
+            must_answer = BROADCAST_TOPIC in peer.feeds or (peer.feeds and self._runtime.access.policy is None)
+            if must_answer and not peer.is_away and not any(feed.is_confirmed for feed in peer.feeds.values()):
+                stalled[node_id] = None
+        return stalled
+
+    def _lacks(self, feed: TopicFeed) -> bool:
+        """Whether messages are missing, and not because the handlers of this node are behind."""
+        subscriber = feed.subscriber
+        is_behind = subscriber.expected is not None and subscriber.expected < subscriber.known_end
+        return is_behind and subscriber.held_bytes < self._runtime.window_bytes // 2
+
+
+# -- the event loop ----------------------------------------------------------------------------------------------------
+
+LEAST_BLOCK_S: Final = 0.02  # a timer that is later than this has waited for more than a busy turn of the loop
+LONGEST_BLOCK_S: Final = 4.0  # the control thread reports longer ones, with their line, and tells them from a pause
+LOOP_WINDOW_S: Final = 30.0
+BLOCKED_SHARE: Final = 0.2  # of the window. The problem ends below half of it
+ALERT_FACTOR: Final = 4 / BLOCKED_SHARE  # how long the next block is watched for, in lengths of the last one
+LOOKS_IN_BLOCK: Final = 8  # meanwhile, within that length: more would add to the load of a machine that is too busy
+
+
+class LoopWatch:
+    """Finds an event loop that is blocked again and again, each time for a moment."""
+
+    def __init__(self, runtime: NodeRuntime) -> None:
+        self._runtime = runtime
+        self._limit_s = runtime.patient(BLOCKED_SHARE * LOOP_WINDOW_S)
+        self._blocks: deque[tuple[float, float]] = deque()  # when each ended, and how long it took
+        self._look_at = 0.0
+
+    def note_delay(self, now: float, late_s: float) -> None:
+        if LEAST_BLOCK_S < late_s < LONGEST_BLOCK_S:
+            self._blocks.append((now, late_s))
+
+    def look(self, now: float) -> float:
+        """Only a timer that is due can be late. So after a block this looks often, and else at each pulse."""
+        if now >= self._look_at:
+            self._look_at = now + LOOK_S / 2
+            self._judge(now)
+        pulse_at = self._runtime.alarms.next_pulse(now)
+        if not self._blocks or self._limit_s >= LOOP_WINDOW_S:
+            return pulse_at
+        ended_at, late_s = self._blocks[-1]
+        return min(pulse_at, now + late_s / LOOKS_IN_BLOCK) if now - ended_at < ALERT_FACTOR * late_s else pulse_at
+
+    def _judge(self, now: float) -> None:
+        while self._blocks and self._blocks[0][0] < now - LOOP_WINDOW_S:
+            self._blocks.popleft()
+        blocked_s, own = sum(late_s for _, late_s in self._blocks), self._runtime.node_id
+        if blocked_s >= self._limit_s:
+            reason = (
+                f"the event loop was blocked for {blocked_s:.0f} of the last {LOOP_WINDOW_S:.0f} s, for up to "
+                f"{max(late_s for _, late_s in self._blocks):.2f} s at a time, and all messages wait meanwhile: put "
+                "slow calls into 'await asyncio.to_thread(...)' (PYTHONASYNCIODEBUG=1 names them), or give the "
+                "machine less to do"
+            )
+            self._runtime.incidents.begin(IncidentKind.BLOCKED, source=own, reason=reason)
+        elif blocked_s < self._limit_s / 2:
+            self._runtime.incidents.end(IncidentKind.BLOCKED, source=own)
+
+
+# -- agents ------------------------------------------------------------------------------------------------------------
+
+FAILING_SHARE: Final = 0.1  # of an agent's recent messages. The problem ends below half of it
+LEAST_FAILURES: Final = 3  # fewer are no pattern
+# Recent messages are those of ``RECENT_S``. If they are fewer than ``ENOUGH_MESSAGES``, those of up to ``OLDEST_S``.
+RECENT_S: Final = 30.0
+ENOUGH_MESSAGES: Final = 20
+OLDEST_S: Final = 300.0
+# An agent that has got so many messages, for so long, without a failure has recovered.
+PROVING_MESSAGES: Final = 50
+PROVING_S: Final = 10.0
+
+
+class _Look(NamedTuple):
+    """An agent's messages and failures between two looks."""
+
+    at: float
+    messages: int
+    failures: int
+
+
+class _AgentHistory:
+    __slots__ = ("delivered", "failed", "looks")
+
+    def __init__(self) -> None:
+        self.delivered = self.failed = 0  # at the last look
+        self.looks: list[_Look] = []
+
+    def recent(self, now: float, delivered: int, failed: int) -> tuple[int, int]:
+        """Take the present counts. Returns the number of recent messages, and of their failures."""
+        if (delivered, failed) != (self.delivered, self.failed):
+            self.looks.append(_Look(now, delivered - self.delivered, failed - self.failed))
+            self.delivered, self.failed = delivered, failed
+        messages = failures = kept = 0
+        for look in reversed(self.looks):
+            age_s = now - look.at
+            is_old = age_s > (RECENT_S if messages >= ENOUGH_MESSAGES else OLDEST_S)
+            if is_old or (look.failures and not failures and messages >= PROVING_MESSAGES and age_s >= PROVING_S):
+                break
+            messages, failures, kept = messages + look.messages, failures + look.failures, kept + 1
+        del self.looks[: len(self.looks) - kept]
+        return max(messages, failures), failures  # a request times out long after it has come
+
+
+class AgentWatch:
+    """Finds agents whose handlers raise, or in which requests time out."""
+
+    def __init__(self, runtime: NodeRuntime, mailboxes: Mailboxes, registry: Registry) -> None:
+        self._runtime, self._mailboxes, self._registry = runtime, mailboxes, registry
+        self._histories: dict[Mailbox, _AgentHistory] = {}
+        self._delivered: dict[Mailbox, int] = {}  # at the last look, for agents that have never failed
+
+    def look(self, now: float) -> float:
+        for mailbox in [mailbox for mailbox in self._histories if mailbox.closed]:
+            del self._histories[mailbox]
+            self._runtime.incidents.end(IncidentKind.AGENT_FAILING, source=f"agent {mailbox.agent_id}")
+        before, self._delivered = self._delivered, {}
+        for mailbox in self._mailboxes.values():
+            if not mailbox.failures.count:
+                self._delivered[mailbox] = mailbox.delivered
+            elif not mailbox.closed:
+                if (history := self._histories.get(mailbox)) is None:
+                    history = self._histories[mailbox] = _AgentHistory()
+                    history.delivered = before.get(mailbox, 0)
+                self._judge(mailbox, *history.recent(now, mailbox.delivered, mailbox.failures.count))
+        may_fail = any(mailbox.running or mailbox.backlog for mailbox in self._mailboxes.values())
+        return now if may_fail or any(history.looks for history in self._histories.values()) else inf
+
+    def _judge(self, mailbox: Mailbox, messages: int, failures: int) -> None:
+        incidents, source = self._runtime.incidents, f"agent {mailbox.agent_id}"
+        if failures >= max(LEAST_FAILURES, FAILING_SHARE * messages):
+            record = self._registry.agents_of(self._runtime.node_id).get(mailbox.agent_id)
+            able = f" ({', '.join(record.capabilities[:3])})" if record is not None and record.capabilities else ""
+            if record is not None and KEYED in record.metadata:
+                able = f" (the keyed agents {record.metadata[KEYED]!r})"
+            # Only its type: the text may quote a payload, and incidents go into the audit log and into reports.
+            error_type = next(reversed(mailbox.failures.errors)).partition(":")[0]
+            reason = (
+                f"{source}{able} has failed on {failures:,} of its last {messages:,} messages, last with "
+                f"{error_type}: see the log of its node"
+            )
+            incidents.begin(IncidentKind.AGENT_FAILING, source=source, reason=reason)
+        elif failures <= FAILING_SHARE / 2 * messages:
+            incidents.end(IncidentKind.AGENT_FAILING, source=source)

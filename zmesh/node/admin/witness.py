@@ -1,0 +1,376 @@
+"""Nodes countersign each other's audit logs, and remember their signatures (docs/spec/03-data-plane.md).
+
+So nobody can cut off the end of a log, or rewrite it, without other machines noticing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from itertools import chain
+from typing import Final
+
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.process.threads import in_thread
+from zmesh.errors import KeystoreError, NetworkError, ProtocolViolation, Refused
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.dispatcher import Questions
+from zmesh.messaging.links.link import Link
+from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.protocol.frames import (
+    MAX_CHECKPOINTS,
+    MAX_DETAIL_CHARS,
+    AskCheckpoints,
+    AskCountersignature,
+    CheckpointReport,
+    NodeNote,
+)
+from zmesh.node.environment import NodeCredentials
+from zmesh.registry.registry import Registry
+from zmesh.security.auditing.log import AuditEvent, AuditFiles, LogEnd
+from zmesh.security.auditing.reset import Beginning, SignedBeginning, beginning_of, read_beginning
+from zmesh.security.auditing.verify import Checkpoint, countersign, read_checkpoint
+from zmesh.security.crypto.certificates import Verifier
+from zmesh.security.policy.enforcer import machine_of
+from zmesh.security.policy.rules import Act, Actor
+from zmesh.security.propagation import Unreached
+
+logger = logging.getLogger("zmesh.audit")
+
+WITNESSES: Final = 2  # nodes that countersign a log each time, so that one may be lost
+ANSWER_S: Final = 5.0
+ANSWER_BYTES: Final = 15 * 1024  # less than ``INLINE_BYTES``, since it is one record
+LEAST_INTERVAL_S: Final = 10.0  # between two signatures for one node, so that it cannot fill the logs of others
+MAX_SIGNED: Final = 6  # signatures that are remembered for one log
+MAX_LOGS: Final = 10_000  # logs with remembered signatures, some 5 KB each
+
+
+Note = Callable[..., None]  # ``Auditor.note``
+
+
+class Witness:
+    """Has this node's log countersigned, and countersigns those of others. Used on the event loop's thread.
+
+    A node without a log signs nothing.
+    """
+
+    def __init__(
+        self,
+        plane: DataPlane,
+        registry: Registry,
+        credentials: NodeCredentials,
+        files: AuditFiles | None,
+        link_to: Callable[[str], Link],
+        note: Note,
+        begin_anew: Callable[[SignedBeginning], Awaitable[None]],
+    ) -> None:
+        """``begin_anew`` ends this machine's log if it is damaged, and raises ``NetworkError`` otherwise."""
+        self._begin_anew = begin_anew
+        self._runtime = plane.runtime
+        self._registry = registry
+        self._credentials = credentials
+        self._files = files
+        self._link_to = link_to
+        self._note = note
+        self._questions = Questions(self._runtime, plane.dispatcher, CheckpointReport)
+        self._signed: SignedLogs | None = None
+        self._signed_at: dict[str, float] = {}
+        self._signing, self._loading = asyncio.Lock(), asyncio.Lock()
+        plane.dispatcher.register_note(AskCountersignature, self._asked_to_sign)
+        plane.dispatcher.register_note(AskCheckpoints, self._asked)
+
+    # -- this node's log -----------------------------------------------------------------------------------------------
+
+    async def have_countersigned(self, end: LogEnd) -> int:
+        """Ask some nodes to countersign the present end of this node's log. Returns how many have done so."""
+        beginning = await self._own_beginning()
+        asked = [self._have_signed_by(name, end, beginning) for name in self.choose()]
+        return sum(await asyncio.gather(*asked))
+
+    def choose(self) -> list[str]:
+        """The nodes to ask: the same each time while they are up, and on other machines if there are any."""
+        records = [record for record in self._registry.records_up() if record.has_policies and not record.client]
+        machine = next((record.machine for record in records if record.node_id == self._runtime.node_id), "")
+
+        def rank(name: str) -> bytes:
+            return hashlib.blake2b(f"{self._runtime.node_id}\n{name}".encode(), digest_size=8).digest()
+
+        chosen = sorted(
+            (record.machine == machine, rank(record.node_id), record.node_id)
+            for record in records
+            if record.node_id != self._runtime.node_id
+        )
+        return [name for _, _, name in chosen[:WITNESSES]]
+
+    async def _have_signed_by(self, node_id: str, end: LogEnd, beginning: SignedBeginning | None) -> bool:
+        if beginning is not None:  # the witness may have been away
+            await self.tell(node_id, beginning)
+        report = await self._ask(node_id, lambda ticket: AskCountersignature(ticket, end.log, end.number, end.hash))
+        for checkpoint, proof in self._read(report.proofs if report else (), self._runtime.node_id):
+            if LogEnd(checkpoint.log, checkpoint.number, checkpoint.hash) == end and checkpoint.witness == node_id:
+                self._note(AuditEvent.COUNTERSIGNED, node_id, f"entry {end.number}", proof=proof)
+                return True
+            reason = (
+                f"{node_id} has countersigned entry {checkpoint.number} of another audit log of this node, or of this "
+                "log before it was changed: run `zmesh audit verify`"
+            )
+            self._runtime.incidents.begin(
+                IncidentKind.AUDIT_CHANGED, source=machine_of(self._runtime.node_id), reason=reason
+            )
+        return False
+
+    def others(self) -> list[str]:
+        """The other nodes that are up and can be witnesses."""
+        records = [each for each in self._registry.records_up() if each.has_policies and not each.client]
+        return [each.node_id for each in records if each.node_id != self._runtime.node_id]
+
+    async def remembered(
+        self, node_id: str, among: Sequence[str] | None = None, log: str | None = None
+    ) -> tuple[list[Checkpoint], list[str]]:
+        """The countersignatures of that node's log, and the nodes that have answered. By default all are asked.
+
+        Those that were made for other nodes of its machine count if they are for ``log``, the present one.
+        """
+        names = [name for name in (self.others() if among is None else among) if name != node_id]
+        own = await self._own_beginning()
+        proof, ended = (own.proof, own.beginning.ended) if own is not None else (b"", ())
+        reports = await asyncio.gather(
+            *(self._ask(name, lambda t: AskCheckpoints(t, node_id, proof)) for name in names)
+        )
+        found = [
+            checkpoint
+            for report in filter(None, reports)
+            for checkpoint, _ in self._read(report.proofs, node_id, log)
+            if report.refusal is not None or checkpoint.log not in ended  # an earlier version cannot forget them
+        ]
+        return found, [name for name, report in zip(names, reports, strict=True) if report is not None]
+
+    async def own_logs_of(self, machine: str) -> list[str]:
+        """The logs of that machine which this node has signed."""
+        return (await self._load(self._files)).logs_of(machine) if self._files is not None else []
+
+    async def tell(self, node_id: str, signed: SignedBeginning, timeout_s: float = ANSWER_S) -> Unreached | None:
+        """Tell a node that a log begins anew. Returns None if it has accepted that."""
+        machine = signed.beginning.machine
+        report = await self._ask(node_id, lambda ticket: AskCheckpoints(ticket, machine, signed.proof), timeout_s)
+        if report is None:
+            return Unreached(node_id, "silent", "it did not answer")
+        if report.refusal is None:
+            return Unreached(node_id, "earlier_version", "it runs an earlier version, and reports the new log once")
+        return Unreached(node_id, "refused", report.refusal) if report.refusal else None
+
+    async def _own_beginning(self) -> SignedBeginning | None:
+        identity = self._credentials.identity
+        with suppress(KeystoreError):  # a client without the key; a node reports it when it writes
+            if (files := self._credentials.audit) is not None:
+                return await in_thread(beginning_of, files, identity.mesh_id, identity.authority_public)
+        return None
+
+    def _read(self, proofs: Sequence[bytes], node_id: str, log: str | None = None) -> list[tuple[Checkpoint, bytes]]:
+        identity, found = self._credentials.identity, []
+        for proof in proofs:
+            try:
+                checkpoint = read_checkpoint(proof, identity.mesh_id, identity.authority_public)
+            except ProtocolViolation as violation:
+                logger.warning("a countersignature was dropped: %s", violation)
+                continue
+            if checkpoint.node == node_id or (machine_of(checkpoint.node), checkpoint.log) == (node_id, log):
+                found.append((checkpoint, proof))
+        return found
+
+    async def _ask(
+        self, node_id: str, question: Callable[[int], NodeNote], timeout_s: float = ANSWER_S
+    ) -> CheckpointReport | None:
+        """None if the node does not answer."""
+        try:
+            async with asyncio.timeout(self._runtime.patient(timeout_s)):
+                return await self._questions.ask(self._link_to(node_id), question)
+        except (TimeoutError, NetworkError):
+            return None
+
+    # -- other nodes' logs ---------------------------------------------------------------------------------------------
+
+    def _asked_to_sign(self, outbox: Outbox, note: AskCountersignature) -> None:
+        end = LogEnd(note.log, note.number, note.hash)
+        self._runtime.tasks.spawn(self._answer(outbox, note.ticket, outbox.origin.node_id, end))
+
+    def _asked(self, outbox: Outbox, note: AskCheckpoints) -> None:
+        self._runtime.tasks.spawn(self._answer(outbox, note.ticket, note.node_id, None, note.beginning))
+
+    async def _answer(self, outbox: Outbox, ticket: int, node_id: str, end: LogEnd | None, news: bytes = b"") -> None:
+        files = self._files
+        refusal = await self._hear(news, outbox.origin.node_id) if news else None
+        proofs: list[bytes] = []
+        if files is not None:
+            async with self._signing:  # one at a time, since each depends on the earlier ones
+                signed = await self._load(files)
+                key = self._registry._fingerprint_of(node_id)
+                proofs = signed.proofs(node_id, key) if end is None else self._countersign(signed, node_id, key, end)
+        if outbox.closed is None:
+            outbox.append_note(CheckpointReport(ticket, proofs, refusal))
+
+    async def _hear(self, proof: bytes, sender: str) -> str:
+        """Act on a new beginning of a log, if an administrator has signed it. Returns why not, or ""."""
+        identity, files = self._credentials.identity, self._files
+        try:
+            signed = read_beginning(proof, identity.mesh_id, identity.authority_public)
+            told = signed.beginning
+            if files is None or told.log in (await self._load(files)).begun:
+                return ""
+            await self._check_right(signed)
+            is_order = told.machine == machine_of(identity.node_id) and sender == told.by
+            if is_order and await in_thread(files.log_id) != told.log:
+                await self._begin_anew(signed)
+            await self.accept(signed)
+        except NetworkError as error:
+            return str(error)[:MAX_DETAIL_CHARS]
+        return ""
+
+    async def _check_right(self, signed: SignedBeginning) -> None:
+        """Raises ``Refused``. The signer may be gone, so its certificate decides."""
+        identity, access, by = self._credentials.identity, self._runtime.access, signed.beginning.by
+        rulings = await in_thread(self._credentials.open_rulings)
+        refusal = Verifier(identity.mesh_id, identity.authority_public, rulings).revocation_of(signed.certificate)
+        policy = access.enforced
+        if policy is not None and policy.find(Actor(by, signed.roles(rulings)), Act.ADMINISTER) is None:
+            refusal = access.explain(by, Act.ADMINISTER, "")
+        if refusal:
+            access.count_refusal(by, str(Act.ADMINISTER), 1)
+            raise Refused(refusal)
+
+    async def accept(self, signed: SignedBeginning) -> None:
+        """Forget the signatures of the logs that have ended, and write that into this node's log."""
+        if self._files is None:
+            return
+        async with self._signing:
+            logs = await self._load(self._files)
+            if signed.beginning.log in logs.begun:
+                return
+            for node_id in logs.end(signed.beginning):
+                self._runtime.incidents.end(IncidentKind.AUDIT_REWOUND, source=node_id)
+                self._signed_at.pop(node_id, None)
+        entry = signed.entry(0, "as a witness")
+        more = {name: getattr(entry, name) for name in ("outcome", "rule", "detail", "proof")}
+        self._note(entry.event, entry.who, entry.target, **more)
+
+    def _countersign(self, signed: SignedLogs, node_id: str, key: str, end: LogEnd) -> list[bytes]:
+        """Sign the end of a log. Returns the signature, or an earlier one that contradicts this end."""
+        known = signed.contradiction(node_id, key, end)
+        if known is not None:
+            checkpoint, proof = known
+            reason = (
+                f"the audit log of {node_id} ends with entry {end.number} of log {end.log[:8]}, and does not continue "
+                f"entry {checkpoint.number} of log {checkpoint.log[:8]}, which this node has countersigned: it "
+                "was cut off, changed or replaced. Find out why, and then run 'zmesh audit accept'"
+            )
+            if signed.note_contradiction(node_id, key, end.log):
+                self._note(AuditEvent.REWOUND, node_id, f"entry {end.number}", outcome="failed", detail=reason)
+                self._runtime.incidents.begin(IncidentKind.AUDIT_REWOUND, source=node_id, reason=reason)
+            if checkpoint.log == end.log:
+                return [proof]
+        now = self._runtime.clock()
+        if now < self._signed_at.get(node_id, -LEAST_INTERVAL_S) + LEAST_INTERVAL_S:
+            return []
+        self._signed_at[node_id] = now
+        identity = self._credentials.identity
+        proof = countersign(identity, node_id, end, self._runtime.wall_ms())
+        signed.add(key, read_checkpoint(proof, identity.mesh_id, identity.authority_public), proof)
+        self._note(AuditEvent.WITNESSED, node_id, f"entry {end.number}", key=key, proof=proof)
+        return [proof]
+
+    async def _load(self, files: AuditFiles) -> SignedLogs:
+        identity = self._credentials.identity
+        async with self._loading:
+            if self._signed is None:
+                self._signed = await in_thread(_read_signed, files, identity.mesh_id, identity.authority_public)
+        return self._signed
+
+
+class SignedLogs:
+    """This node's signatures of other nodes' logs: the newest one for each log, and some older ones.
+
+    The older ones are needed because a log that was cut off may have grown beyond the newest signature since. A node
+    with another key was set up anew, and its old log does not matter any more.
+    """
+
+    def __init__(self) -> None:
+        self._logs: dict[tuple[str, str, str], list[tuple[Checkpoint, bytes]]] = {}  # by node, its key, and the log
+        self._contradicted: dict[tuple[str, str, str], None] = {}
+        self.begun: dict[str, None] = {}  # logs whose beginning was accepted
+
+    def end(self, beginning: Beginning) -> list[str]:
+        """Forget the logs that have ended. Returns the nodes that they were signed for."""
+        if len(self.begun) >= MAX_LOGS:
+            del self.begun[next(iter(self.begun))]
+        self.begun[beginning.log] = None
+        ended = [name for name in self._logs if name[2] in beginning.ended]
+        for name in ended:
+            del self._logs[name]
+        nodes = list(dict.fromkeys(name[0] for name in ended))
+        self._contradicted = {name: None for name in self._contradicted if name[0] not in nodes}
+        return nodes
+
+    def add(self, key: str, checkpoint: Checkpoint, proof: bytes) -> None:
+        """Remember a signature. The older the signatures are, the larger are the gaps between those that are kept."""
+        name = checkpoint.node, key, checkpoint.log
+        if name not in self._logs and len(self._logs) >= MAX_LOGS:
+            self._logs.pop(next(iter(self._logs)))
+        signed = self._logs.setdefault(name, [])
+        signed.append((checkpoint, proof))
+        if len(signed) > MAX_SIGNED:
+            inner = range(1, len(signed) - 1)
+            gaps = {at: (signed[at + 1][0].number - signed[at - 1][0].number) / (len(signed) - at) for at in inner}
+            del signed[min(inner, key=gaps.__getitem__)]
+
+    def logs_of(self, machine: str) -> list[str]:
+        return [log for node_id, _, log in self._logs if machine_of(node_id) == machine]
+
+    def proofs(self, node_id: str, key: str) -> list[bytes]:
+        """The signatures for logs of that node. If they do not fit into an answer, only the last ones.
+
+        The nodes of a machine write to one log, and a program that had its end signed may never run again. So the
+        answer for a machine's name also has the latest signatures for its further nodes.
+        """
+        found = [proof for name, signed in self._logs.items() if name[:2] == (node_id, key) for _, proof in signed]
+        further = [each for name, signed in self._logs.items() if name[0].startswith(f"{node_id}/") for each in signed]
+        further.sort(key=lambda each: each[0].at_ms)
+        found = [*found, *(proof for _, proof in further[-MAX_SIGNED:])][-MAX_CHECKPOINTS:]
+        while sum(map(len, found)) > ANSWER_BYTES:
+            del found[0]
+        return found
+
+    def contradiction(self, node_id: str, key: str, end: LogEnd) -> tuple[Checkpoint, bytes] | None:
+        """A signature that contradicts this end of a log, because it cannot be for an earlier end of the same log."""
+        for checkpoint, proof in reversed(self._logs.get((node_id, key, end.log), ())):
+            is_other = checkpoint.number == end.number and checkpoint.hash != end.hash
+            if checkpoint.number > end.number or is_other:
+                return checkpoint, proof
+            return None
+        others = (signed[-1] for name, signed in self._logs.items() if name[:2] == (node_id, key))
+        return next(others, None)
+
+    def note_contradiction(self, node_id: str, key: str, log: str) -> bool:
+        """Remember a contradiction. Returns whether it is new."""
+        is_new = (node_id, key, log) not in self._contradicted and len(self._contradicted) < MAX_LOGS
+        if is_new:
+            self._contradicted[node_id, key, log] = None
+        return is_new
+
+
+def _read_signed(files: AuditFiles, mesh_id: str, authority_public: bytes) -> SignedLogs:
+    signed = SignedLogs()
+    try:
+        for entry in chain(files.earlier_entries(), files.entries()):  # signatures outlast this machine's own log
+            try:
+                if entry.event is AuditEvent.WITNESSED:
+                    signed.add(entry.key, read_checkpoint(entry.proof, mesh_id, authority_public), entry.proof)
+                elif entry.event is AuditEvent.ACCEPTED and entry.node:
+                    signed.end(read_beginning(entry.proof, mesh_id, authority_public).beginning)
+            except ProtocolViolation as violation:
+                logger.warning("a countersignature in the audit log is damaged: %s", violation)
+    except KeystoreError as error:
+        logger.warning("earlier countersignatures cannot be read: %s", error)
+    return signed

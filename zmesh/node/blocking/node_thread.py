@@ -1,0 +1,216 @@
+"""``NodeThread``: a node with an event loop in a daemon thread, and what becomes of it at a fork and at exit."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import contextlib
+import contextvars
+import os
+import sys
+import threading
+import time
+from collections.abc import Iterable
+from typing import Final
+
+from zmesh.base.lazy import load
+from zmesh.base.process.loop import loop_factory
+from zmesh.base.process.threads import new_runner, use_daemon_threads
+from zmesh.errors import NotJoined, UsageError
+from zmesh.node.blocking.bridge import LEFT, Bridge
+from zmesh.node.network import AgentNetwork
+
+CLOSE_S: Final = 10.0  # for leaving in order at ``close``: twice what a node waits for acknowledgements
+EXIT_S: Final = 2.0  # the same when the program ends
+HURRY_S: Final = 2.0  # after either, for the goodbye alone
+CANCELLED_S: Final = 1.0  # for cancelled errands to end, before the node leaves without them
+FORKED: Final = "this call was begun in the parent process, and cannot go on after a fork: make the call again here"
+GREEN: Final = (
+    "zmesh needs real threads and sockets, and {} has replaced them: run gunicorn with '--worker-class gthread "
+    "--threads N', or call functions by HTTP at a gateway ('zmesh-node --http')"
+)
+
+
+class NodeThread(Bridge):
+    """Joins the mesh, runs errands, and leaves. Its ``loop`` is None until it has joined."""
+
+    def __init__(self, network: AgentNetwork) -> None:
+        super().__init__(network, None)
+        self.is_ended = False  # it takes no more errands
+        self._cause: BaseException = NotJoined(LEFT)
+        self._stay: tuple[asyncio.AbstractEventLoop, asyncio.Task[None]] | None = None
+        self._make_loop = loop_factory()
+        # The first caller's deadline and trace must not become those of the node.
+        self.thread = threading.Thread(target=contextvars.Context().run, args=(self._run,), name="zmesh", daemon=True)
+
+    def start(self) -> None:
+        """Raises ``UsageError`` where there can be no thread."""
+        _check_threads()
+        load(
+            "zmesh.node.real_environment"
+        )  # here, because Ctrl-C and the program's end cannot interrupt another thread
+        _program.add(self)
+        try:
+            self.thread.start()
+        except RuntimeError as error:
+            _program.nodes.pop(self)
+            raise UsageError(
+                f"zmesh cannot start its thread ({error}). Python 3.12.0 to 3.12.2 start none after the main thread "
+                "has ended: make a first call before that, or use a later version"
+            ) from None
+
+    def failure(self) -> BaseException | None:
+        if not self.is_ended:
+            return None
+        if is_exiting() and threading.current_thread() not in (self.thread, threading.main_thread()):
+            return SystemExit()  # ends a daemon thread without a traceback
+        cause = self._cause  # copied, because each thread adds its own traceback
+        error = type(cause).__new__(type(cause), *cause.args)
+        vars(error).update(vars(cause))
+        return error.with_traceback(cause.__traceback__)
+
+    def stop(self) -> None:
+        """Begin to leave, or stop joining. If it is leaving, stop waiting for other nodes. This takes no lock."""
+        self.is_ended = True
+        if (stay := self._stay) is not None:
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                stay[0].call_soon_threadsafe(stay[1].cancel)
+
+    def disown(self) -> None:
+        """In a forked child: never touch the parent's loop."""
+        self.is_ended, self._cause, self.loop, self._stay = True, UsageError(FORKED), None, None
+
+    def _run(self) -> None:
+        try:
+            with new_runner(self._make_loop) as runner:
+                runner.run(self._live())
+        except BaseException as error:  # noqa: BLE001 - for the callers: without descriptors there is not even a loop
+            if not self.is_ended:
+                self._cause = error
+        finally:
+            self.is_ended = True
+            _program.nodes.pop(self, None)
+
+    async def _live(self) -> None:
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        use_daemon_threads(loop)
+        self._stay = None if task is None else (loop, task)
+        try:
+            if not self.is_ended:
+                await self.network.join_network()
+                self.loop = loop
+                self._take_queued()
+                await loop.create_future()
+        except Exception as error:  # noqa: BLE001 - it is for those who wait
+            self._cause = error
+        finally:
+            self.is_ended = True
+            self._take_queued()
+            try:
+                if tasks := [task for errand in list(self.errands) if (task := errand.stop()) is not None]:
+                    await asyncio.wait(tasks, timeout=CANCELLED_S)
+            finally:
+                await self.network.leave_network()
+
+
+def leave(nodes: Iterable[NodeThread], patience_s: float) -> None:
+    """Have the nodes leave, and wait for that for no more than ``patience_s`` and ``HURRY_S``."""
+    nodes = [node for node in nodes if node.thread.is_alive()]
+    for limit_s, hurries in ((patience_s, False), (HURRY_S, True)):
+        until = time.monotonic() + limit_s
+        for node in nodes:
+            if hurries or not node.is_ended:
+                node.stop()
+        for node in nodes:
+            node.thread.join(max(0.0, until - time.monotonic()))
+
+
+def _check_threads() -> None:
+    for name, module, ask in (
+        ("gevent", "gevent.monkey", "is_module_patched"),
+        ("eventlet", "eventlet.patcher", "is_monkey_patched"),
+    ):
+        if module in sys.modules and any(map(getattr(sys.modules[module], ask), ("threading", "thread", "socket"))):
+            raise UsageError(GREEN.format(name))
+
+
+# -- the end of the program --------------------------------------------------------------------------------------------
+
+
+class _Program:
+    """The node threads of this process, which leave when it ends."""
+
+    def __init__(self) -> None:
+        self.nodes: dict[NodeThread, None] = {}
+        self.is_exiting = False
+        self.is_watched = False
+
+    def add(self, node: NodeThread) -> None:
+        self.nodes[node] = None
+        if self.is_watched:
+            return
+        self.is_watched = True
+        atexit.register(_AfterExitFunctions(self))
+        workers = sys.modules.get("multiprocessing.process")
+        if workers is not None and workers.parent_process() is not None:  # a forked one runs no atexit functions
+            load("multiprocessing.util").Finalize(None, self._end_worker, exitpriority=-100)
+
+    def end(self) -> None:
+        self.is_watched = False
+        self.is_exiting = not threading.main_thread().is_alive()
+        with contextlib.suppress(KeyboardInterrupt):  # the user does not want to wait
+            leave(list(self.nodes), EXIT_S)
+
+    def _end_worker(self) -> None:
+        if _other_threads():  # multiprocessing waits for them only after this, and they may still make calls
+            with contextlib.suppress(RuntimeError):
+                return threading.Thread(target=self._end_last, name="zmesh-exit", daemon=False).start()
+        return self.end()
+
+    def _end_last(self) -> None:
+        threading.main_thread().join()
+        while others := _other_threads():
+            others[0].join()
+        self.end()
+
+
+def _other_threads() -> list[threading.Thread]:
+    own = (threading.current_thread(), threading.main_thread())
+    return [thread for thread in threading.enumerate() if not thread.daemon and thread.is_alive() and thread not in own]
+
+
+class _AfterExitFunctions:
+    """Ends the nodes when ``atexit`` drops its functions, which it does after it has called the last one.
+
+    So every exit function can make calls, whenever it was registered, and a node that one of them starts leaves too.
+    """
+
+    def __init__(self, program: _Program) -> None:
+        self._program, self._pid, self._getpid = program, os.getpid(), os.getpid
+
+    def __call__(self) -> None:
+        pass
+
+    def __del__(self) -> None:
+        if self._pid == self._getpid():
+            self._program.end()
+
+
+_program = _Program()
+_inherited: list[_Program] = []  # finalising a parent's sockets and loops would disturb the parent
+
+
+def is_exiting() -> bool:
+    """Whether the nodes have left for good."""
+    return _program.is_exiting or sys.is_finalizing()
+
+
+def _begin_child() -> None:
+    global _program
+    for node in _program.nodes:
+        node.disown()
+    _inherited.append(_program)
+    _program = _Program()
+
+
+os.register_at_fork(after_in_child=_begin_child)

@@ -1,0 +1,462 @@
+"""Decides who may connect to this node, and reports clients that may not.
+
+ZeroMQ asks the ``ZapHandler`` (ZeroMQ RFC 27) about every new connection. It looks in the ``AllowList`` of nodes with a
+verified certificate, which came from a membership view or an introduction. ``ListenerMonitor`` reports connections that
+fail before that.
+"""
+
+from __future__ import annotations
+
+import errno
+import time
+from collections.abc import Callable, Iterable
+from functools import lru_cache
+from typing import Final
+
+import zmq
+from msgspec import Struct
+
+from zmesh.base.incidents import UNKNOWN, IncidentKind, IncidentLog
+from zmesh.base.model import now_ms
+from zmesh.base.records import Alive
+from zmesh.registry.discovery.addresses import usable_addresses
+from zmesh.security import CertificateRefused, RefusalReason, VerifiedCertificate, Verifier
+from zmesh.security.crypto.keys import z85_encode
+from zmesh.transport.zeromq import (
+    OK,
+    REFUSED,
+    RETRY,
+    SNDMORE_NOBLOCK,
+    ZAP_DOMAINS,
+    ZAP_ENDPOINT,
+    ZAP_VERSION,
+    MonitorEvent,
+    SocketMonitor,
+    has_input,
+    peer_address,
+    shut_down,
+)
+
+
+class AdmittedNode(Struct, frozen=True):
+    """A node whose certificate has been verified."""
+
+    node_id: str
+    curve_public: bytes
+    fingerprint: str
+    certificate: bytes
+    not_after_ms: int
+
+
+class AllowList:
+    """The admitted nodes with their one key each. Only this list decides who may connect.
+
+    For the control thread only.
+    """
+
+    def __init__(self) -> None:
+        self._by_key: dict[bytes, AdmittedNode] = {}
+        self._by_name: dict[str, AdmittedNode] = {}
+        self._callbacks: list[Callable[[AdmittedNode], None]] = []
+        self._on_expelled: list[Callable[[AdmittedNode, str], None]] = []
+
+    def when_admitted(self, callback: Callable[[AdmittedNode], None]) -> None:
+        """Add a callback for each node that is admitted from now on."""
+        self._callbacks.append(callback)
+
+    def when_expelled(self, callback: Callable[[AdmittedNode, str], None]) -> None:
+        """Add a callback for each expelled node, with the reason. It must end the node's existing connections.
+
+        Nodes that died or left are only forgotten, not expelled, because their connections end by themselves.
+        """
+        self._on_expelled.append(callback)
+
+    def expel(self, node_id: str, reason: str) -> None:
+        """Stop admitting a revoked node, and end its connections."""
+        expelled = self._by_name.get(node_id)
+        if expelled is not None:
+            self.forget(node_id)
+            for callback in self._on_expelled:
+                callback(expelled, reason)
+
+    def all(self) -> list[AdmittedNode]:
+        """All nodes that may connect now."""
+        return list(self._by_name.values())
+
+    def admit(self, verified: VerifiedCertificate, certificate: bytes) -> None:
+        """Let the node connect with the key in its certificate, and no longer with any other key."""
+        admitted = AdmittedNode(
+            verified.name, verified.curve_public, verified.fingerprint, certificate, verified.not_after_ms
+        )
+        previous = self._by_name.get(verified.name)
+        if previous is not None and previous.curve_public != admitted.curve_public:
+            self.forget(verified.name)
+        self._by_key[admitted.curve_public] = self._by_name[admitted.node_id] = admitted
+        for callback in self._callbacks:
+            callback(admitted)
+
+    def admit_by_statement(self, alive: Alive, verifier: Verifier, now_ms: int) -> None:
+        """Admit a member whose statement was signed under this certificate. Raises ``CertificateRefused``."""
+        admitted = self._by_name.get(alive.node_id)
+        if admitted is None or admitted.certificate != alive.certificate:
+            verified = verifier.verify(alive.certificate, now_ms)
+            self.check_key(verified)
+            self.admit(verified, alive.certificate)
+
+    def check_key(self, verified: VerifiedCertificate) -> None:
+        """Raise ``CertificateRefused`` if the key belongs to a node of another machine.
+
+        This is only needed if the connection has not proved the key. The authority certifies a key only with such a
+        proof. But a machine can certify any key for a name below its own, and messages of the key's owner would then
+        count as coming from that name.
+        """
+        holder = self._by_key.get(verified.curve_public)
+        if holder is None or "/" not in verified.name:
+            return
+        if holder.node_id.partition("/")[0] != verified.name.partition("/")[0]:
+            reason = f"the certificate of {verified.name} is for the key of {holder.node_id}"
+            raise CertificateRefused(RefusalReason.WRONG_KEY, reason)
+
+    def forget(self, node_id: str) -> None:
+        """Remove the node. If it returns, it must introduce itself again."""
+        previous = self._by_name.pop(node_id, None)
+        if previous is not None and self._by_key.get(previous.curve_public) is previous:
+            del self._by_key[previous.curve_public]
+
+    def by_key(self, curve_public: bytes) -> AdmittedNode | None:
+        """The admitted node with that key."""
+        return self._by_key.get(curve_public)
+
+    def name_of(self, curve_public: bytes) -> str:
+        """The name of the node with that key if it is admitted, and its certificate valid; else "". For any thread."""
+        admitted = self._by_key.get(curve_public)
+        return admitted.node_id if admitted is not None and admitted.not_after_ms >= now_ms() else ""
+
+    def by_name(self, node_id: str) -> AdmittedNode | None:
+        """The admitted node with that name."""
+        return self._by_name.get(node_id)
+
+    def names_of(self, keys: Iterable[bytes]) -> list[str]:
+        """The names of the admitted nodes that have these keys."""
+        return [self._by_key[key].node_id for key in keys if key in self._by_key]
+
+    def fingerprint_of(self, node_id: str) -> str:
+        """The fingerprint of the node's key, or "" if the node is not admitted."""
+        admitted = self._by_name.get(node_id)
+        return admitted.fingerprint if admitted is not None else ""
+
+
+# -- ZAP ---------------------------------------------------------------------------------------------------------------
+
+REQUEST_FRAMES: Final = 9  # routing id, delimiter, version, request id, domain, address, identity, mechanism, CURVE key
+KEY_BYTES: Final = 32
+
+# A client that ZAP tells to try again only does so when its handshake times out, 3 s later (tested with libzmq 4.3.5).
+# An unknown node may be admitted in a moment. Therefore its request is held, and answered before that time.
+HOLD_S: Final = 1.0  # the request waits for this time, and until the next review
+CONTROL_HOLD_S: Final = 10.0  # the same at the control port, whose handshakes may take 12 s
+MAX_HELD: Final = 1024
+# How much later than its neighbours a node may learn of another one. This is the longest wait of joins for a common
+# view, plus two stewards that do nothing, plus the introduction that follows if that is not enough.
+STRANGER_GRACE_S: Final = 10.0
+MAX_STRANGERS: Final = 1024
+MAX_ADDRESSES: Final = 1024
+MAX_KEYS: Final = 16_384  # the maximum number of members
+
+
+class _UnknownClient(Struct, frozen=True):
+    """A client with an unknown key: the monotonic time of its first request in seconds, the ZAP domain, its address."""
+
+    since: float
+    domain: str
+    address: str
+
+
+class _HeldRequest(Struct, frozen=True):
+    """A ZAP request that is not answered yet. ``request`` has the two frames that identify it to libzmq."""
+
+    until: float
+    request: tuple[bytes, bytes]
+    key: bytes
+    address: str
+
+
+@lru_cache(maxsize=MAX_STRANGERS)
+def _in_z85(key: bytes) -> bytes:
+    """Convert a client's public key.
+
+    Cached, because a client asks for each of our sockets, and again until it is admitted.
+    """
+    return z85_encode(key)
+
+
+class ZapHandler:
+    """Answers libzmq's ZAP requests for every new connection of a context. A context can have only one handler.
+
+    Its socket is bound at creation, so that CURVE sockets bound later have a handler. The User-Id in its answer is the
+    name that libzmq attaches to every frame of the connection.
+    """
+
+    def __init__(
+        self,
+        context: zmq.Context[zmq.Socket[bytes]],
+        allowed: AllowList,
+        incidents: IncidentLog,
+        now_ms: Callable[[], int],
+        clock: Callable[[], float] = time.monotonic,
+        slowness: float = 1.0,
+        least_wait_s: float = 0.0,
+    ) -> None:
+        """``slowness``: see ``slowness_of``. ``least_wait_s`` is that of ``Timings``: a stalled node learns late."""
+        self._slowness = slowness
+        self._grace_s = max(STRANGER_GRACE_S * slowness, least_wait_s)
+        self.allowed = allowed
+        self._incidents = incidents
+        self.now_ms = now_ms
+        self._clock = clock
+        self.strangers: dict[bytes, _UnknownClient] = {}  # by key, in order of arrival
+        self._held: list[_HeldRequest] = []  # in order of arrival
+        self._addresses: dict[str, None] = {}  # from which any client was admitted, the latest last
+        self._addresses_of: dict[bytes, set[str]] = {}  # from which each key was admitted
+        self.accepted = 0
+        self.refused = 0
+        self._expelled: dict[bytes, None] = {}  # keys of revoked nodes
+        allowed.when_admitted(self._answer_held)
+        allowed.when_expelled(self._note_expelled)
+        self.socket = context.socket(zmq.ROUTER)
+        self.socket.setsockopt(zmq.LINGER, 0)
+        self.socket.bind(ZAP_ENDPOINT)
+
+    def has_admitted(self, address: str) -> bool:
+        """Whether any node was admitted from this address, or from any if it is "". Old addresses are forgotten."""
+        return address in self._addresses or (not address and bool(self._addresses))
+
+    def take_addresses_of(self, curve_public: bytes) -> set[str]:
+        """Return the addresses from which this key was admitted, and forget them."""
+        return self._addresses_of.pop(curve_public, set())
+
+    def handle(self) -> None:
+        """Answer the waiting ZAP requests."""
+        while has_input(self.socket):
+            frames = self.socket.recv_multipart()
+            if len(frames) >= REQUEST_FRAMES - 1 and frames[2] == ZAP_VERSION:
+                answer = self._decide(frames)
+                if answer is not None:
+                    self._answer((frames[0], frames[3]), *answer)
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether ``review`` will have something to do."""
+        return bool(self._held or self.strangers)
+
+    def review(self) -> None:
+        """Refuse requests that have waited for ``HOLD_S``, and report keys still unknown after the grace period.
+
+        Both wait because a node that has just joined or restarted knows no other nodes, and these may connect to it
+        before it has heard of them.
+        """
+        now = self._clock()
+        self._settle([held for held in self._held if held.until <= now])
+        long_ago = now - self._grace_s
+        for key in [key for key, stranger in self.strangers.items() if stranger.since <= long_ago]:
+            stranger = self.strangers.pop(key)
+            if self.allowed.by_key(key) is None:
+                reason = f"a client of {stranger.domain} uses a key for which this node has seen no certificate"
+                self._incidents.report(IncidentKind.REFUSED_KEY, source=stranger.address, reason=reason)
+
+    def _answer(self, request: tuple[bytes, bytes], status: bytes, user_id: bytes) -> None:
+        for part in (request[0], b"", ZAP_VERSION, request[1], status, b"", user_id):
+            self.socket.send(part, SNDMORE_NOBLOCK)  # a ROUTER never waits
+        self.socket.send(b"")
+
+    def _note_expelled(self, expelled: AdmittedNode, _reason: str) -> None:
+        if len(self._expelled) < MAX_STRANGERS:
+            self._expelled[expelled.curve_public] = None
+
+    def _answer_held(self, admitted: AdmittedNode) -> None:
+        self._expelled.pop(admitted.curve_public, None)
+        if self._held:
+            self._settle([held for held in self._held if held.key == admitted.curve_public])
+
+    def _settle(self, settled: list[_HeldRequest]) -> None:
+        for held in settled:
+            self._held.remove(held)
+            admitted = self.allowed.by_key(held.key)
+            answer = self._retry_later() if admitted is None else self._decide_known(admitted, held.address)
+            self._answer(held.request, *answer)
+        if settled:
+            self.handle()  # the descriptor is edge-triggered, and sending may have consumed the edge of a new request
+
+    def _decide(self, frames: list[bytes]) -> tuple[bytes, bytes] | None:
+        """The answer, or None to hold the request."""
+        domain, address = frames[4].decode("utf-8", "replace"), frames[5].decode("utf-8", "replace")
+        address = address.removeprefix("::ffff:")  # the form of an IPv4 address on a dual-stack socket
+        if frames[7] != b"CURVE" or len(frames) != REQUEST_FRAMES or len(frames[8]) != KEY_BYTES:
+            return self._refuse(IncidentKind.REFUSED_MECHANISM, address, f"a client of {domain} does not speak CURVE")
+        if domain not in ZAP_DOMAINS:
+            return self._refuse(IncidentKind.REFUSED_DOMAIN, address, f"the domain {domain!r} is not one of zmesh's")
+        key = _in_z85(frames[8])
+        if domain == ZAP_DOMAINS[0]:
+            return self._accept(address, key)
+        admitted = self.allowed.by_key(key)
+        if admitted is not None:
+            return self._decide_known(admitted, address)
+        if key in self._expelled:
+            return self._retry_later()  # the revocation may be undone
+        if len(self.strangers) < MAX_STRANGERS:
+            self.strangers.setdefault(key, _UnknownClient(self._clock(), domain, address))
+        if len(self._held) >= MAX_HELD:
+            return self._retry_later()
+        hold_s = max(HOLD_S * self._slowness, CONTROL_HOLD_S if domain == ZAP_DOMAINS[1] else 0.0)
+        self._held.append(_HeldRequest(self._clock() + hold_s, (frames[0], frames[3]), key, address))
+        return None
+
+    def _decide_known(self, admitted: AdmittedNode, address: str) -> tuple[bytes, bytes]:
+        if admitted.not_after_ms < self.now_ms():
+            reason = f"the certificate of {admitted.node_id} has expired: renew it there by a new join string"
+            self._incidents.report(IncidentKind.EXPIRED_CERTIFICATE, source=admitted.node_id, reason=reason)
+            return self._retry_later()  # the certificate may be renewed, or this machine's clock corrected
+        self._addresses_of.setdefault(admitted.curve_public, set()).add(address)
+        if len(self._addresses_of) > MAX_KEYS:
+            del self._addresses_of[next(iter(self._addresses_of))]
+        return self._accept(address, admitted.node_id.encode())
+
+    def _accept(self, address: str, user_id: bytes) -> tuple[bytes, bytes]:
+        self.accepted += 1
+        self._addresses.pop(address, None)
+        self._addresses[address] = None
+        if len(self._addresses) > MAX_ADDRESSES:
+            del self._addresses[next(iter(self._addresses))]
+        return OK, user_id
+
+    def _retry_later(self) -> tuple[bytes, bytes]:
+        self.refused += 1
+        return RETRY, b""  # not final: the client may be admitted a moment later
+
+    def _refuse(self, kind: IncidentKind, source: str, reason: str) -> tuple[bytes, bytes]:
+        self.refused += 1
+        self._incidents.report(kind, source=source, reason=reason)
+        return REFUSED, b""
+
+
+# -- connections that fail before ZAP is asked -------------------------------------------------------------------------
+
+_NO_CURVE = (IncidentKind.REFUSED_MECHANISM, "it speaks ZeroMQ, but not CURVE")
+_OTHER_KEY = (IncidentKind.REFUSED_KEY, "it expects another key here: a node of another mesh?")
+_MALFORMED = (IncidentKind.MALFORMED_HANDSHAKE, "it does not speak ZeroMQ")
+_SILENT = (IncidentKind.SILENT_CONNECTION, "it connected and sent nothing")
+_ABANDONED = (IncidentKind.ABANDONED_HANDSHAKE, "it hung up in mid-handshake, as clients without CURVE do")
+
+QUIET_S: Final = 5.0  # a node tries several connections at once and drops all but one, which is established by then
+MAX_UNFINISHED: Final = 256
+
+
+def addresses_beside(address: str) -> tuple[str, ...]:
+    """The address itself, or all addresses of this machine if it is one: a local node may use any of them."""
+    own = ("127.0.0.1", "::1", *(each.partition("%")[0] for each in usable_addresses()))
+    return own if address.partition("%")[0] in own else (address,)
+
+
+class ListenerMonitor:
+    """Reports clients of one bound socket that are not nodes of the mesh, with what they did."""
+
+    def __init__(
+        self,
+        monitor: SocketMonitor,
+        port: int,
+        incidents: IncidentLog,
+        has_admitted: Callable[[str], bool],
+        on_closed: Callable[[int], None],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """``has_admitted`` is the method of ``ZapHandler``.
+
+        ``on_closed`` gets the descriptor of each closed connection.
+        """
+        self._monitor = monitor
+        self._port = port
+        self._incidents = incidents
+        self.has_admitted = has_admitted
+        self._on_closed = on_closed
+        self._clock = clock
+        self._addresses: dict[int, str] = {}  # of the open connections, by file descriptor
+        self._unproven: set[int] = set()  # connections without a reported handshake
+        self._failure: MonitorEvent | None = None
+        self.unfinished: dict[str, tuple[float, tuple[IncidentKind, str]]] = {}  # by address: when, and what happened
+
+    @property
+    def connections(self) -> int:
+        """How many connections are open, including those in a handshake."""
+        return len(self._addresses)
+
+    def handle(self) -> None:
+        """Handle the events of the socket."""
+        for event in self._monitor.events():
+            if event.event == zmq.EVENT_ACCEPTED:
+                self._addresses[event.value] = peer_address(event.value, self._port)
+                self._unproven.add(event.value)
+            elif event.event in (zmq.EVENT_HANDSHAKE_SUCCEEDED, zmq.EVENT_HANDSHAKE_FAILED_AUTH):
+                # libzmq does not say which connection it was. So all connections in progress are cleared, and none is
+                # blamed later for what it may not have done. A client refused by ZAP was counted there, and may stay
+                # connected for seconds.
+                self._unproven.clear()
+            elif event.is_handshake_failure:
+                self._failure = event  # the next event closes the connection, and has its descriptor
+            elif event.event == zmq.EVENT_DISCONNECTED:
+                self._close(event.value)
+
+    def cut(self, addresses: set[str]) -> None:
+        """Close all connections from these addresses.
+
+        libzmq does not say which connection belongs to which node. Other nodes at the same address reconnect at once,
+        and their sessions continue.
+        """
+        self.handle()
+        for descriptor, address in self._addresses.items():
+            if address in addresses:
+                shut_down(descriptor, address)
+
+    def review(self) -> None:
+        """Report unfinished handshakes from addresses from which no node was ever admitted.
+
+        Members leave handshakes unfinished too. They hang up at once when they probe a port, so that the address cannot
+        be read. On a busy machine, their handshake may take longer than libzmq allows. And they may look for the node
+        that had this port before.
+        """
+        long_ago = self._clock() - QUIET_S
+        for address in [address for address, (at, _) in self.unfinished.items() if at <= long_ago]:
+            _, what = self.unfinished.pop(address)
+            if not (self.has_admitted(address) or any(map(self.has_admitted, addresses_beside(address)))):
+                self._report(*what, address)
+
+    def _close(self, descriptor: int) -> None:
+        failure, self._failure = self._failure, None
+        address = self._addresses.pop(descriptor, "")
+        is_unproven = descriptor in self._unproven
+        self._unproven.discard(descriptor)
+        if failure is not None:
+            self._explain(failure, address)
+        elif is_unproven:
+            self._report(*_MALFORMED, address)
+        self._on_closed(descriptor)
+
+    def _explain(self, failure: MonitorEvent, address: str) -> None:
+        if failure.event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
+            if failure.value == zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC:
+                self.note_unfinished(address, _OTHER_KEY)
+            else:
+                is_other = failure.value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH
+                self._report(*(_NO_CURVE if is_other else _MALFORMED), address)
+        elif failure.event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
+            self.note_unfinished(address, _SILENT if failure.value == errno.EAGAIN else _ABANDONED)
+
+    def note_unfinished(self, address: str, what: tuple[IncidentKind, str]) -> None:
+        if len(self.unfinished) < MAX_UNFINISHED:
+            self.unfinished.setdefault(address, (self._clock(), what))
+
+    def _report(self, kind: IncidentKind, what: str, address: str) -> None:
+        reason = f"a connection from {address or UNKNOWN} to port {self._port} was refused: {what}"
+        if address:
+            self._incidents.report(kind, source=address, reason=reason)
+        else:  # the connection was closed before its address could be read
+            self._incidents.report_nameless(kind, reason=reason)

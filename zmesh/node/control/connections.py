@@ -1,0 +1,783 @@
+"""The connections that the control thread opens, and the thread's poll.
+
+``PeerRoutes`` finds the address at which a node can be reached, ``ControlLinks`` has one DEALER for each node that
+messages are sent to, and ``PortProbes`` checks whether a node's process still listens. All run on a ``Reactor``.
+"""
+
+from __future__ import annotations
+
+import errno
+import ipaddress
+import itertools
+import socket
+import threading
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from functools import lru_cache, partial
+from operator import attrgetter
+from typing import Final
+
+import zmq
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.process.portability import READABLE, WRITABLE, new_poll
+from zmesh.base.process.threads import apart
+from zmesh.base.records import Contact
+from zmesh.node.control.admission import AllowList
+from zmesh.registry.protocol.messages import ProbeOutcome
+from zmesh.security import Identity
+from zmesh.transport.interfaces import DIRECT, ControlAddress, Way
+from zmesh.transport.zeromq import (
+    DIALLER_EVENTS,
+    EVENTS,
+    HANDSHAKE_MS,
+    KEEPALIVE,
+    NOBLOCK,
+    Connector,
+    NoMoreFiles,
+    SocketMonitor,
+    endpoint,
+    limit_handshake,
+    monitored,
+    needs_files,
+)
+
+# The poll watches the descriptors of the sockets. A ``zmq.Poller`` would check every socket each time: a node has
+# about thirty, of which usually one is ready. A ZeroMQ descriptor only reports once that the socket's state may have
+# changed. Therefore a watched socket is checked when its descriptor reports, after its callback, and when the watch
+# begins. While it is watched, only its callback may use it.
+
+WAKE_BYTES: Final = 4096
+MAX_READY: Final = 256  # descriptors handled in one turn
+IN: Final = int(zmq.POLLIN)
+IN_OR_OUT: Final = int(zmq.POLLIN | zmq.POLLOUT)
+
+Watched = zmq.Socket[bytes] | int
+
+
+class _WatchedSocket(Struct, frozen=True, eq=False):
+    number: int  # determines the order of callbacks: the first watched is called first
+    descriptor: int
+    watched: Watched
+    callback: Callable[[], None]
+    interest: int
+
+
+class Reactor:
+    """Calls back when a socket or file descriptor is ready. Only ``call`` is safe in other threads."""
+
+    def __init__(self) -> None:
+        self._poll = new_poll()
+        self._numbers = itertools.count()
+        self._watches: dict[Watched, _WatchedSocket] = {}
+        self._by_descriptor: dict[int, _WatchedSocket] = {}
+        self._unsure: dict[_WatchedSocket, None] = {}  # may be ready without a report from their descriptor
+        self._calls: deque[Callable[[], None]] = deque()
+        self._wake_reader, self._wake_writer = socket.socketpair()
+        self._wake_reader.setblocking(False)
+        self._wake_writer.setblocking(False)
+        self._poll.register(self._wake_reader.fileno(), READABLE)
+
+    def watch(self, watched: Watched, callback: Callable[[], None], *, writable: bool = False) -> None:
+        """Call back when it is readable, or with ``writable`` also when it is writable."""
+        self.unwatch(watched)
+        interest = IN_OR_OUT if writable else IN
+        if isinstance(watched, int):
+            descriptor, bits = watched, READABLE | (WRITABLE if writable else 0)
+        else:
+            descriptor, bits = int(watched.getsockopt(zmq.FD)), READABLE
+        watch = _WatchedSocket(next(self._numbers), descriptor, watched, callback, interest)
+        self._watches[watched] = self._by_descriptor[descriptor] = watch
+        self._poll.register(descriptor, bits)
+        if not isinstance(watched, int):
+            self._unsure[watch] = None
+
+    def unwatch(self, watched: Watched) -> None:
+        """Stop watching. Must be called before the socket is closed."""
+        watch = self._watches.pop(watched, None)
+        if watch is not None:
+            self._unsure.pop(watch, None)
+            if self._by_descriptor[watch.descriptor] is watch:  # else it was closed, and another one has its number
+                del self._by_descriptor[watch.descriptor]
+                self._poll.unregister(watch.descriptor)
+
+    def drained(self, watched: Watched) -> None:
+        """Save the check after a callback, which has just found that its socket has no more input."""
+        if (watch := self._watches.get(watched)) is not None:
+            self._unsure.pop(watch, None)
+
+    def call(self, action: Callable[[], None]) -> None:
+        """Run ``action`` on the control thread soon, after earlier ones. Safe in any thread."""
+        self._calls.append(action)
+        try:
+            self._wake_writer.send(b"\0")
+        except (BlockingIOError, OSError):
+            # Full: the thread is already being woken. Closed: it has ended, and runs no more actions.
+            return
+
+    def wait(self, timeout_s: float) -> list[Callable[[], None]]:
+        """Wait up to ``timeout_s``, and return the callbacks that are due."""
+        ready = list(filter(_is_ready, self._unsure))
+        self._unsure.clear()
+        for descriptor, _ in self._poll.poll(0 if ready else timeout_s, MAX_READY):
+            watch = self._by_descriptor.get(descriptor)
+            if watch is None:
+                self._drain_wake()
+            elif watch not in ready and _is_ready(watch):
+                ready.append(watch)
+        if len(ready) > 1:
+            ready.sort(key=attrgetter("number"))
+        due = []
+        for watch in ready:
+            due.append(watch.callback)
+            if not isinstance(watch.watched, int):
+                self._unsure[watch] = None
+        while self._calls:
+            due.append(self._calls.popleft())
+        return due
+
+    def recover(self) -> list[Callable[[], None]]:
+        """Call this after ``wait`` has raised. Returns the waiting calls, so that they run even if it never works.
+
+        Sockets that were closed while they were watched are dropped. All others are checked, since their descriptors
+        may have reported in the failed call.
+        """
+        for watched, watch in list(self._watches.items()):
+            if isinstance(watched, int):
+                continue
+            if watched.closed:
+                with suppress(KeyError, OSError):  # its descriptor is closed too
+                    self.unwatch(watched)
+            else:
+                self._unsure[watch] = None
+        return [self._calls.popleft() for _ in range(len(self._calls))]
+
+    def close(self) -> None:
+        """Close its file descriptors."""
+        self._wake_reader.close()
+        self._wake_writer.close()
+        self._poll.close()
+
+    def _drain_wake(self) -> None:
+        try:
+            while self._wake_reader.recv(WAKE_BYTES):
+                pass
+        except BlockingIOError:
+            return
+
+
+def _is_ready(watch: _WatchedSocket) -> bool:
+    """Whether the socket is readable or writable as requested.
+
+    For plain file descriptors, the poll has already decided.
+    """
+    if isinstance(watch.watched, int):
+        return True
+    return bool(int(watch.watched.getsockopt(EVENTS)) & watch.interest)
+
+
+def receive_frames(source: zmq.Socket[bytes]) -> list[zmq.Frame]:
+    """As ``recv_multipart(copy=False)``, which takes several times as long, since it asks for options by enums."""
+    frames = [source.recv(copy=False)]
+    while frames[-1].more:
+        frames.append(source.recv(copy=False))
+    return frames
+
+
+# With ``IMMEDIATE`` set, ZeroMQ queues no frames for a peer without a connection. Otherwise they would reach the next
+# process that takes the port. Frames that cannot be sent yet wait in ``ControlLinks`` until the connection is up, the
+# newest of each kind.
+
+RECONNECT_MS = 50  # short at first, so that a restarted node is reached before it is missed
+RECONNECT_MAX_MS = 1000  # the link to a dead node is closed, so this does not go on for long
+CONNECT_PATIENCE_S = 3.0
+GOODBYE_LINGER_MS = 500
+SEND_QUEUE = 10_000  # frames; this is minutes of heartbeats, so no healthy connection reaches it
+
+
+def client_socket(
+    context: zmq.Context[zmq.Socket[bytes]], public: bytes, secret: bytes, server: bytes
+) -> zmq.Socket[bytes]:
+    """Create a DEALER with the options of all outgoing control connections. Keys are in Z85."""
+    dealer = context.socket(zmq.DEALER)
+    dealer.setsockopt(zmq.CURVE_PUBLICKEY, public)
+    dealer.setsockopt(zmq.CURVE_SECRETKEY, secret)
+    dealer.setsockopt(zmq.CURVE_SERVERKEY, server)
+    dealer.setsockopt(zmq.IPV6, 1)
+    dealer.setsockopt(zmq.IMMEDIATE, 1)
+    dealer.setsockopt(zmq.LINGER, 0)
+    dealer.setsockopt(zmq.RCVHWM, 0)
+    dealer.setsockopt(zmq.SNDHWM, SEND_QUEUE)
+    dealer.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS)
+    dealer.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MAX_MS)
+    dealer.setsockopt(zmq.CONNECT_TIMEOUT, HANDSHAKE_MS)
+    limit_handshake(dealer, is_control=True)
+    for option, value in KEEPALIVE.items():
+        dealer.setsockopt(option, value)
+    return dealer
+
+
+class _Link(Struct):
+    route: ControlAddress
+    dealer: zmq.Socket[bytes]
+    monitor: SocketMonitor
+    connector: Connector
+    patience_until: float
+    is_connected: bool = False
+    is_accepted: bool = False  # its first TCP connection stands
+    has_failed: bool = False  # that has ended
+    waiting: dict[str, bytes] = field(default_factory=dict)
+
+
+class ControlLinks:
+    """The outgoing control connections, one for each node that messages are sent to. For the control thread only."""
+
+    def __init__(
+        self,
+        context: zmq.Context[zmq.Socket[bytes]],
+        identity: Identity,
+        reactor: Reactor,
+        clock: Callable[[], float],
+        on_down: Callable[[str], None],
+        incidents: IncidentLog,
+    ) -> None:
+        """``on_down(node_id)`` is called when a connection broke, or cannot be established."""
+        self._incidents = incidents
+        self._context = context
+        self._identity = identity
+        self._reactor = reactor
+        self._clock = clock
+        self._on_down = on_down
+        self._routes: dict[str, ControlAddress] = {}
+        self.open_links: dict[str, _Link] = {}
+        self.sent = 0
+        self.unsent = 0
+
+    def route_of(self, node_id: str) -> ControlAddress | None:
+        """The address for messages to the node, if known."""
+        return self._routes.get(node_id)
+
+    def routes(self) -> list[tuple[str, ControlAddress]]:
+        return list(self._routes.items())
+
+    def connected_route(self, node_id: str) -> ControlAddress | None:
+        """The address to which the node's present connection leads, if it is up."""
+        link = self.open_links.get(node_id)
+        return link.route if link is not None and link.is_connected else None
+
+    def is_shaking_hands(self, node_id: str) -> bool:
+        """Whether the node's machine has accepted our first connection, and its handshake is still under way."""
+        link = self.open_links.get(node_id)
+        return link is not None and link.is_accepted and not link.is_connected
+
+    def set_route(self, node_id: str, route: ControlAddress) -> None:
+        """Set the address for messages to the node.
+
+        A present connection to this address is kept. Any other one is closed, and its waiting frames are sent to the
+        new address.
+        """
+        self._routes[node_id] = route
+        link = self.open_links.get(node_id)
+        if link is not None and not (link.is_connected and link.route == route):
+            self.close(node_id)
+            for kind, frame in link.waiting.items():
+                self.send(node_id, kind, frame)
+
+    def send(self, node_id: str, kind: str, frame: bytes) -> None:
+        """Send a frame, now or when the connection is up. It replaces a waiting frame of the same kind."""
+        link = self.open_links.get(node_id) or self._open(node_id)
+        if link is None:
+            self.unsent += 1
+            return
+        if not link.waiting and self._try_send(link, frame):
+            self.sent += 1
+        else:
+            self._wait(node_id, link, kind, frame)
+
+    @property
+    def has_waiting(self) -> bool:
+        """Whether any frame waits for a connection."""
+        return any(link.waiting for link in self.open_links.values())
+
+    def drop_waiting(self) -> None:
+        """Drop the waiting frames, which are pointless before a goodbye."""
+        for link in self.open_links.values():
+            self.unsent += len(link.waiting)
+            link.waiting.clear()
+
+    def close(self, node_id: str, linger_ms: int = 0) -> None:
+        """Close the connection, but remember the route."""
+        link = self.open_links.pop(node_id, None)
+        if link is not None:
+            self._reactor.unwatch(link.dealer)
+            self._reactor.unwatch(link.monitor.reader)
+            link.monitor.close()
+            link.dealer.close(linger=linger_ms)
+
+    def forget(self, node_id: str) -> None:
+        """Close the connection, and forget the route."""
+        self.close(node_id)
+        self._routes.pop(node_id, None)
+
+    def close_all(self, *, flush: bool) -> None:
+        """Close all connections. With ``flush``, ZeroMQ may still send the queued frames."""
+        for node_id in list(self.open_links):
+            self.close(node_id, GOODBYE_LINGER_MS if flush else 0)
+
+    def review(self) -> bool:
+        """Report connections that have been down for ``CONNECT_PATIENCE_S``. Call this each second until all are up.
+
+        Returns whether they are.
+        """
+        now = self._clock()
+        for node_id, link in list(self.open_links.items()):
+            link.connector.review()
+            if not link.is_connected and link.patience_until <= now:
+                link.patience_until = now + CONNECT_PATIENCE_S
+                self._on_down(node_id)
+        return all(link.is_connected for link in self.open_links.values())
+
+    def _open(self, node_id: str) -> _Link | None:
+        route = self._routes.get(node_id)
+        if route is None:
+            return None
+        identity = self._identity
+        try:
+            with needs_files():
+                dealer = client_socket(self._context, identity.curve_public, identity.curve_secret, route.curve_public)
+                monitor = monitored(self._context, dealer, DIALLER_EVENTS | int(zmq.EVENT_CONNECTED))
+        except NoMoreFiles as error:
+            report_no_more_files(self._incidents, identity.node_id, node_id, error)
+            return None
+        connector = Connector(dealer, endpoint(route.host, route.port), route.way)
+        link = self.open_links[node_id] = _Link(route, dealer, monitor, connector, self._clock() + CONNECT_PATIENCE_S)
+        self._reactor.watch(monitor.reader, lambda: self._on_events(node_id, link))
+        return link
+
+    def _wait(self, node_id: str, link: _Link, kind: str, frame: bytes) -> None:
+        if not link.waiting:
+            self._reactor.watch(link.dealer, lambda: self._flush(node_id, link), writable=True)
+        elif kind in link.waiting:
+            self.unsent += 1
+        link.waiting[kind] = frame
+
+    def _flush(self, node_id: str, link: _Link) -> None:
+        if self.open_links.get(node_id) is not link:
+            return
+        while link.waiting:
+            kind = next(iter(link.waiting))
+            if not self._try_send(link, link.waiting[kind]):
+                return
+            del link.waiting[kind]
+            self.sent += 1
+        self._reactor.unwatch(link.dealer)
+
+    @staticmethod
+    def _try_send(link: _Link, frame: bytes) -> bool:
+        try:
+            link.dealer.send(frame, NOBLOCK)
+        except zmq.Again:
+            return False
+        link.is_connected = True  # a later event also says so, but may come after another route was found
+        return True
+
+    def _on_events(self, node_id: str, link: _Link) -> None:
+        if self.open_links.get(node_id) is not link:
+            return
+        for event in link.monitor.events():
+            link.connector.note(event.event)
+            if event.event in (zmq.EVENT_CONNECTED, zmq.EVENT_DISCONNECTED):
+                link.is_accepted = event.event == zmq.EVENT_CONNECTED and not link.has_failed
+                link.has_failed |= event.event == zmq.EVENT_DISCONNECTED
+            if event.event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+                link.is_connected = True
+            elif event.event == zmq.EVENT_DISCONNECTED and link.is_connected:
+                link.is_connected = False
+                link.patience_until = self._clock() + CONNECT_PATIENCE_S
+                self._on_down(node_id)
+
+
+def report_no_more_files(incidents: IncidentLog, own: str, peer: str, error: NoMoreFiles) -> None:
+    """Report once that the node ``own`` cannot connect to a peer. The callers retry by themselves."""
+    incidents.report(IncidentKind.NO_MORE_FILES, source=own, reason=f"no connection to {peer} can be made now: {error}")
+
+
+# Host names are resolved on separate threads. libzmq would resolve them in its I/O thread, and delay every connection.
+
+MAX_LOOKUPS = 64  # at once; a name server that does not answer holds each for about 10 s
+MAX_ADDRESSES = 8  # of one name
+
+
+@lru_cache(maxsize=4096)
+def is_literal(host: str) -> bool:
+    """Whether ``host`` is an IPv4 or IPv6 address, with or without a zone, and needs no lookup."""
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+class Resolver:
+    """Resolves host names on daemon threads, so that a slow name server delays nothing else."""
+
+    def __init__(self) -> None:
+        self._slots = threading.BoundedSemaphore(MAX_LOOKUPS)
+
+    def resolve(self, host: str, answer: Callable[[tuple[str, ...], str], None]) -> None:
+        """Call ``answer(addresses, error)``, one of which is empty.
+
+        It runs on another thread, unless the call fails at once.
+        """
+        if not self._slots.acquire(blocking=False):
+            answer((), "too many names are being looked up")
+            return
+        apart(lambda: self._look_up(host, answer), f"zmesh-resolve-{host}")
+
+    def _look_up(self, host: str, answer: Callable[[tuple[str, ...], str], None]) -> None:
+        try:
+            found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        except (OSError, UnicodeError) as error:
+            answer((), f"cannot look up {host}: {getattr(error, 'strerror', None) or error}")
+        else:
+            answer(tuple(dict.fromkeys(str(info[4][0]) for info in found))[:MAX_ADDRESSES], "")
+        finally:
+            self._slots.release()
+
+
+IDLE_S: Final = 30.0  # idle time after which a connection is closed; neighbours send every second
+MAX_WAITING: Final = 64  # frames for one node
+MAX_WAITERS: Final = 256  # nodes with waiting frames
+MAX_MACHINES: Final = 1024  # whose answering address is remembered
+
+
+class _Introduction(Struct, frozen=True):
+    contact: Contact
+    since: float
+
+
+class PeerRoutes:
+    """Finds the addresses of nodes, and sends to them. For the control thread only.
+
+    A member's signed statement has its hosts, port and key, but not which host answers. If it has only one address, we
+    send there directly. Otherwise we first introduce ourselves to the node, which tries all its addresses at once.
+    Frames wait until a route is found. But if another node of its machine has the same addresses and has answered at
+    one, we *guess* that one, and introduce ourselves only if no connection can be made there.
+
+    In a mesh of up to ``near_size`` members, routes to all members are found at once, so that no message has to wait.
+    In a larger mesh this would take n introductions for each node, so a route is found when there is a message to send.
+    """
+
+    def __init__(
+        self,
+        links: ControlLinks,
+        allowed: AllowList,
+        clock: Callable[[], float],
+        retry_s: float,
+        introduce: Callable[[Contact], None],
+        incarnation_of: Callable[[str], int | None],
+    ) -> None:
+        """``introduce`` connects to a node. It is called for the same contact at most once in ``retry_s``.
+
+        ``incarnation_of`` returns the incarnation of the member with that name, or None if there is none.
+        """
+        self.open_links = links
+        self.allowed = allowed
+        self._clock = clock
+        self._retry_s = retry_s
+        self._introduce = introduce
+        self._incarnation_of = incarnation_of
+        self._found: dict[str, Contact] = {}  # for each node, the contact for which its route was found
+        self._met: set[str] = set()  # nodes that know us from an introduction
+        self._introductions: dict[str, _Introduction] = {}  # the last one requested, by node
+        self._waiting: dict[str, dict[str, bytes]] = {}
+        self._sent_at: dict[str, float] = {}
+        self._answering: dict[tuple[str, tuple[str, ...]], str] = {}  # by machine and hosts: where a node answered last
+        self._guessed: dict[str, Contact] = {}  # nodes whose route is a guess
+        self._rivals: set[str] = set()  # route keys of nodes that use a member's name: see ``key_of``
+        self._way = DIRECT  # with this node's part of every way
+
+    def key_of(self, contact: Contact) -> str:
+        """The key of a node's route: its name, or name and incarnation if another start of it is the member.
+
+        Otherwise a node with a copy of a member's keys would be asked in its place whether the member is alive.
+        """
+        incarnation = self._incarnation_of(contact.node_id)
+        if incarnation is None or incarnation == contact.incarnation:
+            return contact.node_id
+        return f"{contact.node_id}#{contact.incarnation}"
+
+    def send(self, to: Contact, kind: str, frame: bytes, *, is_member: bool) -> None:
+        """Send a frame, or let it wait for a route. It replaces a waiting frame of the same kind."""
+        self.find(to, is_member=is_member)
+        key = self.key_of(to)
+        is_member = is_member and key == to.node_id
+        if self.open_links.route_of(key) is not None and (is_member or key in self._met):
+            self._sent_at[key] = self._clock()
+            self.open_links.send(key, kind, frame)
+        elif key in self._waiting or len(self._waiting) < MAX_WAITERS:
+            waiting = self._waiting.setdefault(key, {})
+            if kind in waiting or len(waiting) < MAX_WAITING:
+                waiting[kind] = frame
+
+    def find(self, to: Contact, *, is_member: bool) -> None:
+        """Find a route to this contact, unless there is one or a search is running."""
+        key = self.key_of(to)
+        found = self._found.get(key)
+        if found is not None and (found == to or found.incarnation > to.incarnation):
+            return
+        admitted = self.allowed.by_name(key)  # None for a rival
+        if is_member and admitted is not None and _has_one_address(to):
+            self._use(to, ControlAddress(to.hosts[0], to.introduction_port + 1, admitted.curve_public))
+        elif not (is_member and self._guess(to)):
+            self._introduce_to(to)
+
+    def greeted_by(self, contact: Contact, *, is_in_crowd: bool = False) -> None:
+        """Note that a node has introduced itself. It knows us then, so a guess of its route spares an introduction."""
+        if is_in_crowd and _has_one_address(contact) and len(self._answering) < MAX_MACHINES:
+            self._answering.setdefault((contact.machine, contact.hosts), contact.hosts[0])
+        if self._found.get(contact.node_id) != contact and self._guess(contact):
+            self._met.add(contact.node_id)
+
+    def _guess(self, to: Contact) -> bool:
+        host, admitted = self._answering.get((to.machine, to.hosts)), self.allowed.by_name(self.key_of(to))
+        last = self._introductions.get(to.node_id)
+        if host is None or admitted is None or (last is not None and last.contact == to):
+            return False
+        self._guessed[to.node_id] = to
+        self._use(to, ControlAddress(host, to.introduction_port + 1, admitted.curve_public))
+        return True
+
+    def try_relay(self, to: Contact, host: str, port: int, way: Way) -> None:
+        """Replace a relayed route from an earlier contact. The introduction that is under way may correct it."""
+        before, admitted = self.open_links.route_of(to.node_id), self.allowed.by_name(to.node_id)
+        if before is not None and before.way.relay and admitted is not None and self._found.get(to.node_id) != to:
+            self._use(to, ControlAddress(host, port + 1, admitted.curve_public, way))
+
+    def unreached(self, node_id: str) -> None:
+        """Handle a connection that broke or cannot be established: a guess may have been wrong."""
+        if (contact := self._guessed.pop(node_id, None)) is not None:
+            self.doubt(contact)
+
+    def note(self, to: Contact) -> None:
+        """Note the contact of a member in a wide mesh.
+
+        Find a route only if that is free, or if there was one before.
+        """
+        if _has_one_address(to) or self.open_links.route_of(to.node_id) is not None:
+            self.find(to, is_member=True)
+
+    def met(self, contact: Contact, route: ControlAddress) -> None:
+        """Use the route from an introduction. A direct one wins over a relay; else a connection that is up stays."""
+        key = self.key_of(contact)
+        self._met.add(key)
+        self._guessed.pop(key, None)
+        if contact.machine and not any(".." in host for host in contact.hosts):  # see ``contact_of``
+            if len(self._answering) >= MAX_MACHINES:
+                self._answering.clear()
+            self._answering[contact.machine, contact.hosts] = route.host
+        current = self.open_links.connected_route(key) if self._found.get(key) == contact else None
+        if self._found.get(key) == contact and (known := self.open_links.route_of(key)) is not None:
+            if known.way.relay and not route.way.relay:
+                current = None
+            elif route.way.relay and not known.way.relay:
+                current = known
+        self._use(contact, route if current is None or current.curve_public != route.curve_public else current)
+
+    def reconnect(self, *, is_hidden: bool) -> list[str]:
+        """Replace all connections, because this node's network has changed. Returns the nodes that have a route."""
+        self._way = replace(DIRECT, epoch=self._way.epoch + 1, is_hidden=is_hidden)
+        self._introductions.clear()
+        self._answering.clear()
+        routes = self.open_links.routes()
+        for key, route in routes:
+            self.open_links.set_route(key, self._from_here(route))
+        return [key for key, _ in routes]
+
+    def _from_here(self, route: ControlAddress) -> ControlAddress:
+        if self._way is DIRECT:
+            return route
+        return replace(route, way=replace(self._way, relay=route.way.relay, proxy=route.way.proxy))
+
+    def doubt(self, contact: Contact) -> None:
+        """Look for another route, because the connection broke or cannot be established.
+
+        The old route stays in use meanwhile.
+        """
+        self._found.pop(contact.node_id, None)
+        if self.open_links.route_of(contact.node_id) is not None:
+            self._introduce_to(contact)
+
+    def lost(self, node_id: str) -> None:
+        """Handle the end of a node. Before we send to it again, we must introduce ourselves again."""
+        self.settled(node_id)
+        self.open_links.close(node_id)
+        self._met.discard(node_id)
+        for known in (self._found, self._guessed, self._sent_at, self._waiting):
+            known.pop(node_id, None)
+
+    def forget(self, node_id: str) -> None:
+        """Forget everything about the node."""
+        self.lost(node_id)
+        self.open_links.forget(node_id)
+        self._introductions.pop(node_id, None)
+
+    def settled(self, node_id: str) -> None:
+        """Forget the rivals for this name, since it is now decided which node has it."""
+        for key in [key for key in self._rivals if key.rpartition("#")[0] == node_id] if self._rivals else ():
+            self._rivals.discard(key)
+            self.forget(key)
+
+    def review(self, slowness: float = 1.0) -> None:
+        """Close idle connections. ``slowness``: see ``slowness_of``."""
+        before = self._clock() - IDLE_S * slowness
+        for key in [key for key, at in self._sent_at.items() if at < before]:
+            del self._sent_at[key]
+            self.open_links.close(key)
+
+    def failed(self, node_id: str) -> Contact | None:
+        """Drop the frames for a node that answered at no address: they would be outdated later.
+
+        Returns the contact that was tried. The node may have restarted at other ports by now.
+        """
+        for key in [key for key in self._waiting if key == node_id or key.rpartition("#")[0] == node_id]:
+            del self._waiting[key]
+        introduction = self._introductions.get(node_id)
+        return None if introduction is None else introduction.contact
+
+    def _introduce_to(self, contact: Contact) -> None:
+        key = self.key_of(contact)
+        if key != contact.node_id:
+            self._rivals.add(key)
+        last, now = self._introductions.get(key), self._clock()
+        if last is not None and now - last.since < self._retry_s:
+            has_restarted = last.contact.incarnation > contact.incarnation
+            if has_restarted or last.contact == contact:
+                return
+        self._introductions[key] = _Introduction(contact, now)
+        self._introduce(contact)
+
+    def _use(self, contact: Contact, route: ControlAddress) -> None:
+        key = self.key_of(contact)
+        if key != contact.node_id:
+            self._rivals.add(key)
+        self._found[key], route = contact, self._from_here(route)
+        if self.open_links.route_of(key) != route:
+            self.open_links.set_route(key, route)
+        for kind, frame in self._waiting.pop(key, {}).items():
+            self._sent_at[key] = self._clock()
+            self.open_links.send(key, kind, frame)
+
+
+def _has_one_address(contact: Contact) -> bool:
+    """Whether the contact itself gives the route: one host, which is an IP address and not a name."""
+    return len(contact.hosts) == 1 and is_literal(contact.hosts[0])
+
+
+MAX_PROBES: Final = 64  # at once; beyond this, a machine counts as not answering
+
+
+class _Probe(Struct, frozen=True):
+    connection: socket.socket
+    deadline: float
+
+
+class PortProbes:
+    """Plain TCP connections that check whether a node's control port is open.
+
+    There is at most one for each node at a time. For the control thread only.
+    """
+
+    def __init__(
+        self,
+        reactor: Reactor,
+        clock: Callable[[], float],
+        wait_s: float,
+        answer: Callable[[str, ProbeOutcome], None],
+        limit: int = MAX_PROBES,
+    ) -> None:
+        """``answer(node_id, outcome)`` is always called later, not within ``probe``."""
+        self._reactor = reactor
+        self._clock = clock
+        self._wait_s = wait_s
+        self._answer, self._limit = answer, limit
+        self._probes: dict[str, _Probe] = {}
+
+    def probe(self, node_id: str, route: ControlAddress) -> None:
+        """Start connecting to the node's control port."""
+        if node_id in self._probes or len(self._probes) >= self._limit:
+            return
+        if route.way.relay:  # the relay's machine says nothing about that of the node
+            self._reactor.call(partial(self._answer, node_id, ProbeOutcome.SILENT))
+            return
+        family, address = _address_of(route)
+        try:
+            with needs_files():
+                connection = socket.socket(family, socket.SOCK_STREAM)
+        except NoMoreFiles:
+            return  # counts as if the machine had not answered
+        connection.setblocking(False)
+        error = connection.connect_ex(address)
+        if error != errno.EINPROGRESS:
+            connection.close()
+            self._reactor.call(partial(self._answer, node_id, _outcome_of(error)))
+            return
+        self._probes[node_id] = _Probe(connection, self._clock() + self._wait_s)
+        self._reactor.watch(connection.fileno(), partial(self._connected, node_id), writable=True)
+
+    def next_deadline(self) -> float | None:
+        return min((probe.deadline for probe in self._probes.values()), default=None)
+
+    def handle_timeout(self) -> None:
+        """Close the probes that were not answered in time."""
+        now = self._clock()
+        for node_id in [node_id for node_id, probe in self._probes.items() if probe.deadline <= now]:
+            self._close(node_id)
+            self._answer(node_id, ProbeOutcome.SILENT)
+
+    def cancel(self, node_id: str) -> None:
+        if node_id in self._probes:
+            self._close(node_id)
+
+    def close(self) -> None:
+        """Close all probes."""
+        for node_id in list(self._probes):
+            self._close(node_id)
+
+    def _connected(self, node_id: str) -> None:
+        probe = self._probes.get(node_id)
+        if probe is not None:
+            error = probe.connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+            self._close(node_id)
+            self._answer(node_id, _outcome_of(error))
+
+    def _close(self, node_id: str) -> None:
+        connection = self._probes.pop(node_id).connection
+        self._reactor.unwatch(connection.fileno())
+        connection.close()
+
+
+def _outcome_of(error: int) -> ProbeOutcome:
+    if error == 0:
+        return ProbeOutcome.OPEN
+    return ProbeOutcome.REFUSED if error == errno.ECONNREFUSED else ProbeOutcome.SILENT
+
+
+def _address_of(route: ControlAddress) -> tuple[socket.AddressFamily, tuple[str, int] | tuple[str, int, int, int]]:
+    """The arguments for ``connect``. The host of a route is an IP address, so nothing is resolved."""
+    host, _, zone = route.host.partition("%")
+    if ":" not in host:
+        return socket.AF_INET, (host, route.port)
+    return socket.AF_INET6, (host, route.port, 0, _scope_of(zone))
+
+
+def _scope_of(zone: str) -> int:
+    if zone.isdecimal() or not zone:
+        return int(zone or 0)
+    try:
+        return socket.if_nametoindex(zone)
+    except OSError:
+        return 0  # the interface is gone, so connecting will fail

@@ -1,0 +1,140 @@
+"""Tells other nodes whether they can be dialled, and looks for direct ways to those that are relayed.
+
+For the control thread. docs/design/21-relays.md explains it, and ``own_reach.py`` has the side that asks.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Final
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.config import PORTS_PER_NODE, MembershipSettings
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.records import Contact, NodeRecord, RelayPart, relays_of
+from zmesh.node.control.connections import ControlLinks
+from zmesh.node.control.dial_probes import DirectChecks, Finding
+from zmesh.node.control.handshake import Introductions
+from zmesh.node.control.membership import MAX_UNREACHED, Members
+from zmesh.registry.protocol.handshake import MAX_DETAIL, MAX_HINTS, Asking, DialBack, IntroductionRequest
+from zmesh.transport.relay.thread import RelayThread
+
+LOOK_AGAIN: Final = Backoff(1.0, 10.0)  # for a direct way to a node that is reached through a relay
+CONNECT_S: Final = 2.5  # for a connection of such a look: nobody waits for it, and a first packet may be lost
+BUSY_TIMES: Final = 3  # then it is no busy node, but a proxy that accepts every connection
+
+
+class PeerReach:
+    """Dials other nodes to see whether that works."""
+
+    def __init__(
+        self,
+        *,
+        members: Members,
+        links: ControlLinks,
+        introductions: Introductions,
+        checks: DirectChecks,
+        thread: RelayThread,
+        settings: MembershipSettings,
+        incidents: IncidentLog,
+        clock: Callable[[], float],
+    ) -> None:
+        self._members, self._links, self._introductions, self._thread = members, links, introductions, thread
+        self._checks, self._settings, self._incidents, self._clock = checks, settings, incidents, clock
+        self._looks: dict[str, tuple[float, int]] = {}  # by relayed node: the next look, and the number of looks
+        self._troubles: dict[str, tuple[int, str]] = {}  # the last nodes that cannot be dialled: incarnation, and why
+        self._busy: dict[str, int] = {}  # how many checks in a row were not answered in time
+        self._offset = 0  # of this node's port for relaying, once it is open
+
+    def answer(self, request: IntroductionRequest, reply: Callable[[DialBack], None]) -> None:
+        """Answer the question of an admitted node, now or later."""
+        contact, offers = request.contact, self._members.record.relay_part == RelayPart.OFFERS
+        if request.asking == Asking.RELAY:
+            reply(DialBack(offers_relay=offers, offset=self._open_port() if offers else 0))
+            return
+
+        def checked(finding: Finding) -> None:
+            times = self._busy.pop(contact.node_id, 0) + 1
+            if finding.may_be_busy and times < BUSY_TIMES and len(self._busy) < MAX_UNREACHED:
+                self._busy[contact.node_id] = times
+                reply(DialBack(offers_relay=offers))
+                return
+            self._troubles.pop(contact.node_id, None)
+            if finding.trouble:
+                self._members.doubt_way(contact)
+                self._troubles[contact.node_id] = contact.incarnation, finding.trouble
+            if len(self._troubles) > MAX_UNREACHED:
+                del self._troubles[next(iter(self._troubles))]
+            self._use(contact, finding)
+            hints = tuple(itertools.islice(self._relays_for(contact), MAX_HINTS)) if finding.trouble else ()
+            reply(DialBack(finding.trouble[:MAX_DETAIL], hints, offers))
+
+        if not self._checks.check(contact, self._settings.probe_wait_s, checked):
+            reply(DialBack(offers_relay=offers))
+
+    def why_not_dialled(self, contact: Contact) -> str:
+        """Cause and remedy, if this node has no way to one that lists relays, or has asked to be dialled; else ""."""
+        incarnation, trouble = self._troubles.get(contact.node_id, (0, ""))
+        own, first = self._members.record, contact.introduction_port
+        if incarnation != contact.incarnation:
+            if not relays_of(contact):
+                return ""
+            trouble = "it has said so itself"
+        if relays := [via.relay for via in relays_of(contact) if via.relay != own.node_id]:
+            remedy = f"this node does not get through its relay {relays[0]}: let it reach all ten ports of that node"
+        elif own.relay_part != RelayPart.OFFERS:
+            remedy = "this node does not relay: start it, or another that both can reach, without --no-relay"
+        elif self._offset:
+            port = own.introduction_port + self._offset
+            remedy = f"it has not reached this node's relay: open port {port} in the firewall of this machine"
+        else:
+            remedy = "it uses no relay: start a member that both can reach"
+        return (
+            f"{contact.node_id} reaches this node, but cannot be dialled back ({trouble}), and {remedy}. Or make its "
+            f"ports {first} to {first + PORTS_PER_NODE - 1} reachable"
+        )
+
+    def _open_port(self) -> int:
+        offset, own = self._thread.open_port(), self._members.record.node_id
+        self._offset = offset
+        if not offset:
+            reason = "this node cannot relay for others, since the ports 5 to 8 above its first one are in use"
+            self._incidents.report(IncidentKind.RELAY_FULL, source=own, reason=reason)
+        return offset
+
+    def _relays_for(self, contact: Contact) -> Iterator[Contact]:
+        """The relays that this node can dial: first those that the node has already, and then this node's own."""
+        members, own = self._members.view.members, self._members.record
+        used = [via.relay for via in (*relays_of(contact), *own.via)]
+        for node_id in dict.fromkeys(itertools.chain(used, (each.node_id for each in relaying(self._members)))):
+            route = self._links.route_of(node_id)
+            is_direct = not self._members.view.is_near if route is None else not route.way.relay
+            if node_id in members and node_id not in (own.node_id, contact.node_id) and is_direct:
+                yield members[node_id].contact
+
+    def look(self, contact: Contact) -> None:
+        """Look for a direct way to a node that lists relays."""
+        self._looks[contact.node_id] = self._clock() + CONNECT_S, 0
+        self._checks.check(contact, max(CONNECT_S, self._settings.probe_wait_s), partial(self._use, contact))
+
+    def _use(self, contact: Contact, finding: Finding) -> None:
+        if finding.address is not None and relays_of(contact):
+            self._introductions.dial(*finding.address, persistent=False)
+
+    def review(self, now: float) -> None:
+        members = self._members.view.members
+        for node_id, (due, looks) in list(self._looks.items()):
+            route, member = self._links.route_of(node_id), members.get(node_id)
+            if due > now:
+                continue
+            if member is None or not relays_of(member.contact) or (route is not None and not route.way.relay):
+                del self._looks[node_id]
+            elif self._checks.check(member.contact, CONNECT_S, partial(self._use, member.contact)):
+                self._looks[node_id] = now + CONNECT_S + LOOK_AGAIN.pause_s(looks + 1), looks + 1
+
+
+def relaying(members: Members) -> Iterator[NodeRecord]:
+    """The records of the other members that offer to relay, and need no relay themselves."""
+    return (record for record in members.records() if record.relay_part == RelayPart.OFFERS and not record.via)

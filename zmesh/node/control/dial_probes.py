@@ -1,0 +1,202 @@
+"""Checks whether a node can be dialled directly: for one that asks, and for one that is reached through a relay.
+
+An open port is not enough, since another machine may have the same private address. So the node must answer an
+introduction there, and then its other three ports must be open too.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import zmq
+from msgspec import Struct, field
+
+from zmesh.base.config import PORTS_PER_NODE
+from zmesh.base.incidents import IncidentLog
+from zmesh.base.records import MAX_HOSTS, Contact, addresses_of
+from zmesh.errors import ProtocolViolation
+from zmesh.node.control.connections import PortProbes, Reactor, Resolver, is_literal
+from zmesh.node.control.handshake import Dials, Failure
+from zmesh.registry.discovery.addresses import is_loopback
+from zmesh.registry.protocol.codec import decode_answer
+from zmesh.registry.protocol.handshake import DIAL_TIMEOUT_S, IntroductionRequest, Rejection, Welcome
+from zmesh.registry.protocol.messages import ProbeOutcome
+from zmesh.security import Identity
+from zmesh.transport.interfaces import ControlAddress, endpoint_of
+
+MAX_CHECKS: Final = 16  # at the same time
+LAST_LOOK_S: Final = 0.02  # after a deadline: this thread may have stood still, and not read the answers
+SHOWN: Final = 3  # addresses in a sentence
+
+Address = tuple[str, int]
+
+
+class Finding(Struct, frozen=True):
+    """Where the node has answered, or else why it has not."""
+
+    address: Address | None
+    trouble: str = ""
+    may_be_busy: bool = False  # something has accepted a connection there, and has not answered in time
+
+
+class _Check(Struct, eq=False):
+    contact: Contact
+    wait_s: float
+    deadline: float
+    callbacks: list[Callable[[Finding], None]]
+    troubles: dict[Address, str] = field(default_factory=dict)  # of each address, if nothing more happens
+    pending: set[Address] = field(default_factory=set)
+    is_late: bool = False
+
+
+class DirectChecks:
+    """The running checks, at most one for each node. For the control thread only."""
+
+    def __init__(
+        self,
+        context: zmq.Context[zmq.Socket[bytes]],
+        identity: Identity,
+        reactor: Reactor,
+        incidents: IncidentLog,
+        clock: Callable[[], float],
+        request: Callable[[], IntroductionRequest],
+        slowness: float,
+    ) -> None:
+        self._reactor, self._clock, self._request = reactor, clock, request
+        self._answer_s = DIAL_TIMEOUT_S * slowness
+        self._dials = Dials(context, identity, reactor, incidents, request, self._answered, self._failed, _ignore)
+        self._probes = PortProbes(reactor, clock, float("inf"), self._probed, MAX_CHECKS * MAX_HOSTS)
+        self._resolver = Resolver()
+        self._checks: dict[str, _Check] = {}
+        self._numbers = itertools.count(1)
+        self._of_dial: dict[int, _Check] = {}
+        self._of_probe: dict[str, tuple[_Check, Address, int]] = {}  # and the port, counted from the first
+
+    def check(self, contact: Contact, wait_s: float, done: Callable[[Finding], None]) -> bool:
+        """Begin a check, in which each connection may take ``wait_s``. Returns False if too many are running."""
+        earlier = self._checks.get(contact.node_id)
+        if earlier is None and len(self._checks) >= MAX_CHECKS:
+            return False
+        callbacks = [done]
+        if earlier is not None:  # it may have begun before the way was there
+            callbacks = [*earlier.callbacks[-MAX_CHECKS:], done]
+            self._close(earlier)
+        check = self._checks[contact.node_id] = _Check(contact, wait_s, self._clock() + wait_s, callbacks)
+        is_near = contact.machine == self._request().contact.machine
+        addresses = addresses_of(contact)
+        for host, port in [each for each in addresses if is_near or not is_loopback(each[0])] or addresses:
+            if is_literal(host):
+                self._probe(check, (host, port), 0)
+            else:
+                self._look_up(check, (host, port))
+        self._reactor.call(partial(self._end_if_hopeless, check))
+        return True
+
+    def next_deadline(self) -> float | None:
+        return min((check.deadline for check in self._checks.values()), default=None) if self._checks else None
+
+    def handle_timeout(self) -> None:
+        now = self._clock()
+        for check in [check for check in self._checks.values() if check.deadline <= now]:
+            if check.is_late:
+                self._end(check, None)
+            else:
+                check.is_late, check.deadline = True, now + LAST_LOOK_S
+
+    def close(self) -> None:
+        for check in list(self._checks.values()):
+            self._close(check)
+
+    def _expect(self, check: _Check, address: Address, trouble: str, wait_s: float) -> None:
+        check.pending.add(address)
+        check.troubles[address] = trouble
+        check.is_late, check.deadline = False, max(check.deadline, self._clock() + wait_s)
+
+    def _look_up(self, check: _Check, address: Address) -> None:
+        def looked_up(found: tuple[str, ...], error: str) -> None:
+            if self._checks.get(check.contact.node_id) is check:
+                for host in found:
+                    self._probe(check, (host, address[1]), 0)
+                self._fail(check, address, error)
+
+        self._expect(check, address, "its name was not looked up in time", self._answer_s)
+        self._resolver.resolve(address[0], lambda *result: self._reactor.call(partial(looked_up, *result)))
+
+    def _probe(self, check: _Check, address: Address, number: int) -> None:
+        key, port = str(next(self._numbers)), address[1] + number
+        self._expect(check, address, f"port {port} does not answer" if number else "nothing answers", check.wait_s)
+        self._of_probe[key] = check, address, number
+        self._probes.probe(key, ControlAddress(address[0], min(port, 65_535), b""))
+
+    def _probed(self, key: str, outcome: ProbeOutcome) -> None:
+        if key not in self._of_probe:
+            return
+        check, address, number = self._of_probe.pop(key)
+        if outcome is ProbeOutcome.REFUSED:
+            self._fail(check, address, f"port {address[1] + number} is closed")
+        elif outcome is ProbeOutcome.SILENT:
+            self._fail(check, address, "there is no route")
+        elif not number:
+            dial = next(self._numbers)
+            self._of_dial[dial] = check
+            self._expect(check, address, Failure.SILENT.value, self._answer_s)
+            self._dials.open(dial, *address)
+        elif number + 1 < PORTS_PER_NODE:
+            self._probe(check, address, number + 1)
+        else:
+            self._end(check, address)
+
+    def _answered(self, dial: int, address: Address, frame: bytes) -> None:
+        check = self._of_dial.pop(dial)
+        self._dials.close(dial)
+        try:
+            answer = decode_answer(frame)
+        except ProtocolViolation:
+            answer = None
+        if isinstance(answer, Welcome) and answer.contact.node_id == check.contact.node_id:
+            check.deadline = 0.0 if check.pending == {address} else check.deadline
+            self._probe(check, address, 1)
+        elif isinstance(answer, Rejection) and answer.code != "self":
+            self._fail(check, address, f"the introduction is refused ({answer.code})")
+        else:
+            self._fail(check, address, "another node has that address")
+
+    def _failed(self, dial: int, address: Address, failure: Failure) -> None:
+        if (check := self._of_dial.pop(dial, None)) is not None:
+            self._dials.close(dial)
+            self._fail(check, address, failure.value)
+
+    def _fail(self, check: _Check, address: Address, trouble: str) -> None:
+        check.pending.discard(address)
+        check.troubles[address] = trouble
+        if not any(each is check for each in self._of_dial.values()) and all(is_literal(h) for h, _ in check.pending):
+            check.deadline = min(check.deadline, self._clock() + check.wait_s)
+        self._end_if_hopeless(check)
+
+    def _end_if_hopeless(self, check: _Check) -> None:
+        if not check.pending and self._checks.get(check.contact.node_id) is check:
+            self._end(check, None)
+
+    def _end(self, check: _Check, address: Address | None) -> None:
+        self._close(check)
+        troubles = [f"at {endpoint_of(*each)} {trouble}" for each, trouble in check.troubles.items() if trouble]
+        trouble = ", ".join(troubles[:SHOWN]) or "it announces no address"
+        may_be_busy = Failure.SILENT.value in check.troubles.values()
+        for done in check.callbacks:
+            done(Finding(None, trouble, may_be_busy) if address is None else Finding(address))
+
+    def _close(self, check: _Check) -> None:
+        del self._checks[check.contact.node_id]
+        for dial in [dial for dial, each in self._of_dial.items() if each is check]:
+            del self._of_dial[dial]
+            self._dials.close(dial)
+        for key in [key for key, (each, _, _) in self._of_probe.items() if each is check]:
+            del self._of_probe[key]
+            self._probes.cancel(key)
+
+
+def _ignore(_dial: int, _reason: str) -> None:
+    """Names are looked up before they are dialled."""

@@ -1,0 +1,990 @@
+"""Introductions and enrolments over ZeroMQ, by which nodes meet that do not know each other's keys.
+
+``IntroductionServer`` answers on this node's introduction port. ``Introductions`` connects to those of other nodes, as
+decided by the protocol core (``zmesh/registry/protocol/handshake.py``). With ``enrol``, a new machine asks the
+authority to make it a member.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import errno
+import logging
+import queue
+import random
+import socket
+import time
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Final
+
+import zmq
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from zmesh.base.config import Timings, parse_peer_address, slowness_of
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.model import now_ms
+from zmesh.base.process.threads import apart
+from zmesh.base.records import Alive, Contact, addresses_of, relays_of
+from zmesh.errors import ConfigurationError, InvitationError, KeystoreError, ProtocolViolation
+from zmesh.node.control.admission import AllowList
+from zmesh.node.control.connections import Reactor, Resolver, client_socket, is_literal, report_no_more_files
+from zmesh.node.control.membership import Members
+from zmesh.registry.protocol.codec import (
+    CONTROL_VERSION,
+    decode_answer,
+    decode_introduction,
+    encode_answer,
+    encode_introduction,
+)
+from zmesh.registry.protocol.handshake import (
+    MAX_DETAIL,
+    OWN_ADDRESS,
+    AdmissionDelay,
+    Asking,
+    CloseDial,
+    DialBack,
+    DialEffect,
+    DialFailed,
+    Dialler,
+    DialSucceeded,
+    Enrol,
+    IntroductionMessage,
+    IntroductionRequest,
+    OpenDial,
+    Rejection,
+    Renew,
+    SealedEnrolment,
+    SeedUnanswered,
+    Welcome,
+)
+from zmesh.security import (
+    Authority,
+    CertificateRefused,
+    EnrolAnswer,
+    Enrolment,
+    EnrolRequest,
+    Identity,
+    Invitation,
+    NodeKeys,
+    VerifiedCertificate,
+    Verifier,
+    make_request,
+    open_answer,
+)
+from zmesh.security.ca.authority import seal_answer
+from zmesh.security.ca.inventory import is_withdrawn
+from zmesh.security.crypto.certificates import prove
+from zmesh.security.crypto.keys import holder_of, key_names
+from zmesh.security.keystore import StoredNode
+from zmesh.security.protocol.rulings import KeyNames, Standing
+from zmesh.security.rulings_file import Rulings
+from zmesh.transport.interfaces import DIRECT, ControlAddress, Way
+from zmesh.transport.relay.thread import RelayThread, relayed_address, shown_address
+from zmesh.transport.zeromq import (
+    DIALLER_EVENTS,
+    MonitorEvent,
+    NoMoreFiles,
+    SocketMonitor,
+    connect,
+    endpoint,
+    has_input,
+    monitored,
+    needs_files,
+)
+
+logger = logging.getLogger("zmesh.control")
+
+
+_Address = tuple[str, int]
+FindAuthority = Callable[[], Authority | None]  # returns this machine's share in the authority, which may change
+
+REVOKED_KEYS: Final = "the keys of this machine were revoked: it needs new ones"
+REVIEW_S: Final = 0.05  # between checks whether waiting requests can be answered
+MAX_WAITING: Final = 256
+RENEW_INTERVAL_S: Final = 10.0  # for one member: each renewal waits for the disk, and blocks this thread
+SAME_ENROLMENT_S: Final = 15.0  # as long as a machine waits for its answer
+MAX_RENEWED: Final = 4096
+
+
+class _WaitingRequest(Struct, frozen=True):
+    """A request that must wait until this node knows the revocations."""
+
+    routing_id: bytes
+    request: IntroductionRequest
+    key: bytes
+    source: str
+
+
+class IntroductionServer:
+    """Answers requests on the introduction port. It keeps no data about clients after the answer."""
+
+    def __init__(
+        self,
+        router: zmq.Socket[bytes],
+        identity: Identity,
+        verifier: Verifier,
+        authority: FindAuthority,
+        incidents: IncidentLog,
+        now_ms: Callable[[], int],
+        accept: Callable[[VerifiedCertificate, IntroductionRequest], IntroductionMessage | None],
+        rulings: Rulings,
+        members: Callable[[], Mapping[str, Alive]],
+        answer_question: Callable[[IntroductionRequest, Callable[[DialBack], None]], None] | None = None,
+    ) -> None:
+        """``accept`` returns the answer to a request with a valid certificate, or None to be called again soon.
+
+        ``answer_question`` gets an accepted request that asks something, and a callback for the answer.
+        """
+        self._answer_question, self._is_handling = answer_question, False
+        self._rulings = rulings
+        self._members = members
+        self._waiting: list[_WaitingRequest] = []
+        self._renewed_at: dict[str, float] = {}  # the times of the members' last renewals, by name
+        self._enrolled: dict[Enrol, tuple[float, EnrolAnswer]] = {}  # the latest answers with their times, in order
+        self._review_at = 0.0
+        self._router = router
+        self._identity = identity
+        self._verifier = verifier
+        self._authority = authority
+        self._incidents = incidents
+        self._now_ms = now_ms
+        self._accept = accept
+        self.enrolments = 0
+
+    def handle(self) -> None:
+        """Answer the waiting messages."""
+        self._is_handling = True
+        try:
+            self._answer_waiting()
+        finally:
+            self._is_handling = False
+
+    def _answer_waiting(self) -> None:
+        while has_input(self._router):
+            frames = self._router.recv_multipart(copy=False)
+            source = str(frames[-1].get("Peer-Address")).removeprefix("::ffff:")  # as in ``ZapHandler``
+            answer = self._answer(frames, source)
+            if answer is not None:
+                self._send(frames[0].bytes, encode_answer(answer))
+
+    def next_deadline(self) -> float | None:
+        """When ``handle_timeout`` is due, by the monotonic clock."""
+        return self._review_at if self._waiting else None
+
+    def handle_timeout(self) -> None:
+        """Try again to answer the waiting requests."""
+        waiting, self._waiting = self._waiting, []
+        for each in waiting:
+            answer = self._answer_request(each.request, each.key, each.source, each.routing_id)
+            if answer is not None:
+                self._send(each.routing_id, encode_answer(answer))
+
+    def _wait(self, waiting: _WaitingRequest) -> None:
+        self._review_at = time.monotonic() + REVIEW_S
+        if len(self._waiting) < MAX_WAITING:
+            self._waiting.append(waiting)
+
+    def _send(self, routing_id: bytes, answer: bytes) -> None:
+        try:
+            self._router.send_multipart([routing_id, answer], zmq.NOBLOCK)
+        except zmq.ZMQError as error:
+            if error.errno not in (zmq.EHOSTUNREACH, zmq.EAGAIN):
+                raise
+            # Not an error: another of our addresses has answered the dialler, which has disconnected here.
+            logger.debug("an introduction was not waited for: %s", error)
+
+    def _answer(self, frames: list[zmq.Frame], source: str) -> IntroductionMessage | None:
+        try:
+            if len(frames) != 2:
+                raise ProtocolViolation("malformed_frame", f"{len(frames) - 1} parts instead of one")
+            message = decode_introduction(frames[1].bytes)
+        except ProtocolViolation as violation:
+            reason = f"an introduction from {source} was dropped: {violation}"
+            self._incidents.report(IncidentKind(violation.reason), source=source, reason=reason)
+            return None
+        key = str(frames[1].get("User-Id")).encode()
+        if isinstance(message, IntroductionRequest):
+            return self._answer_request(message, key, source, frames[0].bytes)
+        if isinstance(message, Enrol):
+            return self._answer_enrol(message, key, source)
+        if isinstance(message, Renew):
+            return self._answer_renew(message, key, source)
+        reason = f"{source} sent an answer to the introduction port"
+        self._incidents.report(IncidentKind.MALFORMED_FRAME, source=source, reason=reason)
+        return None
+
+    def _answer_request(
+        self, request: IntroductionRequest, key: bytes, source: str, routing_id: bytes
+    ) -> IntroductionMessage | None:
+        if CONTROL_VERSION not in request.versions:
+            spoken = ", ".join(map(str, request.versions))
+            return self._reject("version", f"this node speaks control version {CONTROL_VERSION}, not {spoken}", source)
+        if request.mesh_id != self._identity.mesh_id:
+            return self._reject("other_mesh", "this node is of another mesh", source)
+        try:
+            verified = self._verifier.verify(request.certificate, self._now_ms(), key)
+        except CertificateRefused as refusal:
+            rejection = self._reject(str(refusal.reason_code), str(refusal), source)
+            is_able = bool(request.rulings)  # earlier versions cannot read rulings
+            return replace(rejection, rulings=self._rulings.evidence_against(request.certificate) if is_able else ())
+        if request.contact.node_id != verified.name:
+            return self._reject("wrong_name", f"the certificate is for {verified.name}", source)
+        answer = self._accept(verified, request)
+        if answer is None:
+            self._wait(_WaitingRequest(routing_id, request, key, source))
+        elif isinstance(answer, Welcome):
+            welcome = replace(answer, seen_at=source)
+            if request.rulings:
+                welcome = replace(welcome, digest=self._rulings.digest, rulings=self._lacking(request.rulings))
+            if not request.asking or self._answer_question is None:
+                return welcome
+            self._answer_question(request, partial(self._send_late, routing_id, welcome))
+            return None
+        return answer
+
+    def _send_late(self, routing_id: bytes, welcome: Welcome, dial_back: DialBack) -> None:
+        self._send(routing_id, encode_answer(replace(welcome, dial_back=dial_back)))
+        if not self._is_handling:
+            self.handle()  # the descriptor is edge-triggered, and sending may have consumed the edge of a new request
+
+    def _lacking(self, digest: int) -> tuple[bytes, ...]:
+        """The rulings that a node with this digest lacks. Earlier versions send 0, and could not read rulings."""
+        return self._rulings.data() if digest and digest != self._rulings.digest else ()
+
+    def _answer_enrol(self, enrol: Enrol, key: bytes, source: str) -> IntroductionMessage:
+        authority = self._authority()
+        if authority is None:
+            return Rejection("no_authority", "this machine does not hold the mesh authority and cannot enrol others")
+        if enrol.curve_public != key:
+            return self._reject("wrong_key", "the keys to be enrolled are not those of the connection", source)
+        request = EnrolRequest(enrol.invitation_id, enrol.name, enrol.curve_public, enrol.signing_public, enrol.proof)
+        try:
+            if self._is_revoked(key_names(enrol.curve_public, enrol.signing_public)):
+                return self._reject("revoked", REVOKED_KEYS, source)
+            answer = self._enrol_once(enrol, request, authority)
+        except InvitationError as error:
+            return self._reject("invitation", str(error), source)
+        except KeystoreError as error:
+            reason = f"a machine with a join string could not be let in: {error}"
+            self._incidents.report(IncidentKind.ENROLMENT_FAILED, source=source, reason=reason)
+            return Rejection("authority_failed", "the machine with the authority cannot write its files: see its log")
+        except ValueError:
+            return self._reject("invitation", "the enrolment request has no proper CURVE key", source)
+        self.enrolments += 1
+        return SealedEnrolment(answer.sealed, self._lacking(enrol.rulings))
+
+    def _enrol_once(self, enrol: Enrol, request: EnrolRequest, authority: Authority) -> EnrolAnswer:
+        """A machine asks at all our addresses at once, and must not use up its invitation once for each."""
+        now = time.monotonic()
+        while self._enrolled and next(iter(self._enrolled.values()))[0] < now - SAME_ENROLMENT_S:
+            del self._enrolled[next(iter(self._enrolled))]
+        if enrol not in self._enrolled:
+            answer = authority.enrol(
+                request, self._now_ms(), self._is_taken, lambda label: self._is_withdrawn(label, authority)
+            )
+            self._enrolled[enrol] = now, answer
+        return self._enrolled[enrol][1]
+
+    def _is_revoked(self, keys: KeyNames) -> bool:
+        ruling = self._rulings.ruling_on(keys)
+        return ruling is not None and ruling.standing is Standing.REVOKED
+
+    def _is_withdrawn(self, label: str, authority: Authority) -> bool:
+        return is_withdrawn(label, authority.inventory_records(), self._rulings)
+
+    def _is_taken(self, name: str, holder: bytes) -> bool:
+        """Whether another machine has this name.
+
+        Another holder of the authority may have assigned it, and it may be offline.
+        """
+        member = self._members().get(name)
+        certificate = self._rulings.members().get(name, b"") if member is None else member.certificate
+        try:
+            keys = prove(certificate, self._identity.mesh_id, self._identity.authority_public)[2]
+        except CertificateRefused:
+            return False
+        return self._rulings.objection(keys) is None and keys.public_keys[0].holder != holder
+
+    def _answer_renew(self, renew: Renew, key: bytes, source: str) -> IntroductionMessage:
+        """Renew a member's certificate. The member has proved its keys, and shown a valid certificate for them."""
+        authority = self._authority()
+        if authority is None:
+            return Rejection("no_authority", "this machine does not hold the mesh authority and cannot certify others")
+        try:
+            verified = self._verifier.verify(renew.certificate, self._now_ms(), key)
+            if "/" in verified.name:
+                return self._reject("wrong_name", "the machine itself certifies its further nodes", source)
+            if time.monotonic() - self._renewed_at.get(verified.name, -RENEW_INTERVAL_S) < RENEW_INTERVAL_S:
+                return self._reject("too_often", f"the certificate of {verified.name} has just been renewed", source)
+            certificate = authority.renew(
+                verified,
+                self._now_ms(),
+                is_revoked=lambda holder: self._is_revoked(KeyNames(holder, holder)),
+                roles=self._rulings.role_changes().given.get(holder_of(verified.curve_public, verified.signing_public)),
+            )
+            sealed = seal_answer(certificate, self._identity.gate_secret, verified.curve_public).sealed
+        except CertificateRefused as refusal:
+            return self._reject(str(refusal.reason_code), str(refusal), source)
+        except (KeystoreError, InvitationError) as error:
+            reason = f"a certificate could not be renewed: {error}"
+            self._incidents.report(IncidentKind.RENEWAL_REFUSED, source=source, reason=reason)
+            return Rejection("authority_failed", str(error)[:MAX_DETAIL])
+        if len(self._renewed_at) >= MAX_RENEWED:
+            self._renewed_at.clear()
+        self._renewed_at[verified.name] = time.monotonic()
+        return SealedEnrolment(sealed, self._lacking(renew.rulings))
+
+    def _reject(self, code: str, detail: str, source: str) -> Rejection:
+        reason = f"an introduction from {source} was refused: {detail}"
+        self._incidents.report(IncidentKind.REFUSED_INTRODUCTION, source=source, reason=reason)
+        return Rejection(code, detail)
+
+
+class _Dealer(Struct):
+    socket: zmq.Socket[bytes]
+    monitor: SocketMonitor
+    address: _Address
+    is_answering: bool = False  # it is connected, and may turn out to be a node of this mesh
+    is_connected: bool = False  # by its first TCP connection: the request is sent only once
+    is_broken: bool = False  # that connection has ended
+    has_spoken: bool = False  # the handshake has begun: it has succeeded, or failed with a reason
+
+
+class _Dial(Struct):
+    port: int
+    way: Way = DIRECT
+    asking: Asking = Asking.NOTHING
+    dealers: list[_Dealer] = field(default_factory=list)
+
+
+class Failure(enum.Enum):
+    """The reasons why a handshake failed."""
+
+    SILENT = "something listens there and has not answered: a busy node, perhaps"
+    HUNG_UP = "the connection was closed"  # by a node of another mesh, by one that has just stopped, or by a proxy
+    FOREIGN = "what answers there is not a node of this mesh"
+
+
+class Dials:
+    """Connections to introduction ports. Each dial has a DEALER for each address of its host."""
+
+    def __init__(
+        self,
+        context: zmq.Context[zmq.Socket[bytes]],
+        identity: Identity,
+        reactor: Reactor,
+        incidents: IncidentLog,
+        request: Callable[[], IntroductionRequest],
+        on_answer: Callable[[int, _Address, bytes], None],
+        on_failure: Callable[[int, _Address, Failure], None],
+        on_unresolved: Callable[[int, str], None],
+    ) -> None:
+        """``request`` creates the message to send when a connection is up.
+
+        ``on_answer(dial, address, frame)`` gets the answer.
+
+        ``on_failure`` is called for each failed handshake. The dial stays open, and ZeroMQ may retry.
+        ``on_unresolved(dial, reason)`` is called if the host's name has no address.
+        """
+        self._context = context
+        self._identity = identity
+        self._reactor = reactor
+        self._incidents = incidents
+        self._request = request
+        self._on_answer = on_answer
+        self._on_failure = on_failure
+        self._on_unresolved = on_unresolved
+        self._resolver = Resolver()
+        self._dials: dict[int, _Dial] = {}
+        self.opened = 0
+
+    def answering(self, is_overdue: Callable[[int], bool]) -> set[str]:
+        """The addresses at which a handshake or an answer is under way, and not overdue. Safe on any thread."""
+        dials = [dial for number, dial in list(self._dials.items()) if not is_overdue(number)]
+        return {endpoint(*dealer.address) for dial in dials for dealer in dial.dealers if dealer.is_answering}
+
+    def connected(self) -> list[int]:
+        """The dials whose connection stands, so that an answer may still come."""
+        return [number for number, dial in self._dials.items() if any(each.is_connected for each in dial.dealers)]
+
+    def open(self, dial: int, host: str, port: int, way: Way = DIRECT, asking: Asking = Asking.NOTHING) -> None:
+        """Connect to the host, and send the request once connected."""
+        self._dials[dial] = _Dial(port, way, asking)
+        if way.relay or is_literal(host):
+            self._connect(dial, host)
+        else:
+            self._resolver.resolve(
+                host, lambda found, error: self._reactor.call(partial(self._resolved, dial, host, found, error))
+            )
+
+    def close(self, dial: int) -> None:
+        for dealer in self._dials.pop(dial, _Dial(0)).dealers:
+            self._reactor.unwatch(dealer.socket)
+            self._reactor.unwatch(dealer.monitor.reader)
+            dealer.monitor.close()
+            dealer.socket.close(linger=0)
+
+    def close_all(self) -> None:
+        """Close all dials."""
+        for dial in list(self._dials):
+            self.close(dial)
+
+    def _resolved(self, dial: int, host: str, addresses: tuple[str, ...], error: str) -> None:
+        if dial not in self._dials:
+            return
+        if error:
+            self._on_unresolved(dial, error)
+        for address in addresses:
+            self._connect(dial, address)
+
+    def _connect(self, dial: int, host: str) -> None:
+        identity = self._identity
+        address = (host, self._dials[dial].port)
+        try:
+            with needs_files():
+                socket = client_socket(
+                    self._context, identity.curve_public, identity.curve_secret, identity.gate_public
+                )
+                monitor = monitored(self._context, socket, DIALLER_EVENTS | int(zmq.EVENT_CONNECTED))
+        except NoMoreFiles as error:  # the dial times out, and is repeated
+            report_no_more_files(self._incidents, identity.node_id, shown_address(*address), error)
+            return
+        dealer = _Dealer(socket, monitor, address)
+        self._dials[dial].dealers.append(dealer)
+        self.opened += 1
+        self._reactor.watch(socket, partial(self._send_request, dial, address, socket), writable=True)
+        self._reactor.watch(monitor.reader, partial(self._on_events, dial, address, dealer))
+        with contextlib.suppress(OSError):  # as above
+            connect(socket, endpoint(*address), self._dials[dial].way)
+
+    def _send_request(self, dial: int, address: _Address, dealer: zmq.Socket[bytes]) -> None:
+        if dial not in self._dials:
+            return
+        try:
+            dealer.send(encode_introduction(replace(self._request(), asking=self._dials[dial].asking)), zmq.NOBLOCK)
+        except zmq.Again:
+            return  # not connected yet
+        self._reactor.unwatch(dealer)
+        self._reactor.watch(dealer, partial(self._receive, dial, address, dealer))
+
+    def _receive(self, dial: int, address: _Address, dealer: zmq.Socket[bytes]) -> None:
+        if dial not in self._dials or not has_input(dealer):
+            return
+        frames = dealer.recv_multipart()
+        self._on_answer(dial, address, frames[0] if len(frames) == 1 else b"")
+
+    def _on_events(self, dial: int, address: _Address, dealer: _Dealer) -> None:
+        if dial not in self._dials:
+            return
+        for event in dealer.monitor.events():
+            if dial not in self._dials:
+                return
+            if event.event == zmq.EVENT_DISCONNECTED:
+                dealer.is_connected, dealer.is_broken = False, True
+            if event.event == zmq.EVENT_CONNECTED:
+                dealer.is_answering, dealer.is_connected = True, not dealer.is_broken
+            elif event.is_handshake_failure:
+                dealer.has_spoken = True
+                failure = _failure_of(event)
+                dealer.is_answering = failure is Failure.SILENT
+                self._on_failure(dial, address, failure)
+            elif event.event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+                dealer.has_spoken = True
+            elif event.event == zmq.EVENT_DISCONNECTED and not dealer.has_spoken:
+                dealer.is_answering = False
+                self._on_failure(dial, address, Failure.FOREIGN)  # libzmq has no event for other protocols
+
+
+def _failure_of(event: MonitorEvent) -> Failure:
+    if event.event != zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
+        return Failure.FOREIGN
+    return Failure.SILENT if event.value == errno.EAGAIN else Failure.HUNG_UP
+
+
+LOOPBACK = "127.0.0.1"
+FAILURES_REPORTED = 3  # failed handshakes of one dial; fewer may come from a node that was just stopped
+_WHY = {
+    "duplicate_name": "a running node of the mesh has this name already: choose another",
+    "superseded": "a node of this name that was started later is in the mesh. If it still runs, choose another name "
+    "for one of the two. If it has just ended, this one asks again by itself, and is let in when the mesh has noticed",
+}
+HAS_ENDED = (
+    "the mesh remembers a later start of this node, which has ended: was the clock set back, or the key directory "
+    "restored? The node corrects this and asks again by itself; with an earlier version of zmesh, wait ten minutes"
+)
+MAX_ASKED_AGAIN = 64
+
+
+class Introductions:
+    """Introduces this node to others, and handles their introductions. For the control thread only."""
+
+    def __init__(
+        self,
+        *,
+        context: zmq.Context[zmq.Socket[bytes]],
+        identity: Identity,
+        verifier: Verifier,
+        timings: Timings,
+        random: random.Random,
+        reactor: Reactor,
+        members: Members,
+        allowed: AllowList,
+        incidents: IncidentLog,
+        clock: Callable[[], float],
+        relays: RelayThread,
+        welcomed: Callable[[Welcome], None],
+        look: Callable[[Contact], None],
+        is_informed: bool = True,
+    ) -> None:
+        """``is_informed`` means that this machine knows all revocations, because it was not offline.
+
+        ``look`` searches a direct way to a node that is dialled through its relays.
+        """
+        self._relays, self._welcomed, self._look = relays, welcomed, look
+        self._admission_delay = AdmissionDelay(clock(), is_informed=is_informed)
+        self._held: list[tuple[int, _Address, Welcome]] = []  # from nodes that may be revoked
+        self._mesh_id = identity.mesh_id
+        self._verifier = verifier
+        self._members = members
+        self.allowed = allowed
+        self._incidents = incidents
+        self._clock = clock
+        self._dialler = Dialler(timings.redial_interval_s, timings.redial_interval_max_s, random, slowness_of(timings))
+        self._dials = Dials(
+            context,
+            identity,
+            reactor,
+            incidents,
+            self.request,
+            self._on_answer,
+            self._on_failure,
+            self._on_unresolved,
+        )
+        self._hang_ups: dict[int, int] = {}  # by dial
+        self._foreign: dict[str, None] = {}  # addresses that were just reported as belonging to another mesh
+        self._to_ask_again: dict[tuple[str, int], None] = {}  # addresses of nodes that refused our incarnation
+        self._proved: dict[str, tuple[VerifiedCertificate, bytes]] = {}  # by name, while an answer is handled
+        self.completed = 0
+
+    @property
+    def opened(self) -> int:
+        """The number of connections opened so far."""
+        return self._dials.opened
+
+    def answering(self) -> set[str]:
+        """The addresses at which somebody answers who was not introduced yet. Safe on any thread."""
+        return self._dials.answering(self._dialler.is_overdue)
+
+    def next_deadline(self) -> float | None:
+        """When ``handle_timeout`` is due, by this object's clock."""
+        return self._admission_delay.until if self._held else self._dialler.next_deadline()
+
+    def handle_timeout(self) -> None:
+        self._review_held()
+        connected = self._dials.connected()
+        for dial in connected:
+            self._dialler.explain(dial, Failure.SILENT.value)
+        self._do(self._dialler.handle_timeout(self._clock(), connected))
+
+    def _add_rulings_from(self, node_id: str) -> None:
+        """Note that this node has all rulings that the other node has."""
+        if self._admission_delay.add_rulings_from(self._clock(), node_id):
+            self._review_held()
+
+    def _review_held(self) -> None:
+        held, self._held = self._held, []
+        for dial, address, welcome in held:
+            if self._dialler.is_open(dial):
+                self._on_welcome(dial, address, welcome)
+
+    def introduce(self, contact: Contact) -> None:
+        """Connect to this node at all its addresses, or through all its relays."""
+        addresses, relays = addresses_of(contact), relays_of(contact)
+        if contact.machine and contact.machine == self._members.record.machine:
+            addresses.insert(0, (LOOPBACK, contact.introduction_port))
+        elif relays:
+            addresses = [relayed_address(contact, via) for via in relays]
+            self._look(contact)
+            self._members.try_relays(contact, [(*each, self._relays.way_to(each[0])) for each in addresses])
+        self._do(self._dialler.dial_node(self._clock(), contact, addresses))
+
+    def start_anew(self) -> None:
+        """Begin all dials again, because this node's network has changed."""
+        self._do(self._dialler.start_anew(self._clock()))
+
+    def dial(self, host: str, port: int, *, persistent: bool) -> None:
+        """Connect to the node at this address."""
+        self._do(self._dialler.dial_address(self._clock(), host, port, persistent=persistent))
+
+    def forget(self, host: str, port: int) -> None:
+        """Stop connecting to this address."""
+        self._do(self._dialler.forget_address(self._clock(), host, port))
+
+    def lost(self, node_id: str) -> None:
+        """Handle the death or departure of a member."""
+        self._do(self._dialler.lost(self._clock(), node_id))
+
+    def close(self) -> None:
+        """Close all dials."""
+        self._dials.close_all()
+
+    def accept(self, verified: VerifiedCertificate, request: IntroductionRequest) -> IntroductionMessage | None:
+        """Answer a node that introduces itself with a valid certificate. None means to ask again in a moment."""
+        contact = request.contact
+        refusal = self._members.refuses(contact)
+        if refusal == "self":
+            return Rejection("self", "this is the node that asks")
+        if refusal:
+            return self._reject(contact, refusal)
+        if request.rulings == self._members.rulings.digest:
+            self._add_rulings_from(contact.node_id)
+        if self._admission_delay.must_wait(self._clock(), contact.node_id):
+            return None
+        self.allowed.admit(verified, request.certificate)
+        self.completed += 1
+        self._members.greeted_by(contact)
+        return Welcome(CONTROL_VERSION, self._members.record.certificate, self._members.own_contact)
+
+    def _reject(self, contact: Contact, refusal: str) -> Rejection:
+        ended_in = self._members.ended_in(contact) if refusal == "superseded" else 0
+        why = HAS_ENDED if ended_in else _WHY[refusal]
+        who = f"node {contact.node_id}" if ended_in else f"a second node that calls itself {contact.node_id}"
+        self._incidents.report(IncidentKind(refusal), source=contact.node_id, reason=f"{who} was refused: {why}")
+        return Rejection(refusal, why, ended_in)
+
+    def ask_again(self) -> None:
+        """Repeat the refused introductions, because this node has a greater incarnation now."""
+        addresses, self._to_ask_again = self._to_ask_again, {}
+        for host, port in addresses:
+            self.dial(host, port, persistent=False)
+
+    def request(self) -> IntroductionRequest:
+        """The message with which this node introduces itself."""
+        members = self._members
+        return IntroductionRequest(
+            (CONTROL_VERSION,),
+            self._mesh_id,
+            members.record.certificate,
+            members.own_contact,
+            members.rulings.digest,
+        )
+
+    # -- answers -----------------------------------------------------------------------------------------------------
+
+    def _on_answer(self, dial: int, address: tuple[str, int], frame: bytes) -> None:
+        if not self._dialler.is_open(dial):
+            return
+        try:
+            answer = decode_answer(frame)
+        except ProtocolViolation as violation:
+            self._refuse(dial, address, IncidentKind(violation.reason), str(violation))
+            return
+        if isinstance(answer, Welcome | Rejection) and answer.rulings:
+            self._members.learn_rulings(answer.rulings)
+        if isinstance(answer, Welcome):
+            self._on_welcome(dial, address, answer)
+        elif isinstance(answer, Rejection) and answer.code == "self":
+            self._do(self._dialler.rejected(self._clock(), dial, "self", OWN_ADDRESS))
+        elif isinstance(answer, Rejection) and answer.code == "superseded":
+            self._on_superseded(dial, address, answer)
+        elif isinstance(answer, Rejection):
+            self._refuse(dial, address, IncidentKind.REFUSED_BY_PEER, answer.detail, answer.code)
+        else:
+            self._refuse(dial, address, IncidentKind.MALFORMED_FRAME, "it is not an answer to an introduction")
+
+    def _on_superseded(self, dial: int, address: tuple[str, int], answer: Rejection) -> None:
+        """Handle a peer that remembers a later start of our name.
+
+        If that start has ended, this node takes a greater incarnation. Otherwise another node with our name is running.
+        """
+        if answer.incarnation and self._members.superseded(answer.incarnation):
+            if len(self._to_ask_again) < MAX_ASKED_AGAIN:
+                self._to_ask_again[address] = None
+            self._do(self._dialler.rejected(self._clock(), dial, "renumbered", answer.detail))
+        else:  # it may have ended just now
+            self._refuse(dial, address, IncidentKind.REFUSED_BY_PEER, answer.detail, answer.code)
+
+    def _on_welcome(self, dial: int, address: tuple[str, int], welcome: Welcome) -> None:
+        contact = welcome.contact
+        try:
+            verified = self._verifier.verify(welcome.certificate, now_ms())
+            self.allowed.check_key(verified)
+        except CertificateRefused as refusal:
+            self._refuse(dial, address, IncidentKind.REFUSED_CERTIFICATE, str(refusal), str(refusal.reason_code))
+            return
+        refused = self._members.refuses(contact)
+        if welcome.digest and verified.name == contact.node_id:
+            self._add_rulings_from(contact.node_id)
+        if verified.name != contact.node_id:
+            reason = f"the certificate is for {verified.name}, not {contact.node_id}"
+            self._refuse(dial, address, IncidentKind.REFUSED_CERTIFICATE, reason)
+        elif refused == "self":
+            self._do(self._dialler.rejected(self._clock(), dial, "self", OWN_ADDRESS))
+        elif refused and self._members.ended_in(contact) == contact.incarnation:  # its goodbye overtook its welcome
+            self._do(self._dialler.rejected(self._clock(), dial, "", f"{contact.node_id} has left the mesh"))
+        elif refused:
+            self._refuse(dial, address, IncidentKind(refused), f"{contact.node_id}: {_WHY[refused]}", refused)
+        elif self._admission_delay.must_wait(self._clock(), contact.node_id):
+            self._held.append((dial, address, welcome))
+        else:
+            self._proved[contact.node_id] = (verified, welcome.certificate)
+            self._do(self._dialler.answered(self._clock(), dial, contact, address[0]))
+            self._proved.clear()
+            self._welcomed(welcome)
+
+    def _refuse(self, dial: int, address: tuple[str, int], kind: IncidentKind, reason: str, code: str = "") -> None:
+        where = shown_address(*address)
+        self._incidents.report(kind, source=where, reason=f"the introduction at {where} failed: {reason}")
+        self._do(self._dialler.rejected(self._clock(), dial, code, reason))
+
+    def _on_unresolved(self, dial: int, reason: str) -> None:
+        self._do(self._dialler.rejected(self._clock(), dial, "unreachable", reason))
+
+    def _on_failure(self, dial: int, address: tuple[str, int], failure: Failure) -> None:
+        if self._relays.way_to(address[0]).relay:
+            return  # the relay has lost the node
+        if failure is Failure.HUNG_UP:
+            self._hang_ups[dial] = self._hang_ups.get(dial, 0) + 1
+            if self._hang_ups[dial] >= FAILURES_REPORTED:
+                where, failure = endpoint(*address), Failure.FOREIGN
+                self._foreign[where] = None
+                reason = f"cannot join at {where}: {failure.value}"
+                self._incidents.report(IncidentKind.FOREIGN_MESH, source=where, reason=reason)
+        self._dialler.explain(dial, failure.value)
+
+    # -- effects -----------------------------------------------------------------------------------------------------
+
+    def _do(self, effects: list[DialEffect]) -> None:
+        for effect in effects:
+            match effect:
+                case OpenDial(dial, host, port):
+                    self._dials.open(dial, host, port, self._relays.way_to(host))
+                case CloseDial(dial):
+                    self._hang_ups.pop(dial, None)
+                    self._dials.close(dial)
+                case DialSucceeded(contact, host, port):
+                    self._succeed(contact, host, port)
+                case DialFailed(node_id, reason):
+                    self._members.introduction_failed(node_id, reason)
+                case SeedUnanswered(host, port, reason):
+                    where = endpoint(host, port)
+                    if self._foreign.pop(where, "") is not None:
+                        reason = f"{where}: {reason}; it is tried again"
+                        self._incidents.report(IncidentKind.SEED_UNANSWERED, source=where, reason=reason)
+
+    def _succeed(self, contact: Contact, host: str, port: int) -> None:
+        verified, certificate = self._proved[contact.node_id]
+        self.completed += 1
+        # The control port is the one after the introduction port, at the address that answered (specification, section
+        # 1).
+        route = ControlAddress(host, port + 1, verified.curve_public, self._relays.way_to(host))
+        self._members.introduced(verified, certificate, contact, route)
+
+
+# -- enrolment: a new machine asks the creator of its invitation, before its node starts -------------------------------
+
+POLL_MS: Final = 50  # how soon a resolved address is used, and an abandoned attempt ends
+PROBE_TIMEOUT_S: Final = 1.0  # a refusal takes one round trip; a longer silence is probably caused by a firewall
+NO_RULINGS: Final = 1  # the digest of a machine without any rulings
+SPARE_AFTER_S: Final = 0.5  # before further addresses are asked: another holder of the authority reports a refusal
+NOT_HERE: Final = ("no_authority",)  # after this answer, other addresses may still succeed
+
+
+def enrol(
+    invitation: Invitation,
+    name: str,
+    keys: NodeKeys,
+    timeout_s: float,
+    is_abandoned: Callable[[], bool] = lambda: False,
+    spare: Sequence[str] = (),
+) -> Enrolment:
+    """Redeem an invitation. The result is verified, and ready for ``Keystore.save_enrolled``.
+
+    If this machine's clock is wrong, the new certificate may seem invalid. It is returned nevertheless, because its
+    name belongs to these keys from now on.
+
+    This asks all addresses of the invitation at once. It blocks for up to ``timeout_s`` seconds, plus one second to
+    find the cause of a failure, and ends early if ``is_abandoned`` becomes true. Raises ``InvitationError`` with the
+    authority's reason, or with the failure at each address.
+
+    The ``spare`` addresses are asked if those are silent: a server in a cloud does not know its public address. They
+    may lead to other members, so a refusal there is not final.
+    """
+    request = make_request(invitation, name, keys)
+    question = Enrol(
+        request.invitation_id,
+        request.name,
+        request.curve_public,
+        request.signing_public,
+        request.proof,
+        NO_RULINGS,
+    )
+    answer = _ask(invitation, keys, question, timeout_s, is_abandoned, spare)
+    return replace(open_answer(invitation, keys, EnrolAnswer(answer.sealed), None), rulings=answer.rulings)
+
+
+def renew(
+    mesh: Invitation, machine: StoredNode, timeout_s: float, is_abandoned: Callable[[], bool] = lambda: False
+) -> Enrolment:
+    """Ask the holders of the authority at the addresses in ``mesh`` to renew this machine's certificate.
+
+    Blocks as ``enrol`` does. Raises ``InvitationError``.
+    """
+    answer = _ask(mesh, machine.keys, Renew(machine.certificate, NO_RULINGS), timeout_s, is_abandoned)
+    return open_answer(mesh, machine.keys, EnrolAnswer(answer.sealed), None)
+
+
+def _ask(
+    mesh: Invitation,
+    keys: NodeKeys,
+    question: Enrol | Renew,
+    timeout_s: float,
+    is_abandoned: Callable[[], bool],
+    spare: Sequence[str] = (),
+) -> SealedEnrolment:
+    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+    attempt = _EnrolmentAttempt(context, mesh, keys, question)
+    try:
+        answer = attempt.run(timeout_s, is_abandoned, spare)
+    finally:
+        attempt.close()
+        context.term()
+    if answer is None:
+        raise InvitationError("enrolment was given up before anybody had answered")
+    return answer
+
+
+class RevokedKeys(InvitationError):
+    """The authority has revoked these keys, and only certifies new ones."""
+
+
+class _EnrolmentAttempt:
+    """Sends the same request to every address, until one of them certifies the machine's keys."""
+
+    def __init__(
+        self, context: zmq.Context[zmq.Socket[bytes]], invitation: Invitation, keys: NodeKeys, question: Enrol | Renew
+    ) -> None:
+        self._context = context
+        self._invitation = invitation
+        self._keys = keys
+        self._asked: list[str] = []
+        self._frame = encode_introduction(question)
+        self._poller = zmq.Poller()
+        self._dealers: dict[zmq.Socket[bytes], str] = {}  # the address of the invitation that each one connects to
+        self._found: queue.SimpleQueue[tuple[str, str, int]] = queue.SimpleQueue()
+        self._resolver = Resolver()
+        self._why: dict[str, str] = {}  # the cause of the failure at each address, if known
+
+    def run(self, timeout_s: float, is_abandoned: Callable[[], bool], spare: Sequence[str]) -> SealedEnrolment | None:
+        """Return the sealed answer, or None if the attempt was abandoned. Raises ``InvitationError``."""
+        for address in self._invitation.addresses:
+            self._start(address)
+        deadline = time.monotonic() + timeout_s
+        while (left_s := deadline - time.monotonic()) > 0:
+            if is_abandoned():
+                return None
+            if spare and timeout_s - left_s >= SPARE_AFTER_S:
+                self._start_unknown(spare)
+                spare = ()
+            while not self._found.empty():
+                self._connect(*self._found.get())
+            for dealer, _ in self._poller.poll(min(POLL_MS, round(left_s * 1000) + 1)):
+                answer = self._handle(dealer)
+                if answer is not None:
+                    return answer
+        raise InvitationError(self._failure(timeout_s))
+
+    def close(self) -> None:
+        for dealer in self._dealers:
+            dealer.close(linger=0)
+
+    def _start_unknown(self, addresses: Sequence[str]) -> None:
+        for address in addresses:
+            if parse_peer_address(address) not in map(parse_peer_address, self._asked):
+                self._start(address)
+
+    def _start(self, address: str) -> None:
+        self._asked.append(address)
+        try:
+            host, port = parse_peer_address(address)
+        except ConfigurationError as error:
+            raise InvitationError(f"the join string names an address that is none: {error}") from None
+        if is_literal(host):
+            self._connect(address, host, port)
+        else:
+            self._resolver.resolve(host, lambda found, error: self._looked_up(address, found, error, port))
+
+    def _looked_up(self, address: str, found: tuple[str, ...], error: str, port: int) -> None:
+        if error:
+            self._why[address] = error
+        for host in found:
+            self._found.put((address, host, port))
+
+    def _connect(self, address: str, host: str, port: int) -> None:
+        keys = self._keys
+        dealer = client_socket(self._context, keys.curve_public, keys.curve_secret, self._invitation.gate_public)
+        self._dealers[dealer] = address
+        self._poller.register(dealer, zmq.POLLIN | zmq.POLLOUT)
+        connect(dealer, endpoint(host, port))
+
+    def _handle(self, dealer: zmq.Socket[bytes]) -> SealedEnrolment | None:
+        if dealer.poll(0, zmq.POLLIN):
+            return self._receive(dealer)
+        try:
+            dealer.send(self._frame, zmq.NOBLOCK)
+            self._poller.register(dealer, zmq.POLLIN)
+            self._why[self._dealers[dealer]] = "it was asked and did not answer"
+        except zmq.Again:
+            self._why[self._dealers[dealer]] = "the connection broke"
+        return None
+
+    def _receive(self, dealer: zmq.Socket[bytes]) -> SealedEnrolment | None:
+        address = self._dealers[dealer]
+        try:
+            answer = decode_answer(dealer.recv_multipart()[0])
+        except ProtocolViolation as violation:
+            self._why[address] = f"an answer could not be read: {violation}"
+            return None
+        if isinstance(answer, SealedEnrolment):
+            return answer
+        if isinstance(answer, Rejection) and answer.code == "revoked":
+            raise RevokedKeys(answer.detail)
+        if isinstance(answer, Rejection) and answer.code not in NOT_HERE and address in self._invitation.addresses:
+            raise InvitationError(answer.detail)
+        if isinstance(answer, Rejection):
+            self._why[address] = answer.detail
+        return None
+
+    def _failure(self, timeout_s: float) -> str:
+        """Describe the failure at each address, and what to do."""
+        addresses = self._asked
+        probes = {address: apart(partial(_probe, address)) for address in addresses if not self._why.get(address)}
+        reasons = [self._why.get(address) or probes[address].result() for address in addresses]
+        tried = "; ".join(f"{address}: {reason}" for address, reason in zip(addresses, reasons, strict=True))
+        return (
+            f"this machine was not let in within {timeout_s:g} s ({tried}): start `zmesh-node` on the machine that "
+            "made the join string, and open its port in firewalls. If it has another address from here, as a server "
+            "in a cloud has, start it with `--advertise HOST` and make a new string. If it is behind a NAT, as "
+            "a laptop is, others cannot join by it: make the string on a member that can be dialled, after `zmesh "
+            "authority give MEMBER`, or found the mesh on such a machine"
+        )
+
+
+def _probe(address: str) -> str:
+    """Find out why there was no connection, because ZeroMQ only retries and reports no cause."""
+    host, port = parse_peer_address(address)
+    try:
+        connection = socket.create_connection((host, port), PROBE_TIMEOUT_S)
+    except TimeoutError:
+        return "nothing answers there"
+    except OSError as error:
+        return (error.strerror or str(error)).lower()
+    with connection, contextlib.suppress(ConnectionError):
+        try:
+            connection.recv(1)  # a node sends first
+        except TimeoutError:
+            return Failure.SILENT.value
+    return "something answers there, but no node of this mesh"

@@ -1,0 +1,155 @@
+"""Reports members to the rest of the process, with one notice for each change, once all its details are known."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from msgspec import Struct
+
+from zmesh.base.records import Alive, MemberEvent, MemberEventKind, NodeRecord
+from zmesh.errors import ProtocolViolation
+from zmesh.registry.control_events import PeerNotice
+from zmesh.registry.protocol.codec import known_record
+from zmesh.transport.interfaces import DIRECT, ControlAddress
+
+ENDS: Final = (MemberEventKind.DIED, MemberEventKind.LEFT)
+
+
+class _KnownMember(Struct):
+    alive: Alive  # its latest statement
+    announced: NodeRecord | None = None  # the record in the last notice
+    record: NodeRecord | None = None  # the record that belongs to the latest statement, once it has arrived
+    pending: MemberEventKind | None = None
+    reason: str = ""
+    route: ControlAddress | None = None  # in the last notice
+    is_unreachable: bool = False  # it has answered at none of its addresses
+
+
+class MemberNotices:
+    """Turns the notices of the membership protocol into ``PeerNotice``. Used only on the control plane's thread.
+
+    The protocol reports a member's statement first, and its record later. A route to the member may be found before or
+    after both. A ``PeerNotice`` is sent when all three are known, and has the member's state at that time. A member
+    that dies or leaves before that is never reported. In a wide mesh, routes are only found when they are needed. So
+    the notice does not wait for a route there, and a second notice (CHANGED) follows when the route is found.
+    """
+
+    def __init__(
+        self,
+        route_of: Callable[[str], ControlAddress | None],
+        fingerprint_of: Callable[[str], str],
+        notify: Callable[[PeerNotice], None],
+        is_wide: Callable[[], bool],
+        size: Callable[[], int] = lambda: 0,
+    ) -> None:
+        """``fingerprint_of`` returns "" for a node that has not proved a key. ``size`` is that of the view."""
+        self._route_of = route_of
+        self._fingerprint_of = fingerprint_of
+        self._notify = notify
+        self._is_wide, self._size = is_wide, size
+        self._members: dict[str, _KnownMember] = {}
+
+    def awaited(self) -> set[str]:
+        """The members that were not reported yet, and may be soon. Safe on any thread."""
+        members = list(self._members.values())
+        return {each.alive.node_id for each in members if each.announced is None and not each.is_unreachable}
+
+    def record_of(self, node_id: str) -> NodeRecord | None:
+        """The latest record of a member that has arrived."""
+        member = self._members.get(node_id)
+        return None if member is None else member.record or member.announced
+
+    def unreachable(self, node_id: str) -> None:
+        """The node has answered at none of its addresses."""
+        if node_id in self._members:
+            self._members[node_id].is_unreachable = True
+
+    def without_route(self) -> Iterator[Alive]:
+        """The members whose record has arrived, and to which there is no route."""
+        members = list(self._members.values())
+        return (member.alive for member in members if member.record and self._route_of(member.alive.node_id) is None)
+
+    def member(self, kind: MemberEventKind, alive: Alive, reason: str, *, has_ended: bool = False) -> None:
+        """Handle an event of the membership protocol."""
+        member = self._members.get(alive.node_id)
+        if kind in ENDS:
+            self._members.pop(alive.node_id, None)
+        elif kind is not MemberEventKind.SUSPECTED and (kind is not MemberEventKind.RECOVERED or member is None):
+            self._note(member, kind, alive, reason)
+            return
+        if member is not None and member.announced is not None:
+            self._give(kind, member.announced, reason, has_ended=has_ended)
+
+    def record(self, alive: Alive, data: bytes) -> None:
+        """Handle the record for this statement. Raises ``ProtocolViolation`` if it belongs to another one."""
+        member = self._members.get(alive.node_id)
+        if member is None:
+            return
+        record = known_record(data)
+        stated = (alive.node_id, alive.incarnation, alive.certificate)
+        if (record.node_id, record.incarnation, record.certificate) != stated:
+            raise ProtocolViolation("forged_record", f"it is of {record.node_id}, or of another start of it")
+        member.alive, member.record = alive, record
+        self.settle(alive.node_id)
+
+    def settle(self, node_id: str) -> None:
+        """Send the notice that is due for this member, if everything is known."""
+        member = self._members.get(node_id)
+        route = self._route_of(node_id)
+        if member is None or (route is None and not self._is_wide()):
+            return
+        if member.record is None and not _need_not_wait(member, route):
+            return
+        if member.pending is not None and member.record is not None:
+            kind, reason, member.pending, member.reason = member.pending, member.reason, None, ""
+            member.announced = member.record
+            self._give(kind, member.announced, reason)
+        elif member.announced is not None and route != member.route:
+            where = (
+                "at no address"
+                if route is None
+                else f"through {route.way.relay}"
+                if route.way.relay
+                else f"at {route.host}"
+            )
+            self._give(MemberEventKind.CHANGED, member.announced, f"reached {where} now")
+
+    def _note(self, member: _KnownMember | None, kind: MemberEventKind, alive: Alive, reason: str) -> None:
+        if member is None:
+            member = self._members[alive.node_id] = _KnownMember(alive)
+        if member.alive.incarnation != alive.incarnation or member.alive.record_hash != alive.record_hash:
+            member.record = None
+        member.alive = alive
+        if member.announced is None and kind is not MemberEventKind.RECOVERED:
+            kind = MemberEventKind.JOINED  # the first notice about a member, whatever has happened since
+        if member.pending is None or kind is MemberEventKind.RESTARTED:
+            member.pending, member.reason = kind, reason
+
+    def _give(self, kind: MemberEventKind, record: NodeRecord, reason: str, *, has_ended: bool = False) -> None:
+        node_id = record.node_id
+        route = self._route_of(node_id)
+        host = route.host if route is not None else ""
+        if node_id in self._members and kind is not MemberEventKind.SUSPECTED:  # no connection is made for this notice
+            self._members[node_id].route = route
+        self._notify(
+            PeerNotice(
+                event=MemberEvent(kind, record, reason, has_ended),
+                host=host,
+                curve_public=route.curve_public if route is not None else b"",
+                fingerprint=self._fingerprint_of(node_id),
+                is_wide=self._is_wide(),
+                members=self._size(),
+                shift=route.port - record.control_port if route is not None else 0,
+                way=route.way if route is not None else DIRECT,
+            )
+        )
+
+
+def _need_not_wait(member: _KnownMember, route: ControlAddress | None) -> bool:
+    """Whether to report a route with the earlier record: the new one may have to come by that route, which is slow.
+
+    That is for new relays, and for new connections after a change of this node's network. A start keeps its ports.
+    """
+    is_same_start = member.announced is not None and member.announced.incarnation == member.alive.incarnation
+    return is_same_start and route is not None and route.way != DIRECT

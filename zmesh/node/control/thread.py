@@ -1,0 +1,737 @@
+"""The control plane: a thread with its own sockets, so that busy handlers do not make a node look dead.
+
+The rest of the process uses ``ControlPlane``, whose methods are safe in any thread. ``ControlLoop`` runs on the control
+thread: it polls the sockets, and drives the members, the introductions and the admission of connections.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from types import FrameType
+from typing import ClassVar, Final, Unpack
+
+import zmq
+
+from zmesh.base.config import Timings, membership_settings, slowness_of
+from zmesh.base.incidents import Incident, IncidentKind, IncidentLog
+from zmesh.base.model import now_ms
+from zmesh.base.process.memory import RETURN_S, return_freed_memory
+from zmesh.base.process.timers import PULSE_S, earliest, pulse_s
+from zmesh.base.records import NodeRecord, RecordChanges, Via, addresses_of, contact_of
+from zmesh.base.statistics import ControlStatistics
+from zmesh.errors import check
+from zmesh.messaging.mailboxes import mailbox
+from zmesh.node.control.admission import AdmittedNode, AllowList, ListenerMonitor, ZapHandler
+from zmesh.node.control.connections import ControlLinks, Reactor
+from zmesh.node.control.dial_back import PeerReach
+from zmesh.node.control.dial_probes import DirectChecks
+from zmesh.node.control.handshake import FindAuthority, Introductions, IntroductionServer
+from zmesh.node.control.membership import Members
+from zmesh.node.control.nat_traversal import OwnReach
+from zmesh.registry.control_events import ControlNotice, RelaysNotice
+from zmesh.registry.discovery.addresses import is_loopback
+from zmesh.registry.protocol.codec import remembered_alive, remembered_record
+from zmesh.registry.protocol.handshake import DialBack
+from zmesh.security import Identity, Verifier
+from zmesh.security.crypto.certificates import check_signature
+from zmesh.security.rulings_file import Rulings
+from zmesh.transport.interfaces import ControlAddress, Loads, SharedPlaneState
+from zmesh.transport.relay.server import RelayLimits
+from zmesh.transport.relay.thread import OwnPorts, RelayThread, relayed_address
+from zmesh.transport.zeromq import BoundSockets, bound_host
+
+logger = logging.getLogger("zmesh.control")
+
+JOIN_TIMEOUT_S: Final = 10.0
+
+
+class ControlPlane:
+    """Create it before any CURVE socket is bound, because its ZAP handler admits the connections."""
+
+    def __init__(
+        self,
+        *,
+        context: zmq.Context[zmq.Socket[bytes]],
+        identity: Identity,
+        verifier: Verifier,
+        timings: Timings,
+        authority: FindAuthority,
+        notify: Callable[[ControlNotice], None],
+        seed: int,
+        plane_state: SharedPlaneState | None = None,
+        rulings: Rulings | None = None,
+        trusted: Callable[[], bool] = lambda: True,
+    ) -> None:
+        """``notify`` gets every notice, on the control thread.
+
+        ``authority`` returns this machine's share in the mesh authority, if it has one. ``plane_state`` records the
+        nodes from which the data plane receives anything. ``rulings`` are those that ``verifier`` consults. ``trusted``
+        says whether they are up to date: if this machine was offline, it asks other nodes before it admits any.
+        """
+        self._context = context
+        self._identity = identity
+        self._verifier = verifier
+        self._authority = authority
+        self._timings = timings
+        self._notify = notify
+        self._seed = seed
+        self._plane_state = plane_state or SharedPlaneState()
+        self._rulings = rulings or Rulings(identity.mesh_id, identity.authority_public)
+        self._is_informed = trusted
+        self._incidents = IncidentLog(notify)
+        self.allowed = AllowList()
+        self.zap = ZapHandler(
+            context, self.allowed, self._incidents, now_ms, time.monotonic, slowness_of(timings), timings.least_wait_s
+        )
+        keys = (identity.curve_public, identity.curve_secret)
+        self.relays = RelayThread(identity.node_id, keys, IncidentLog(notify), timings.dead_after_s, RelayLimits())
+        self.loop: ControlLoop | None = None
+        self._thread: threading.Thread | None = None
+
+    def start(self, bound: BoundSockets, record: NodeRecord) -> None:
+        """Start the control thread. It takes over ``bound.introduction``, ``bound.control`` and the monitors."""
+        check(self._thread is None, "the control plane was started twice")
+        self.loop = ControlLoop(
+            context=self._context,
+            identity=self._identity,
+            verifier=self._verifier,
+            authority=self._authority,
+            timings=self._timings,
+            bound=bound,
+            record=record,
+            zap=self.zap,
+            allowed=self.allowed,
+            incidents=self._incidents,
+            notify=self._notify,
+            random=random.Random(self._seed),
+            plane_state=self._plane_state,
+            rulings=self._rulings,
+            is_informed=self._is_informed(),
+            relays=self.relays,
+        )
+        # Starting a thread is a full memory fence, which ZeroMQ requires when a socket moves to another thread.
+        thread = threading.Thread(target=self.loop.run, name="zmesh-control", daemon=True)
+        try:
+            self.loop.watch_sockets()  # here, so that a failure fails the start
+            thread.start()
+        except BaseException:
+            self.loop.close()
+            raise
+        self._thread = thread
+
+    def stop(self, *, goodbye: bool) -> None:
+        """End the thread and close its sockets. With ``goodbye``, tell the other nodes first. Blocks for a moment."""
+        if self._thread is None:
+            self.zap.socket.close(0)
+            return
+        self.call(lambda loop: loop.stop(goodbye))
+        self._thread.join(JOIN_TIMEOUT_S)
+        check(not self._thread.is_alive(), "the control thread did not end")
+
+    def update_record(self, **changes: Unpack[RecordChanges]) -> None:
+        """Change this node's record, and announce it to the mesh.
+
+        Every agent must have passed ``zmesh.registry.protocol.codec.check_agent``, or peers refuse the whole record.
+        """
+        self.call(lambda loop: loop.update_record(changes))
+
+    def dial(self, addresses: Sequence[tuple[str, int]], persistent: bool) -> None:
+        """Connect to the nodes at these addresses. With ``persistent``, retry until one answers."""
+        self.call(lambda loop: loop.dial(addresses, persistent))
+
+    def forget(self, addresses: Sequence[tuple[str, int]]) -> None:
+        """Stop connecting to these addresses."""
+        self.call(lambda loop: loop.forget(addresses))
+
+    def refresh_rulings(self) -> None:
+        """Announce rulings that another part of this process has stored, without waiting for the next review."""
+        self.call(lambda loop: loop.members.refresh_rulings())
+
+    def rulings_digest(self, node_id: str) -> int:
+        """See ``zmesh.node.environment.Control``."""
+        if self.loop is None:
+            return 0
+        members = self.loop.members
+        return members.applied_digest if node_id == self._identity.node_id else members.machine.rulings_of(node_id)
+
+    def find(self, node_id: str) -> None:
+        """Find a route to a member. A notice reports the address at which it answered."""
+        self.call(lambda loop: loop.members.find(node_id))
+
+    def disconnected(self, node_id: str) -> None:
+        """Check whether a node is alive after a data connection to it broke."""
+        self.call(lambda loop: loop.members.disconnected(node_id))
+
+    async def ask_to_dial(self, node_id: str) -> str | None:
+        """See ``zmesh.node.environment.Control``."""
+        answer: Future[DialBack | None] = Future()
+        answer.set_running_or_notify_cancel()  # so that it takes a late result
+        self.call(lambda loop: loop.own_reach.ask_to_dial(node_id, answer.set_result))
+        told = await asyncio.wrap_future(answer)
+        return None if told is None else told.trouble
+
+    async def stand_ins(self, record: NodeRecord) -> Sequence[str]:
+        """See ``zmesh.node.environment.Control``."""
+        opened: Future[list[str]] = Future()
+        opened.set_running_or_notify_cancel()
+
+        def open_them(_loop: ControlLoop) -> None:
+            addresses = []
+            for host, port in (relayed_address(contact_of(record), via) for via in record.via):
+                with suppress(OSError):  # there are no more files
+                    if (proxy := self.relays.way_to(host).proxy) is not None:
+                        addresses.append(proxy.endpoint_for(host, port))
+            opened.set_result(addresses)
+
+        self.call(open_them)
+        return await asyncio.wrap_future(opened)
+
+    def report_loads(self, loads: Loads) -> None:
+        """Include the loads of this node's agents in its heartbeats, for the 8 busiest at most."""
+        self._plane_state.own_loads = loads
+
+    def loads_of(self, node_id: str) -> Loads:
+        """The loads of a node's agents, from its last heartbeat to this one."""
+        return self._plane_state.loads.get(node_id, ())
+
+    def member_addresses(self) -> set[tuple[str, int]]:
+        """The addresses of the other members' introduction ports."""
+        members = self.loop.members.machine.view.members if self.loop is not None else {}  # a view is immutable
+        own = self._identity.node_id
+        contacts = [alive.contact for node_id, alive in members.items() if node_id != own]
+        return {address for contact in contacts for address in addresses_of(contact)}
+
+    def last_heard_ms(self, node_id: str) -> int | None:
+        """The time of a node's last sign of life (see ``NodeInfo``), in ms since the epoch."""
+        return self.loop.members.last_heard_ms(node_id) if self.loop is not None else None
+
+    def awaited(self) -> set[str]:
+        """See ``zmesh.node.environment.Control``."""
+        loop = self.loop
+        if loop is None:
+            return set()
+        awaited = loop.members.awaited() | loop.introductions.answering() | loop.own_reach.awaited()
+        return awaited.difference(self._incidents.sources(IncidentKind.NOT_DIALLED))
+
+    def problems(self) -> list[Incident]:
+        """The lasting faults that the control thread has found."""
+        return self._incidents.problems()
+
+    def statistics(self) -> ControlStatistics:
+        """The counters."""
+        loop = self.loop
+        return ControlStatistics(
+            frames_sent=loop.links.sent if loop is not None else 0,
+            frames_received=loop.members.received if loop is not None else 0,
+            frames_unsent=loop.links.unsent if loop is not None else 0,
+            keys_accepted=self.zap.accepted,
+            keys_refused=self.zap.refused,
+            dials_opened=loop.introductions.opened if loop is not None else 0,
+            introductions=loop.introductions.completed if loop is not None else 0,
+            enrolments=loop.server.enrolments if loop is not None else 0,
+            incidents=dict(Counter(self._incidents.counts()) + Counter(self.relays.incidents.counts())),
+            members=len(loop.members.view) if loop is not None else 0,
+            view_digest=loop.members.view.digest if loop is not None else 0,
+        )
+
+    def call(self, action: Callable[[ControlLoop], None]) -> None:
+        loop = self.loop
+        if loop is not None:
+            loop.call(lambda: action(loop))
+
+
+STOOD_STILL_S: Final = 3.0  # after so much silence, other nodes have begun to suspect this one
+
+LEAST_USE: Final = 0.05  # the smallest share of a processor that a computing thread gets, even on a busy machine
+MEASURE_S: Final = STOOD_STILL_S * LEAST_USE  # between two readings of the processor time, which ask each thread
+
+
+class StandstillWatch:
+    """Detects that the control thread could not run, which looks like death to other nodes, and reports why.
+
+    The thread needs Python's interpreter lock. A long computation in a C function may hold it, and stops all threads.
+    """
+
+    def __init__(self, incidents: IncidentLog, node_id: str, loop_thread: int) -> None:
+        """``loop_thread`` is the id of the thread that runs the handlers."""
+        self._incidents = incidents
+        self._node_id = node_id
+        self._loop_thread = loop_thread
+        self._began = self._measured_at = self._used_s = 0.0
+
+    def begin(self) -> None:
+        """Mark the start of one turn of the thread."""
+        self._began = time.monotonic()
+        if self._began - self._measured_at > MEASURE_S:
+            self._measured_at, self._used_s = self._began, _time_of_others()
+
+    def end(self, waited_s: float) -> None:
+        """Mark the end of the turn. It should have taken ``waited_s`` seconds, and little more."""
+        late_s = time.monotonic() - self._began - waited_s
+        if late_s < STOOD_STILL_S:
+            return
+        others = "other nodes may have considered this one dead"
+        if _time_of_others() - self._used_s < late_s * LEAST_USE:
+            reason = f"this process was stopped, or had no processor time, for {late_s:.0f} s: {others}"
+            self._incidents.report(IncidentKind.STOOD_STILL, source=self._node_id, reason=reason)
+            return
+        line = _present_line(self._loop_thread)
+        reason = (
+            f"Python's interpreter stood still for {late_s:.0f} s, and {others}: a function in C has kept the "
+            f"interpreter's lock{line and f', called at {line}'}. Run such work in a process pool "
+            "(concurrent.futures.ProcessPoolExecutor); a thread does not help"
+        )
+        self._incidents.report(IncidentKind.STOOD_STILL, source=line or self._node_id, reason=reason)
+
+
+BLOCKED_PULSES: Final = 3  # without a turn of the event loop, after which it is reported
+FREE_S: Final = 30  # without such a block, after which the problem is over: nobody can ask a node while it is blocked
+STANDARD_LIBRARY: Final = str(Path(threading.__file__).parent)
+
+
+class HandlerWatch:
+    """Detects a handler or other code that blocks the event loop and so the whole node, and reports its line."""
+
+    def __init__(
+        self,
+        incidents: IncidentLog,
+        plane_state: SharedPlaneState,
+        loop_thread: int,
+        least_wait_s: float,
+        pulse_s: float = PULSE_S,
+    ) -> None:
+        """``least_wait_s`` is that of ``Timings``: on a machine that stalls, only a handler is sure to be at fault."""
+        self._least_wait_s, self._pulse_s = least_wait_s, pulse_s
+        self._loop = asyncio._get_running_loop()  # None where the control plane runs alone
+        self._incidents = incidents
+        self._plane_state = plane_state
+        self._loop_thread = loop_thread
+        self._turns = self._still_pulses = 0
+        self._line = ""  # of the present block, once it is reported
+        self._free_s: dict[str, float] = {}  # by line: the time since it blocked
+
+    def review(self) -> None:
+        """Compare the loop's turns with those at the last call. Call this at each pulse."""
+        turns = self._plane_state.loop_turns
+        self._still_pulses = self._still_pulses + 1 if turns == self._turns else 0
+        self._turns = turns
+        if self._still_pulses < BLOCKED_PULSES:
+            self._line = ""
+        elif not self._line:
+            self._report()
+        self._free_s = {
+            line: 0 if line == self._line else free_s + self._pulse_s for line, free_s in self._free_s.items()
+        }
+        for line in [line for line, free_s in self._free_s.items() if free_s >= FREE_S]:
+            del self._free_s[line]
+            self._incidents.end(IncidentKind.BLOCKED, source=line)
+
+    def _report(self) -> None:
+        what, line = "handler", _handler_line(self._loop_thread)
+        if not line and self._loop is not None and self._still_pulses * self._pulse_s >= self._least_wait_s:
+            task = asyncio.current_task(self._loop)
+            what = "line" if task is None else f"line of the task {task.get_name()!r}"
+            line = _calling_line(self._loop_thread)
+        if line:
+            reason = (
+                f"this {what} has blocked its node's event loop for seconds, and other messages wait: "
+                "put slow calls into 'await asyncio.to_thread(...)'"
+            )
+            self._line, self._free_s[line] = line, 0
+            self._incidents.begin(IncidentKind.BLOCKED, source=line, reason=reason)
+
+
+def _calling_line(thread: int) -> str:
+    """The innermost line on that thread that is not of Python's own library."""
+    frame = sys._current_frames().get(thread)
+    while frame is not None:
+        name = frame.f_code.co_filename
+        if not name.startswith((STANDARD_LIBRARY, "<frozen")) or "-packages" in name:
+            return _shown(frame)
+        frame = frame.f_back
+    return ""
+
+
+def _handler_line(thread: int) -> str:
+    """The line at which a handler is running on that thread, or "" if none is."""
+    frame, inner = sys._current_frames().get(thread), None
+    while frame is not None and frame.f_code.co_filename != mailbox.__file__:
+        frame, inner = frame.f_back, frame
+    return _shown(inner) if frame is not None and inner is not None else ""
+
+
+def _time_of_others() -> float:
+    """The processor time used by the other threads of this process, in seconds."""
+    return time.process_time() - time.thread_time()
+
+
+def _present_line(thread: int) -> str:
+    """The line that the thread is executing, or "" if it waits in its event loop."""
+    frame = sys._current_frames().get(thread)
+    if frame is None or "/asyncio/" in frame.f_code.co_filename or frame.f_code.co_filename.endswith("selectors.py"):
+        return ""
+    return _shown(frame)
+
+
+def _shown(frame: FrameType) -> str:
+    return f"{frame.f_code.co_filename}:{frame.f_lineno} ({frame.f_code.co_name})"
+
+
+GOODBYE_S: Final = 0.5  # how long goodbyes wait for connections that are not established yet
+AFTER_ERROR_S: Final = 0.02  # what has failed may be due again at once, and must not keep a processor busy
+REVIEW_INTERVAL_S: Final = 1.0  # for unknown clients, and for connections that are not established
+EARLY_SHARE: Final = 0.11  # of a pulse: so much earlier or later it is done with a heartbeat, which saves a wake-up
+
+
+class ControlLoop:
+    """Owns the control thread's sockets. Only ``call`` and the counters may be used from other threads."""
+
+    _process_tidy_at: ClassVar[float] = 0.0  # the nodes of a process share the caches and the heap
+
+    def __init__(
+        self,
+        *,
+        context: zmq.Context[zmq.Socket[bytes]],
+        identity: Identity,
+        verifier: Verifier,
+        authority: FindAuthority,
+        timings: Timings,
+        bound: BoundSockets,
+        record: NodeRecord,
+        zap: ZapHandler,
+        allowed: AllowList,
+        incidents: IncidentLog,
+        notify: Callable[[ControlNotice], None],
+        random: random.Random,
+        plane_state: SharedPlaneState,
+        rulings: Rulings,
+        is_informed: bool,
+        relays: RelayThread,
+    ) -> None:
+        self._bound, self._notify = bound, notify
+        self.zap = zap
+        self._incidents = incidents
+        self._reactor = Reactor()
+        self.links = ControlLinks(
+            context,
+            identity,
+            self._reactor,
+            time.monotonic,
+            lambda node_id: self.members.disconnected(node_id),
+            incidents,
+        )
+        self.members = Members(
+            record=record,
+            timings=timings,
+            random=random,
+            router=bound.control,
+            links=self.links,
+            identity=identity,
+            verifier=verifier,
+            rulings=rulings,
+            allowed=allowed,
+            incidents=incidents,
+            reactor=self._reactor,
+            clock=time.monotonic,
+            plane_state=plane_state,
+            notify=notify,
+            introduce=lambda contact: self.introductions.introduce(contact),
+            lost=lambda node_id: self.introductions.lost(node_id),
+            at_the_door=lambda: self.listeners[0].connections,
+            record_came=lambda record: self.own_reach.record_came(record),
+            why_not_dialled=lambda contact: self.peer_reach.why_not_dialled(contact),
+        )
+        self.introductions = Introductions(
+            context=context,
+            identity=identity,
+            verifier=verifier,
+            timings=timings,
+            random=random,
+            reactor=self._reactor,
+            members=self.members,
+            allowed=allowed,
+            incidents=incidents,
+            clock=time.monotonic,
+            relays=relays,
+            welcomed=lambda welcome: self.own_reach.welcomed(welcome),
+            look=lambda contact: self.peer_reach.look(contact),
+            is_informed=is_informed,
+        )
+        self._add_reach(context, identity, timings, relays, random)
+        self.server = IntroductionServer(
+            bound.introduction,
+            identity,
+            verifier,
+            authority,
+            incidents,
+            now_ms,
+            self.introductions.accept,
+            rulings,
+            lambda: self.members.view.members,
+            self.peer_reach.answer,
+        )
+        # Of the four ports, only connections to the control port show whether a node is alive.
+        closed = (_ignore, self.members.connection_closed, _ignore, _ignore)
+        self.listeners: list[ListenerMonitor] = [
+            ListenerMonitor(monitor, bound.base_port + number, incidents, zap.has_admitted, closed[number])
+            for number, monitor in enumerate(bound.monitors)
+        ]
+        allowed.when_expelled(self._cut)
+        self._standstill = StandstillWatch(incidents, identity.node_id, threading.get_ident())
+        self._pulse_s = pulse_s(timings.heartbeat_interval_s)
+        self._handler_watch = HandlerWatch(
+            incidents, plane_state, threading.get_ident(), timings.least_wait_s, self._pulse_s
+        )
+        self._review_at = self._pulse_at = 0.0
+        self._has_news = True  # since the last review: anything but heartbeats that change nothing
+        self._tidy_at = time.monotonic() + RETURN_S
+        self._ends_at = float("inf")
+        self._says_goodbye = False
+
+    def _add_reach(
+        self,
+        context: zmq.Context[zmq.Socket[bytes]],
+        identity: Identity,
+        timings: Timings,
+        relays: RelayThread,
+        random: random.Random,
+    ) -> None:
+        """Create the parts for nodes that cannot be dialled."""
+        settings, reactor, record = membership_settings(timings), self._reactor, self.members.record
+        self._relays = relays
+        self._checks = DirectChecks(
+            context, identity, reactor, self._incidents, time.monotonic, self.introductions.request, settings.slowness
+        )
+        self.own_reach = OwnReach(
+            context=context,
+            identity=identity,
+            reactor=reactor,
+            members=self.members,
+            links=self.links,
+            introductions=self.introductions,
+            thread=relays,
+            settings=settings,
+            incidents=self._incidents,
+            random=random,
+            clock=time.monotonic,
+            announce=self._announce_relays,
+        )
+        self.peer_reach = PeerReach(
+            members=self.members,
+            links=self.links,
+            introductions=self.introductions,
+            checks=self._checks,
+            thread=relays,
+            settings=settings,
+            incidents=self._incidents,
+            clock=time.monotonic,
+        )
+        tls_offset = record.tls_port and record.tls_port - record.introduction_port
+        relays.attach(
+            OwnPorts(bound_host(self._bound.control), self._bound.base_port, tls_offset),
+            self.members.allowed.name_of,
+            self._route_to,
+            lambda relay, state: self.call(partial(self.own_reach.line_changed, relay, state)),
+        )
+
+    def _announce_relays(self, via: tuple[Via, ...]) -> None:
+        self.update_record({"via": via})
+        self._notify(RelaysNotice(via))
+
+    def _route_to(self, node_id: str) -> ControlAddress | None:
+        """Safe in any thread. If there is no route, there may be one at the next call."""
+        route = self.links.route_of(node_id)
+        if route is None:
+            self.call(partial(self.members.find, node_id))
+        return route
+
+    def run(self) -> None:
+        """Run the control thread until ``stop``, or until ZeroMQ's context is terminated."""
+        try:
+            while not self._has_ended():
+                self._standstill.begin()
+                if not self._guarded(self._handle_timeouts):
+                    time.sleep(AFTER_ERROR_S)
+                try:
+                    self._standstill.end(self._wait())
+                except zmq.ContextTerminated:  # which waits until the sockets are closed
+                    return
+                except Exception as error:  # noqa: BLE001 - without this thread the node would be dead to all others
+                    self._report(error)
+                    time.sleep(AFTER_ERROR_S)
+                    for action in self._reactor.recover():
+                        self._guarded(action)
+        finally:
+            self.close()
+
+    def call(self, action: Callable[[], None]) -> None:
+        """Run ``action`` on the control thread. Safe from any thread."""
+        self._reactor.call(action)
+
+    def stop(self, goodbye: bool) -> None:
+        """Make ``run`` return. With ``goodbye``, tell the other nodes first."""
+        self._ends_at = time.monotonic()
+        if goodbye:
+            self._says_goodbye = True
+            self._ends_at += GOODBYE_S
+            self.links.drop_waiting()
+            self.members.leave()
+
+    def update_record(self, changes: RecordChanges) -> None:
+        before = self.members.record
+        self.members.update_record(before.changed(**changes))
+        if "incarnation" in changes:
+            self.introductions.ask_again()
+        hosts = self.members.record.hosts
+        is_online_again = all(map(is_loopback, before.hosts)) and not all(map(is_loopback, hosts))
+        has_moved = is_online_again or not set(before.hosts).issubset(hosts)
+        if has_moved or "incarnation" in changes:
+            self.own_reach.start_anew(has_moved=has_moved)
+
+    def dial(self, addresses: Sequence[tuple[str, int]], persistent: bool) -> None:
+        """Connect to the nodes at these addresses."""
+        for host, port in addresses:
+            self.introductions.dial(host, port, persistent=persistent)
+
+    def forget(self, addresses: Sequence[tuple[str, int]]) -> None:
+        """Stop connecting to these addresses."""
+        for host, port in addresses:
+            self.introductions.forget(host, port)
+
+    def _has_ended(self) -> bool:
+        return self._ends_at < float("inf") and (not self.links.has_waiting or self._ends_at <= time.monotonic())
+
+    def _cut(self, node: AdmittedNode, _reason: str) -> None:
+        self._relays.expel(node.node_id)
+        self.call(partial(self.own_reach.revoked, node.node_id))  # later, since it may change this node's record
+        addresses = self.zap.take_addresses_of(node.curve_public)
+        for listener in self.listeners[1:]:  # connections to the introduction port last only for one request
+            listener.cut(addresses)
+
+    def watch_sockets(self) -> None:
+        # Frames before monitors: frames that a node sent before it disconnected are read before the disconnection.
+        self._reactor.watch(self.zap.socket, self.zap.handle)
+        self._reactor.watch(self._bound.introduction, self.server.handle)
+        self._reactor.watch(self._bound.control, self.members.handle_frames)
+        for monitor, listener in zip(self._bound.monitors, self.listeners, strict=True):
+            self._reactor.watch(monitor.reader, listener.handle)
+
+    def _guarded(self, action: Callable[[], None]) -> bool:
+        """Run an action, and return whether it has succeeded: one failure must not end the node's heartbeats."""
+        try:
+            action()
+        except Exception as error:  # noqa: BLE001 - whatever it is, it is reported
+            self._report(error)
+            return False
+        return True
+
+    def _report(self, error: Exception) -> None:
+        what = f"{type(error).__name__}: {error}"
+        reason = f"a background task of the node failed, which is a bug in zmesh: {what}"
+        if self._incidents.report(IncidentKind.INTERNAL_ERROR, source=what, reason=reason):
+            logger.error("the node continues after an error in zmesh: please report it", exc_info=error)
+
+    def _wait(self) -> float:
+        """Handle input until something may be due. Returns the time for which it has meant to wait.
+
+        Heartbeats that change nothing are the only input at rest, so they get the shortest way.
+        """
+        members, began = self.members, time.monotonic()
+        heartbeats = [members.handle_frames]
+        due = earliest(
+            members.own_deadline(),
+            self.introductions.next_deadline(),
+            self.server.next_deadline(),
+            self._checks.next_deadline(),
+            self.own_reach.next_deadline(),
+            self._review_at if self._has_news or members.has_news else None,
+            self._pulse_at + self._pulse_s * EARLY_SHARE,
+            self._ends_at,
+        )
+        while True:
+            beat_at = members.machine.next_deadline()
+            until = due if beat_at is None or due < beat_at else beat_at
+            actions = self._reactor.wait(max(0.0, until - time.monotonic()))
+            if actions and actions != heartbeats:
+                self._has_news = True
+            for action in actions:
+                self._guarded(action)
+            if actions != heartbeats or members.has_news or time.monotonic() >= until:
+                return max(0.0, until - began)
+
+    def _handle_timeouts(self) -> None:
+        now = time.monotonic()
+        due = self.members.next_deadline()
+        is_awake = due is None or due <= now
+        if is_awake:
+            self.members.handle_timeout()
+        due = self.introductions.next_deadline()
+        if due is not None and due <= now:
+            self._has_news = True
+            self.introductions.handle_timeout()
+        due = self.server.next_deadline()
+        if due is not None and due <= now:
+            self.server.handle_timeout()
+        self._checks.handle_timeout()
+        self.own_reach.handle_timeout()
+        is_pulse = now >= self._pulse_at + self._pulse_s * (-EARLY_SHARE if is_awake else EARLY_SHARE)
+        if is_pulse:
+            self._pulse_at = now + self._pulse_s
+        if now >= self._review_at if self._has_news or self.members.has_news else is_pulse:
+            self._review(now)
+        if is_pulse:
+            self._handler_watch.review()
+            if self._tidy_at <= now:
+                self._tidy()
+
+    def _review(self, now: float) -> None:
+        """Runs once a second while something happens or is open, and else at each pulse."""
+        self._review_at, is_hidden = now + REVIEW_INTERVAL_S, False
+        if self.members.next_deadline() is not None:
+            self.members.review(now)
+            self.peer_reach.review(now)
+            is_hidden = self.own_reach.review(now)
+        self.zap.review()
+        are_all_up = self.links.review()
+        for listener in self.listeners:
+            listener.review()
+        self._incidents.review()
+        is_unfinished = any(each.unfinished for each in self.listeners)
+        self._has_news = self.zap.is_waiting or not are_all_up or is_unfinished or is_hidden
+
+    def _tidy(self) -> None:
+        """Statements come from several nodes within seconds. The caches would keep those of all changes ever since."""
+        if (now := time.monotonic()) >= ControlLoop._process_tidy_at:
+            ControlLoop._process_tidy_at = now + RETURN_S  # at once, as the next lines let other threads run
+            remembered_alive.cache_clear()
+            remembered_record.cache_clear()
+            check_signature.cache_clear()
+            ControlLoop._process_tidy_at = now + return_freed_memory()
+        self._tidy_at = ControlLoop._process_tidy_at
+
+    def close(self) -> None:
+        self.links.close_all(flush=self._says_goodbye)
+        self.introductions.close()
+        self.own_reach.close()
+        self._checks.close()
+        self.members.close()
+        for monitor in self._bound.monitors:
+            monitor.close()
+        for bound in (self._bound.introduction, self._bound.control, self.zap.socket):
+            bound.close(linger=0)
+        self._reactor.close()
+
+
+def _ignore(_descriptor: int) -> None:
+    return None

@@ -1,0 +1,284 @@
+"""The interfaces between a node and its surroundings: credentials, control plane, the data plane's carrier, discovery.
+
+``AgentNetwork`` uses the ``Planes`` that it is given, by default the ZeroMQ ones (``zmesh/node/real_environment.py``);
+the simulator has its own. ``Node`` and everything above it access sockets, threads, files and clocks only through these
+interfaces.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple, Protocol, Unpack
+
+from zmesh.base.config import NetworkConfig
+from zmesh.base.incidents import Incident, IncidentLog
+from zmesh.base.process.timers import Alarms
+from zmesh.base.records import AuthorityPart, NodeRecord, RecordChanges
+from zmesh.base.statistics import ControlStatistics
+from zmesh.messaging.durable.tables import MessageStorage
+from zmesh.registry.control_events import ControlNotice
+from zmesh.registry.discovery.addresses import Announcement
+from zmesh.security import Authority, Identity, RunningNode
+from zmesh.security.auditing.log import AuditFiles
+from zmesh.security.ca.administration import Administration
+from zmesh.security.ca.inventory import Inventory
+from zmesh.security.policy.signed import PolicyOrder
+from zmesh.security.rulings_file import Rulings
+from zmesh.state.storage import StateStorage, VoterMemory
+from zmesh.transport.interfaces import Carrier, Loads, Seal
+
+
+class AuthorityHolder(NamedTuple):
+    """A node that can issue certificates to others."""
+
+    address: str  # "tcp://HOST:PORT"
+    is_founding: bool  # it has the founding key, not only a share in the authority
+    stand_ins: Callable[[], Awaitable[Sequence[str]]] | None = None  # of ``Control``, if there is no direct way
+
+
+class NodeCredentials(Protocol):
+    """The keys of a node, and the files that belong to its name. The name is locked until ``release``."""
+
+    @property
+    def identity(self) -> Identity:
+        """The node's name, keys and certificate. It changes when the certificate is renewed."""
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """Addresses of other nodes from the join string."""
+
+    @property
+    def directory(self) -> Path | None:
+        """The directory of the node's files; None if it has none on a real disk."""
+
+    @property
+    def journal(self) -> MessageStorage | None:
+        """The storage of durable messages; None if there is none."""
+
+    @property
+    def state(self) -> StateStorage | None:
+        """The storage of the shared state; None if it is not stored."""
+
+    @property
+    def audit(self) -> AuditFiles | None:
+        """This machine's audit log; None if there is none."""
+
+    @property
+    def voters(self) -> VoterMemory:
+        """The voters of the strong store, as a node of this machine has last known them."""
+
+    def strong_founder(self) -> tuple[bytes, str]:
+        """The id of the strong store's group, and the name of its founding node, on the machine that founded the mesh.
+
+        Raises ``KeystoreError``. Blocks.
+        """
+
+    def idle_journals(self) -> Mapping[str, Path]:
+        """The files with durable messages of this machine's nodes that are not running, by node name. Blocks."""
+
+    @property
+    def incarnation(self) -> int:
+        """The time of this start, in ms since the epoch.
+
+        It is greater than those of all earlier starts of this node.
+        """
+
+    def renumber(self, above: int) -> int:
+        """Take an ``incarnation`` above both the present one and ``above``, and return it. Raises ``KeystoreError``."""
+
+    def has_authority(self) -> bool:
+        """Whether this machine has the founding key."""
+
+    def authority(self) -> Authority:
+        """The mesh's authority, which invites others. Raises ``KeystoreError`` if this machine has no share in it."""
+
+    def open_rulings(self) -> Rulings:
+        """The removals from the mesh that this machine knows. Raises ``KeystoreError``. Blocks."""
+
+    def administration(self) -> Administration:
+        """The part of the authority that decides who is a member. Raises ``KeystoreError`` as ``authority`` does.
+
+        Blocks.
+        """
+
+    def inventory(self) -> Inventory | None:
+        """What this machine knows of all machines; None if it stores nothing. Raises ``KeystoreError``. Blocks."""
+
+    def is_alone(self) -> bool:
+        """Whether the mesh was founded on this machine, and no other machine has joined it. Blocks."""
+
+    def neighbours(self) -> Sequence[RunningNode]:
+        """The nodes that are running on this machine, including this one; at times also one that has crashed."""
+
+    def remembered(self) -> tuple[str, ...]:
+        """The addresses of members from the last run, as "tcp://HOST:PORT". Raises ``KeystoreError``."""
+
+    async def remember(self, addresses: Sequence[str]) -> None:
+        """Store addresses of members for the next start. Raises ``KeystoreError``."""
+
+    def announce(self, addresses: Sequence[str], relays: Sequence[str] = (), no_way: str = "") -> None:
+        """Announce this node's addresses to the other nodes of this machine."""
+
+    def authority_part(self) -> AuthorityPart:
+        """This machine's share in the authority. Blocks."""
+
+    async def keep_renewed(
+        self,
+        *,
+        client: bool,
+        renewed: Callable[[], None],
+        incidents: IncidentLog,
+        holders: Callable[[], Sequence[AuthorityHolder]],
+        alarms: Alarms,
+    ) -> None:
+        """Renew the certificate whenever it is due, until cancelled. ``holders`` returns the nodes that can renew it.
+
+        ``renewed`` is called after a change of ``identity`` or ``authority_part``.
+        """
+
+    async def is_disk_full(self) -> bool:
+        """Whether the disk of the node's files has no room for new data."""
+
+    def release(self) -> None:
+        """Release the node's name. A second call does nothing."""
+
+
+class Control(Protocol):
+    """The control plane, as ``Node`` uses it. Every method is safe on the event loop's thread."""
+
+    def update_record(self, **changes: Unpack[RecordChanges]) -> None:
+        """Change this node's record, and announce it to the mesh."""
+
+    def dial(self, addresses: Sequence[tuple[str, int]], persistent: bool) -> None:
+        """Connect to the nodes at these addresses. With ``persistent``, retry until one answers."""
+
+    def find(self, node_id: str) -> None:
+        """Find a route to a member that a message is waiting for. A notice reports the address at which it answered."""
+
+    def refresh_rulings(self) -> None:
+        """Announce rulings of the authority that were stored on this machine."""
+
+    def rulings_digest(self, node_id: str) -> int:
+        """The digest of the rulings that are in force on this node, or in a neighbour's last heartbeat; else 0."""
+
+    def disconnected(self, node_id: str) -> None:
+        """Check whether a node is alive after a data connection to it broke."""
+
+    async def ask_to_dial(self, node_id: str) -> str | None:
+        """Ask a member to dial this node directly. Returns why it cannot; "" if it can, and None without an answer."""
+
+    async def stand_ins(self, record: NodeRecord) -> Sequence[str]:
+        """Addresses on this machine that lead through a member's relays to its first port, for half a minute."""
+
+    def report_loads(self, loads: Loads) -> None:
+        """Include the loads of this node's agents in its heartbeats, for the 8 busiest at most."""
+
+    def loads_of(self, node_id: str) -> Loads:
+        """The loads of a node's agents, from its last heartbeat; empty if it sends none to this node."""
+
+    def last_heard_ms(self, node_id: str) -> int | None:
+        """The time of a node's last sign of life, in ms since the epoch."""
+
+    def awaited(self) -> set[str]:
+        """The nodes that have answered, or are members, and that no notice has reported yet: names or addresses.
+
+        Nodes that turn out to be unreachable are not among them.
+        """
+
+    def statistics(self) -> ControlStatistics:
+        """The counters."""
+
+
+class Search(Protocol):
+    """Finds other nodes, and connects to them."""
+
+    async def start(self) -> None:
+        """Start. Faults of the machine or the network raise nothing here."""
+
+    async def stop(self) -> None:
+        """End."""
+
+    async def look(self) -> bool:
+        """Wait until a server has listed other nodes, or all have answered or failed.
+
+        Returns whether there are others.
+        """
+
+    async def update_pairing_port(self, port: int) -> None:
+        """Announce the port at which machines can ask to join the mesh; 0 for none."""
+
+    def states(self) -> dict[str, str]:
+        """The status of each way of discovery, as text for users."""
+
+
+class OpenPlanes(Protocol):
+    """The planes of one running node."""
+
+    @property
+    def carrier(self) -> Carrier:
+        """Carries the frames of the data plane."""
+
+    @property
+    def control(self) -> Control:
+        """The control plane."""
+
+    @property
+    def local_address(self) -> tuple[str, int]:
+        """Where programs of this machine reach the node. Its record may have another host, and a mapped port."""
+
+    def problems(self) -> list[Incident]:
+        """The lasting faults of the control plane and of the carrier."""
+
+    def incident_counts(self) -> Mapping[str, int]:
+        """How often each kind of incident has happened there."""
+
+    def policy(self) -> PolicyOrder | None:
+        """The policy that this machine had stored at the start. A ``PolicyNotice`` reports each later one."""
+
+    @property
+    def seal(self) -> Seal:
+        """Signs this node's broadcasts, and checks those of others."""
+
+    def make_record(self) -> NodeRecord:
+        """The first version of this node's record."""
+
+    def new_search(
+        self,
+        record: NodeRecord,
+        addresses: Sequence[str],
+        hosts_changed: Callable[[tuple[str, ...], tuple[tuple[str, int], ...]], None],
+        incidents: IncidentLog,
+        nearby: Callable[[Announcement], None],
+    ) -> Search:
+        """Search at these addresses, and in the configured ways. ``nearby`` is called for nodes of other meshes."""
+
+    def start_control(self, record: NodeRecord, alarms: Alarms) -> None:
+        """Start the control plane, which announces ``record``. By ``alarms`` it sees whether the loop is blocked."""
+
+    async def stop_control(self) -> None:
+        """Say goodbye to the mesh, and stop the control plane."""
+
+    async def close(self) -> None:
+        """Free the remaining resources, after everything else was closed."""
+
+    def abort(self) -> None:
+        """Free everything, whatever has been started or closed so far. It never waits for a socket that is open."""
+
+
+class Planes(Protocol):
+    """Creates the planes of a node."""
+
+    async def take_credentials(self, config: NetworkConfig) -> NodeCredentials:
+        """Become a member of the mesh as configured. If cancelled, this leaves nothing running.
+
+        Raises ``InvitationError``, ``KeystoreError``, ``ConfigurationError``.
+        """
+
+    def open(
+        self, config: NetworkConfig, credentials: NodeCredentials, notify: Callable[[ControlNotice], None]
+    ) -> OpenPlanes:
+        """Start listening. ``notify`` gets the control plane's notices, possibly on another thread.
+
+        Raises ``ConfigurationError``, ``AddressInUse``, and then leaves nothing open.
+        """

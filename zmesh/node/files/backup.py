@@ -1,0 +1,285 @@
+"""Backs up all that a machine stores for a mesh, while its nodes run (docs/design/11-state-files.md).
+
+The journals of all nodes are copied as they were at one moment, as if the power had failed then. Otherwise a message
+that moves from one node of the machine to another could be in neither copy. A running node copies its own journals, and
+holds its commits until all have finished. Other journals are copied from outside, and must not change meanwhile.
+"""
+
+from __future__ import annotations
+
+import errno
+import filecmp
+import io
+import os
+import shutil
+import sqlite3
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from msgspec import Struct
+
+from zmesh.base.model import now_ms
+from zmesh.base.process.portability import full_sync, read_from_disk
+from zmesh.base.sqlite.encryption import KEY, StorageKey, find_key, key_file
+from zmesh.base.sqlite.files import connect, is_of_contents, with_suffix_added
+from zmesh.base.version import __version__
+from zmesh.errors import JournalError, UsageError
+from zmesh.node.files.file_service import COPY_PREFIX, BeginCopy, FileClient, FinishCopies, NoFileService, ReleaseCopies
+from zmesh.security.auditing.log import DIRECTORY as AUDIT
+from zmesh.security.backup_file import MAX_DEPTH, BackupEntry, BackupHeader, BackupReader, BackupWriter
+from zmesh.security.crypto.keys import OTHERS, FileLock, sync_directory
+from zmesh.security.keystore import RESTORED_ON, Keystore, default_node_name
+
+# The names of all that is left out. Any other file is stored, so a new kind of file needs no change here.
+TRANSIENT: Final = (
+    *("lock", "*.lock", "running.json", "gateway.json"),  # they belong to a running process
+    *("reserve", "*-reserve"),  # empty space
+    *(".*", "*.new", "*.new-*"),  # files that are being written
+    *("*.sqlite-wal", "*.sqlite-shm", "*.sqlite-journal"),  # the copy of the journal has their contents
+    KEY,  # or the encryption would protect nothing
+)
+JOURNALS: Final = "nodes/*/*.sqlite"
+ATTEMPTS: Final = 3  # a node that starts or stops spoils one
+GREETING_S: Final = 3.0  # a node that is silent for so long hardly writes, and is copied from outside
+
+
+class MadeBackup(Struct, frozen=True):
+    nodes: list[str]
+    running: list[str]
+    files: int
+    size: int  # in bytes
+    key_file: str  # empty if nothing is encrypted
+    is_private: bool  # False on a file system without permissions
+
+
+class _Disturbed(Exception):
+    """Files have changed, so that the copies would not fit together. The text says which."""
+
+
+def back_up_machine(home: Path, mesh: str, target: Path, timeout_s: float) -> MadeBackup:
+    """Write a new file, and read it again. It is whole, or it is not there. Blocks.
+
+    Raises ``JournalError``, ``KeystoreError``, ``UsageError``.
+    """
+    keystore, directory = Keystore(home, mesh), home / mesh
+    keystore.mesh_id()  # raises if there is no mesh
+    key = find_key(directory / AUDIT)
+    _check_target(target, directory)
+    try:
+        with _alone(directory), tempfile.TemporaryDirectory(prefix=COPY_PREFIX, dir=target.parent) as name:
+            new = Path(name, "backup")
+            count = _write_patiently(keystore, directory, new, key, timeout_s)
+            _verify(new, target, key)
+            _publish(new, target)
+            status = target.stat()
+    except OSError as error:
+        is_full = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+        remedy = f"{target.parent} needs room for twice the data" if is_full else f"check {error.filename or target}"
+        raise JournalError(f"no backup was made ({error.strerror}): {remedy}") from error
+    running = [node.node_id for node in keystore.running()]
+    where = str(key_file(directory)) if key is not None else ""
+    return MadeBackup(keystore.names(), running, count, status.st_size, where, not status.st_mode & OTHERS)
+
+
+def _check_target(target: Path, directory: Path) -> None:
+    if os.path.lexists(target):
+        raise UsageError(f"there is something at {target} already: name a new file for the backup")
+    if not os.path.isdir(target.parent):
+        raise UsageError(f"there is no directory {target.parent}: make it, or name another file for the backup")
+    if target.resolve().is_relative_to(directory.resolve()):
+        raise UsageError(f"{target} would be lost together with {directory}: name a file outside of it")
+
+
+@contextmanager
+def _alone(directory: Path) -> Iterator[None]:
+    """Exclude other backups, whose copies would wait for ours, and remove what killed ones have left."""
+    lock = FileLock(directory / "backup.lock")
+    if not lock.try_acquire():
+        raise UsageError("another backup of this machine is being made: try again when it has ended")
+    try:
+        for left in directory.glob(f"nodes/*/{COPY_PREFIX}*"):
+            left.unlink(missing_ok=True)
+        yield
+    finally:
+        lock.release()
+
+
+def _stored_files(directory: Path) -> list[Path]:
+    """All files that belong in a backup. Links are followed, since a node's files may be on another disk."""
+    key = key_file(directory).resolve()
+
+    def below(folder: Path, depth: int) -> Iterator[Path]:
+        if depth > MAX_DEPTH:
+            raise JournalError(f"{folder} is nested too deeply for a backup: remove it, or the link that leads there")
+        for path in sorted(folder.iterdir()):
+            if path.is_dir():
+                yield from below(path, depth + 1)
+            elif path.is_file() and not any(fnmatchcase(path.name, each) for each in TRANSIENT):
+                yield path
+
+    return [path for path in below(directory, 1) if path.resolve() != key]
+
+
+def _write_patiently(keystore: Keystore, directory: Path, new: Path, key: StorageKey | None, timeout_s: float) -> int:
+    for _ in range(ATTEMPTS - 1):
+        with suppress(_Disturbed, NoFileService):
+            return _write(keystore, directory, new, key, timeout_s)
+    try:
+        return _write(keystore, directory, new, key, timeout_s)
+    except (_Disturbed, NoFileService) as error:
+        raise JournalError(f"no backup was made: {error}") from None
+
+
+def _write(keystore: Keystore, directory: Path, new: Path, key: StorageKey | None, timeout_s: float) -> int:
+    """Returns the number of files."""
+    restored_on = directory / "authority" / RESTORED_ON
+    header = BackupHeader(
+        mesh=directory.name,
+        mesh_id=keystore.mesh_id(),
+        machine=(restored_on.read_text() if restored_on.exists() else "") or default_node_name(),
+        made_ms=now_ms(),
+        software=f"zmesh-agents {__version__}",
+        key_id=key.key_id if key is not None else "",
+    )
+    with ExitStack() as stack:
+        file = stack.enter_context(open(new, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)))
+        writer, count = BackupWriter(file, header, key), 0
+        # The other files come first: what they say of a journal must not be ahead of it.
+        for path, source in _other_files(keystore, directory):
+            count += _add(writer, directory, path, source)
+        work = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=new.parent)))
+        for path, copy in _copy_journals(keystore, directory, work, stack, timeout_s).items():
+            _settle(copy, path)
+            with copy.open("rb") as source:
+                count += _add(writer, directory, path, source)
+            copy.unlink()
+        writer.end()
+        file.flush()
+        full_sync(file.fileno())
+    return count
+
+
+def _add(writer: BackupWriter, directory: Path, path: Path, source: BinaryIO) -> int:
+    size, changed_ms = source.seek(0, os.SEEK_END), now_ms()
+    source.seek(0)
+    with suppress(FileNotFoundError):
+        changed_ms = path.stat().st_mtime_ns // 1_000_000
+    writer.add(BackupEntry(path.relative_to(directory).as_posix(), size, changed_ms), source)
+    return 1
+
+
+def _other_files(keystore: Keystore, directory: Path) -> Iterator[tuple[Path, BinaryIO]]:
+    """Each is replaced as a whole, except for the audit log, which is read while nobody appends to it."""
+    audit, logged = keystore.audit(), {}
+    if audit.directory.is_dir():
+        with audit.locked():
+            logged = {path: path.read_bytes() for path in audit.segments()}
+    yield from ((path, io.BytesIO(data)) for path, data in logged.items())
+    for path in _stored_files(directory):
+        if not path.match(JOURNALS) and (path.parent, path.suffix) != (audit.directory, ".jsonl"):
+            with suppress(FileNotFoundError), path.open("rb") as source:
+                yield path, source
+
+
+def _copy_journals(
+    keystore: Keystore, directory: Path, work: Path, stack: ExitStack, timeout_s: float
+) -> dict[Path, Path]:
+    """The copy of each journal, all of one moment. They are deleted when the stack ends."""
+    clients, silent = _connect(keystore, directory, stack, timeout_s)
+    journals = sorted(directory.glob(JOURNALS))
+    copies: dict[Path, Path] = {}
+    unchanged: dict[Path, object] = {}
+    for number, path in enumerate(journals):
+        request, asked = BeginCopy(path.name, os.fsencode(work.absolute())), clients.get(path.parent)
+        if name := asked.ask(request, str, is_patient=True) if asked is not None else "":
+            copies[path] = work / name if (work / name).exists() else path.with_name(name)
+            continue
+        unchanged[path], copies[path] = _stamp(path), work / f"{number}.sqlite"
+        for source, copy in _with_logs(path, copies[path]):
+            with suppress(FileNotFoundError):
+                shutil.copyfile(source, copy)
+    for client in clients.values():
+        client.ask(FinishCopies(), None)
+    if not all([client.ask(ReleaseCopies(), bool) for client in clients.values()]):  # noqa: C419  # all must be asked
+        raise _Disturbed("a node was too slow to finish its copy together with the others: try again")
+    for path, stamp in unchanged.items():
+        if not _is_same(path, copies[path]) or _stamp(path) != stamp:
+            raise _Disturbed(silent.get(path.parent, f"{path} changes, because a node starts or stops: try again"))
+    if journals != sorted(directory.glob(JOURNALS)):
+        raise _Disturbed("nodes keep making new files: try again")
+    return copies
+
+
+def _connect(
+    keystore: Keystore, directory: Path, stack: ExitStack, timeout_s: float
+) -> tuple[dict[Path, FileClient], dict[Path, str]]:
+    """By the directories of the running nodes: the connections, and the error for each node that cannot be asked."""
+    clients: dict[Path, FileClient] = {}
+    silent: dict[Path, str] = {}
+    for node in keystore.running():
+        folder = directory / "nodes" / node.node_id.replace("/", "+")
+        try:
+            client = FileClient(folder, node.pid, timeout_s, greeting_s=GREETING_S)
+            clients[folder] = stack.enter_context(closing(client))
+        except NoFileService as error:
+            silent[folder] = f"the node {node.node_id!r} keeps writing, and cannot be asked: {error}. Stop it first"
+    return clients, silent
+
+
+def _with_logs(path: Path, copy: Path) -> list[tuple[Path, Path]]:
+    return [(with_suffix_added(path, suffix), with_suffix_added(copy, suffix)) for suffix in ("", "-wal")]
+
+
+def _stamp(path: Path) -> object:
+    found = []
+    for each, _ in _with_logs(path, path):
+        with suppress(FileNotFoundError):
+            status = each.stat()
+            found.append((status.st_ino, status.st_size, status.st_mtime_ns))
+    return found
+
+
+def _is_same(path: Path, copy: Path) -> bool:
+    """Times of files are too coarse to show each write."""
+    try:
+        return all(filecmp.cmp(*pair, shallow=False) for pair in _with_logs(path, copy) if pair[1].exists())
+    except FileNotFoundError:
+        return False
+
+
+def _settle(copy: Path, path: Path) -> None:
+    """Move the write-ahead log of a copy into it, and check all its pages."""
+    try:
+        with closing(connect(copy, like=path)) as connection:
+            connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # no shared memory, which network disks lack
+            (fault,) = connection.execute("PRAGMA quick_check(1)").fetchone()
+            connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+        trouble = "" if fault == b"ok" else fault.decode(errors="replace")
+    except (sqlite3.Error, UnicodeDecodeError) as error:
+        if not is_of_contents(error):
+            raise JournalError(f"no backup was made ({error}): check that there is room for {copy}") from error
+        trouble = str(error)
+    if trouble or not copy.stat().st_size:
+        raise JournalError(
+            f"no backup was made, because {path} is damaged ({trouble or 'it is empty'}): start or restart its node, "
+            "which sets the file aside, and try again"
+        )
+
+
+def _verify(new: Path, target: Path, key: StorageKey | None) -> None:
+    with new.open("rb") as file:
+        read_from_disk(file.fileno())
+        for _, pieces in BackupReader(file, target).files(key):
+            for _ in pieces:
+                pass
+
+
+def _publish(new: Path, target: Path) -> None:
+    if os.path.lexists(target):
+        raise UsageError(f"another program has made {target} meanwhile: name a new file for the backup")
+    new.rename(target)
+    sync_directory(target.parent)

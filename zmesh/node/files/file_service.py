@@ -1,0 +1,345 @@
+"""A running node's service for its files, which it has locked: it copies them, and acts on their dead letters.
+
+Every node with files has it, whichever program it is part of. It listens on a Unix socket without a file, so a killed
+node leaves nothing behind; on macOS the socket is in the node's directory. Both sides only talk to their own user, who
+could read the files anyway. A request and its answer are MessagePack, each after its length
+(docs/design/11-state-files.md).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+import os
+import socket
+import struct
+from collections.abc import Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import msgspec
+from msgspec import Raw, Struct
+
+import zmesh.errors
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.model import Capability
+from zmesh.base.process.forks import direct_descriptors
+from zmesh.base.process.portability import PeerProcess, abstract_address, has_abstract_sockets, socket_path
+from zmesh.base.process.tasks import Tasks
+from zmesh.base.process.threads import in_thread
+from zmesh.base.sqlite.files import connect
+from zmesh.base.sqlite.journal import Journal, JournalCopy
+from zmesh.errors import JournalError, NetworkError, RequestTimeout, UsageError
+from zmesh.messaging.durable.service import DurableMessages
+from zmesh.messaging.durable.tables import DeadLetter
+from zmesh.node.admin.auditor import Auditor
+from zmesh.registry.registry import Registry
+from zmesh.security.auditing.log import AuditEvent, acting_user
+
+logger = logging.getLogger("zmesh")
+
+T = TypeVar("T")
+
+GREETING: Final = b"zmesh files 1\n"
+MAX_CALLERS: Final = 16
+MAX_REQUEST_BYTES: Final = 1024 * 1024  # the numbers of all dead letters fit
+ACCEPT_PAUSE_S: Final = 1.0  # after a failure, such as a lack of file descriptors
+SOCKET_FILE: Final = "files"  # where sockets need a file
+COPY_PREFIX: Final = ".backup-"  # of the names of unfinished copies
+_LENGTH: Final = struct.Struct("!I")
+
+
+class BeginCopy(Struct, tag="begin"):
+    """Copy a journal into a new file in ``directory``, or beside the journal if the node cannot write there.
+
+    The answer comes when the copy is ready for ``FinishCopies``. It is the new file's name, or "" if the node does not
+    have the journal open. The node deletes the file when the connection ends.
+    """
+
+    name: str
+    directory: bytes
+
+
+class FinishCopies(Struct, tag="finish"):
+    """Complete the copies, and commit nothing until ``ReleaseCopies``."""
+
+
+class ReleaseCopies(Struct, tag="release"):
+    """Commit again. The answer is whether all commits have waited until now."""
+
+
+class ListLetters(Struct, tag="list"):
+    """The answer is the dead letters."""
+
+
+class ReplayLetters(Struct, tag="replay"):
+    """The answer is how many there were, and whether an agent has the id ``to``."""
+
+    letters: list[int]
+    to: int | Capability | None
+
+
+class PurgeLetters(Struct, tag="purge"):
+    """The answer is how many there were."""
+
+    letters: list[int] | None
+
+
+FileRequest = BeginCopy | FinishCopies | ReleaseCopies | ListLetters | ReplayLetters | PurgeLetters
+
+
+class FileAnswer(Struct):
+    value: Raw
+    error: str = ""  # the name of a class of ``zmesh.errors``; then ``value`` is its text
+
+
+@contextmanager
+def service_address(directory: Path, pid: int) -> Iterator[str]:
+    """The socket of a node's process. Other users cannot take its name in advance. Raises ``OSError``."""
+    if has_abstract_sockets():
+        secret, status = (directory.parent.parent / "mesh.msgpack").read_bytes(), directory.stat()
+        name = hashlib.blake2b(secret + b"%d %d" % (status.st_ino, pid), digest_size=16).hexdigest()
+        yield abstract_address(f"zmesh-files-{name}")
+    else:
+        with socket_path(directory / SOCKET_FILE) as path:
+            yield path
+
+
+def _framed(message: Struct) -> bytes:
+    data = msgspec.msgpack.encode(message)
+    return _LENGTH.pack(len(data)) + data
+
+
+# -- the node's side ---------------------------------------------------------------------------------------------------
+
+
+class FileService:
+    """Used on the event loop's thread. It does nothing on a node without a directory."""
+
+    def __init__(
+        self,
+        directory: Path | None,
+        durable: DurableMessages,
+        registry: Registry,
+        auditor: Auditor,
+        incidents: IncidentLog,
+    ) -> None:
+        self._directory = directory
+        self._durable, self._registry, self._auditor, self._incidents = durable, registry, auditor, incidents
+        self._tasks = Tasks(incidents)
+        self._listener: socket.socket | None = None
+        self._callers: dict[socket.socket, None] = {}
+
+    def start(self) -> None:
+        if self._directory is None:
+            return
+        try:
+            self._listener = socket.socket(socket.AF_UNIX)
+            self._remove_file()  # of a killed process
+            with service_address(self._directory, os.getpid()) as address:
+                self._listener.bind(address)
+            self._listener.listen(MAX_CALLERS)
+        except OSError as error:
+            logger.warning("backups and 'zmesh dead-letters' cannot ask this node: %s", error)
+            return
+        self._listener.setblocking(False)
+        direct_descriptors.add(self._listener.fileno())
+        self._listen()
+
+    async def close(self) -> None:
+        listener, self._listener = self._listener, None
+        if listener is not None:
+            asyncio.get_running_loop().remove_reader(listener.fileno())
+            direct_descriptors.discard(listener.fileno())
+            listener.close()
+            self._remove_file()
+        await self._tasks.close()
+        for connection in self._callers:  # their tasks had not begun
+            connection.close()
+
+    def _remove_file(self) -> None:
+        if self._directory is not None and not has_abstract_sockets():
+            with suppress(OSError):
+                (self._directory / SOCKET_FILE).unlink()
+
+    def _listen(self) -> None:
+        if self._listener is not None:
+            asyncio.get_running_loop().add_reader(self._listener.fileno(), self._accept, self._listener)
+
+    def _accept(self, listener: socket.socket) -> None:
+        try:
+            connection, _ = listener.accept()
+        except BlockingIOError:
+            return
+        except OSError:
+            asyncio.get_running_loop().remove_reader(listener.fileno())
+            asyncio.get_running_loop().call_later(ACCEPT_PAUSE_S, self._listen)
+            return
+        peer = PeerProcess.of(connection)
+        if peer.uid != os.geteuid():
+            reason = f"process {peer.pid} of user {peer.uid} has asked for the files of this node, which are not its"
+            self._incidents.report(IncidentKind.REFUSED_UNIX_CONNECTION, source=f"user {peer.uid}", reason=reason)
+        if peer.uid != os.geteuid() or len(self._callers) >= MAX_CALLERS:
+            connection.close()
+            return
+        self._callers[connection] = None
+        self._tasks.spawn(self._serve(connection), "service for the files")
+
+    async def _serve(self, connection: socket.socket) -> None:
+        copies: list[_OpenCopy] = []
+        try:
+            reader, writer = await asyncio.open_unix_connection(sock=connection)
+            with closing(writer), suppress(OSError, EOFError):
+                writer.write(GREETING)
+                while (size := _LENGTH.unpack(await reader.readexactly(_LENGTH.size))[0]) <= MAX_REQUEST_BYTES:
+                    writer.write(_framed(await self._answer(await reader.readexactly(size), copies)))
+                    await writer.drain()
+        finally:
+            del self._callers[connection]
+            for each in copies:
+                each.copy.release()
+            if copies:
+                await in_thread(_discard, copies)
+
+    async def _answer(self, data: bytes, copies: list[_OpenCopy]) -> FileAnswer:
+        error = ""
+        try:
+            value = await self._do(msgspec.msgpack.decode(data, type=FileRequest), copies)
+        except (msgspec.MsgspecError, UnicodeDecodeError):
+            error, value = UsageError.__name__, "the running node does not know this request: restart it, to update it"
+        except NetworkError as failure:
+            error, value = type(failure).__name__, str(failure)
+        return FileAnswer(Raw(msgspec.msgpack.encode(value)), error)
+
+    async def _do(self, request: FileRequest, copies: list[_OpenCopy]) -> object:
+        match request:
+            case BeginCopy():
+                return await self._begin_copy(request, copies)
+            case FinishCopies():
+                for each in copies:
+                    each.copy.finish()
+                for each in copies:
+                    await in_thread(each.copy.wait_until_whole)
+                return None
+            case ReleaseCopies():
+                has_waited = [each.copy.release() for each in copies]
+                for each in copies:
+                    await in_thread(each.close)
+                return all(has_waited)
+            case ListLetters():
+                return await self._durable.dead_letters()
+            case ReplayLetters(letters, to):
+                count = await self._durable.replay(letters, to)
+                self._note(AuditEvent.DEAD_LETTERS_REPLAYED, count)
+                return count, not isinstance(to, int) or self._registry.home_of(to) is not None
+            case PurgeLetters():
+                count = await self._durable.purge(request.letters)
+                self._note(AuditEvent.DEAD_LETTERS_PURGED, count)
+                return count
+
+    def _note(self, event: AuditEvent, count: int) -> None:
+        if count:
+            self._auditor.note(event, acting_user(), count=count, outcome="done", rule="the user of the node")
+
+    async def _begin_copy(self, request: BeginCopy, copies: list[_OpenCopy]) -> str:
+        journal = Journal.open_at(self._directory / request.name) if self._directory is not None else None
+        if journal is None:
+            return ""
+        copies.append(_OpenCopy(journal, Path(os.fsdecode(request.directory))))
+        await in_thread(copies[-1].copy.wait_until_ready)
+        return copies[-1].path.name
+
+
+class _OpenCopy:
+    """A copy that a caller has begun, and its file."""
+
+    def __init__(self, journal: Journal, directory: Path) -> None:
+        """Raises ``JournalError``."""
+        self.path = directory / f"{COPY_PREFIX}{os.urandom(8).hex()}"
+        try:
+            self.path.touch(0o600, exist_ok=False)
+        except OSError:  # a service or a container sees other directories than the caller does
+            self.path = journal.path.with_name(self.path.name)
+            try:
+                self.path.touch(0o600, exist_ok=False)
+            except OSError as error:
+                raise JournalError(f"the node cannot write {self.path} ({error.strerror}): make room there") from None
+        self._target = connect(self.path, like=journal.path)
+        self._target.execute("PRAGMA journal_mode = OFF")
+        self._target.execute("PRAGMA synchronous = OFF")  # the thread that commits must not wait for this disk
+        self.copy: JournalCopy = journal.begin_copy(self._target)
+
+    def close(self) -> None:
+        """Blocks until the journal's thread has let go of the copy, which must have been released."""
+        with suppress(JournalError):  # the caller was told, or is gone
+            self.copy.wait_until_whole()
+        self._target.close()
+
+
+def _discard(copies: Iterable[_OpenCopy]) -> None:
+    for each in copies:
+        each.close()
+        with suppress(OSError):  # the caller has removed it
+            each.path.unlink()
+
+
+# -- the caller's side -------------------------------------------------------------------------------------------------
+
+
+class NoFileService(UsageError):
+    """A running node cannot be asked for its files. The text says why."""
+
+
+class FileClient:
+    """A connection to a running node. Its methods block, and raise the node's errors, or ``NoFileService``."""
+
+    def __init__(self, directory: Path, pid: int, timeout_s: float, greeting_s: float) -> None:
+        self._timeout_s = timeout_s
+        self._connection = socket.socket(socket.AF_UNIX)
+        self._file = self._connection.makefile("rb")
+        try:
+            self._connection.settimeout(greeting_s)
+            with service_address(directory, pid) as address:
+                self._connection.connect(address)
+            if PeerProcess.of(self._connection).uid == os.geteuid() and self._file.read(len(GREETING)) == GREETING:
+                return
+            reason = "it serves only its own user, and only a few commands at a time"
+        except (TimeoutError, BlockingIOError):
+            reason = f"it has not answered within {greeting_s:g} s, because it is suspended or a handler blocks it"
+        except OSError:
+            reason = "it is of an earlier version of zmesh, or runs in another container or network namespace"
+        self.close()
+        raise NoFileService(reason)
+
+    def ask(self, request: FileRequest, kind: type[T] | Any, *, is_patient: bool = False) -> T:
+        """The answer, as a ``kind``. With ``is_patient`` it may take any time."""
+        try:
+            self._connection.settimeout(None if is_patient else self._timeout_s)
+            self._connection.sendall(_framed(request))
+            data = self._file.read(_LENGTH.unpack(self._file.read(_LENGTH.size))[0])
+            answer = msgspec.msgpack.decode(data, type=FileAnswer)
+        except TimeoutError:
+            raise RequestTimeout(f"the node has not answered within {self._timeout_s:g} s, and may still act") from None
+        except (OSError, struct.error, msgspec.MsgspecError):
+            raise NoFileService("the node has stopped: the command may or may not have taken effect") from None
+        if answer.error:
+            text = msgspec.msgpack.decode(answer.value, type=str)
+            raise getattr(zmesh.errors, answer.error, NetworkError)(text)
+        value: T = msgspec.msgpack.decode(answer.value, type=kind)
+        return value
+
+    def dead_letters(self) -> list[DeadLetter]:
+        return self.ask(ListLetters(), list[DeadLetter])
+
+    def replay(self, letters: list[int], to: int | Capability | None) -> tuple[int, bool]:
+        """Returns how many there were, and False if no agent has the id ``to`` now."""
+        return self.ask(ReplayLetters(letters, to), tuple[int, bool])
+
+    def purge(self, letters: list[int] | None) -> int:
+        return self.ask(PurgeLetters(letters), int)
+
+    def close(self) -> None:
+        self._file.close()
+        self._connection.close()

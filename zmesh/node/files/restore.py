@@ -1,0 +1,202 @@
+"""Restores a backup of a machine into a home directory that does not have its mesh.
+
+The result is an older disk. Journals of durable messages and of the strong store stay as they were, so that other nodes
+find the set-back by their epochs and histories. What no other machine knows is mended here, or told to the operator.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import sqlite3
+import tempfile
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Final
+
+from msgspec import Struct
+
+from zmesh.base.config import JOINED_LAST, NAME_PATTERN
+from zmesh.base.model import now_ms
+from zmesh.base.process.portability import full_sync
+from zmesh.base.sqlite.encryption import KEY, KEY_VARIABLE, StorageKey, check_driver, find_key, key_file, read_key_file
+from zmesh.base.sqlite.files import connect
+from zmesh.errors import JournalError, UsageError
+from zmesh.security.auditing.log import DIRECTORY as AUDIT
+from zmesh.security.auditing.log import AuditEntry, AuditEvent, acting_user, note_at_once
+from zmesh.security.backup_file import BackupEntry, BackupHeader, BackupReader
+from zmesh.security.ca.authority import AuthorityStore
+from zmesh.security.crypto.keys import (
+    DIRECTORY_MODE,
+    FILE_MODE,
+    check_directory,
+    make_directory,
+    rename_unless_there,
+    sync_directory,
+    write_private,
+)
+from zmesh.security.keystore import RESTORED_ON, Keystore
+from zmesh.security.tokens import Tokens
+from zmesh.state.backup import leap_if_alone, mark_restored
+from zmesh.state.weak.tables import SHARDS_FILE
+
+# Restored files are at least so old. By their age a node knows that it may have missed revocations, and asks first.
+LEAST_AGE_MS: Final = 3_600_000
+
+
+class RestoredMachine(Struct, frozen=True):
+    directory: str
+    made_ms: int
+    nodes: list[str]
+    key_file: str  # empty if nothing is encrypted
+    withdrawn: int  # invitations that were open
+    tokens: list[str]  # the names of those that are valid
+    is_alone: bool  # no other machine had joined the mesh
+    has_authority: bool
+    shares_strong_store: bool  # a node holds it together with others, or its copy was damaged
+
+
+def restore_machine(source: Path, home: Path, mesh: str | None, key_path: Path | None) -> RestoredMachine:
+    """``mesh`` is the directory's name, if it is not to be the old one. Blocks.
+
+    Raises ``JournalError``, ``KeystoreError``, ``UsageError``, and then nothing has changed.
+    """
+    is_home_new = not os.path.lexists(home)
+    try:
+        with source.open("rb") as file:
+            reader = BackupReader(file, source)
+            directory = home / (mesh or reader.header.mesh)
+            if not (mesh or (NAME_PATTERN.fullmatch(reader.header.mesh) and "/" not in reader.header.mesh)):
+                raise UsageError(f"the backup calls its mesh {reader.header.mesh!r:.100}: give it a name with --mesh")
+            _check_free(directory, reader.header)
+            key = _key_for(reader.header, source, key_path)
+            make_directory(home)
+            check_directory(home, private=False)
+            return _restore(reader, source, directory, key)
+    except OSError as error:
+        is_full = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+        remedy = f"make room in {home}" if is_full else f"check {error.filename or source}"
+        raise JournalError(f"nothing was restored ({error.strerror or error}): {remedy}") from error
+    except sqlite3.Error as error:
+        raise JournalError(f"nothing was restored ({error}): check that there is room in {home}") from error
+    finally:
+        if is_home_new:
+            with suppress(OSError):  # it is not empty, since all went well
+                home.rmdir()
+
+
+def _check_free(directory: Path, header: BackupHeader) -> None:
+    home = directory.parent
+    for path in home.glob("[!.]*/mesh.msgpack"):
+        keystore = Keystore(home, path.parent.name)
+        if path.parent != directory and keystore.mesh_id() != header.mesh_id:
+            continue
+        if running := ", ".join(node.node_id for node in keystore.running()):
+            raise UsageError(f"{running} runs in {path.parent}: stop it and move that directory away, or give --home")
+        raise UsageError(f"{path.parent} holds a mesh, and a restore replaces nothing: move it away, or give --home")
+    if os.path.lexists(directory) and (directory.is_symlink() or not directory.is_dir() or any(directory.iterdir())):
+        raise UsageError(f"{directory} is not empty, and a restore replaces nothing: move it away, or give --home")
+
+
+def _key_for(header: BackupHeader, source: Path, key_path: Path | None) -> StorageKey | None:
+    if not header.key_id:
+        if key_path is not None:
+            raise UsageError(f"the backup {source} is not encrypted: leave --key out, and run 'zmesh encrypt' later")
+        return None
+    check_driver()
+    paths = [path for path in (key_path, _key_of_variable()) if path is not None]
+    if not paths:
+        raise UsageError(
+            f"the backup {source} is encrypted, and its key is not in it: name a copy of the machine's {KEY} with "
+            f"--key FILE, or with {KEY_VARIABLE}"
+        )
+    key = None
+    for path in paths:  # nodes read the variable, so it must be right too
+        key = read_key_file(path)
+        if key is None:
+            raise UsageError(f"the backup {source} is encrypted, and there is no key {path}: correct the path")
+        if key.key_id != header.key_id:
+            raise UsageError(
+                f"the backup {source} is encrypted with another key than that of {path} (it is {key.key_id}, and the "
+                f"backup needs {header.key_id!r:.40}): name the right one"
+            )
+    return key
+
+
+def _key_of_variable() -> Path | None:
+    return key_file(Path()) if os.environ.get(KEY_VARIABLE, "").strip() else None
+
+
+def _restore(reader: BackupReader, source: Path, directory: Path, key: StorageKey | None) -> RestoredMachine:
+    """Fill a hidden directory, and rename it."""
+    new = Path(tempfile.mkdtemp(prefix=f".{directory.name}.", dir=directory.parent))
+    try:
+        for entry, pieces in reader.files(key):
+            with open(_create(new, entry), "wb") as file:
+                file.writelines(pieces)
+                file.flush()
+                changed_s = max(0, min(entry.changed_ms, now_ms() - LEAST_AGE_MS)) / 1000
+                os.utime(file.fileno(), (changed_s, changed_s))
+                full_sync(file.fileno())
+        if key is not None and _key_of_variable() is None:
+            write_private(new / KEY, f"{key.secret.hex()}\n".encode())
+        if not (new / "mesh.msgpack").is_file() or find_key(new / AUDIT) != key:
+            raise reader.damaged("its files do not fit its header")
+        restored = _mend(new, directory, reader.header, source)
+        for folder, _, _ in os.walk(new):
+            sync_directory(Path(folder))
+        write_private(directory.parent / JOINED_LAST, directory.name.encode())  # it counts once the mesh is there
+        if not rename_unless_there(new, directory):
+            raise UsageError(f"a node has made {directory} meanwhile: stop it, and move that directory away")
+        return restored
+    finally:
+        shutil.rmtree(new, ignore_errors=True)  # it was renamed, unless something above failed
+
+
+def _create(directory: Path, entry: BackupEntry) -> int:
+    *folders, name = entry.path.split("/")
+    for folder in folders:
+        directory /= folder
+        directory.mkdir(mode=DIRECTORY_MODE, exist_ok=True)
+    return os.open(directory / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE)
+
+
+def _mend(new: Path, directory: Path, header: BackupHeader, source: Path) -> RestoredMachine:
+    keystore, now = Keystore(new.parent, new.name), now_ms()
+    is_shared = False
+    for name, files in keystore.state_files().items():
+        if files.weak.exists():
+            with closing(connect(files.weak)) as connection:
+                connection.execute("BEGIN IMMEDIATE")
+                mark_restored(connection, SHARDS_FILE)
+                connection.execute("COMMIT")
+        is_shared |= files.strong.exists() and not leap_if_alone(files.strong, name)
+    if keystore.has_authority():  # or its first node would be named after the new host, and not find its files
+        write_private(new / "authority" / RESTORED_ON, header.machine.encode())
+    withdrawn = _close_ledger(new / "authority", now) if (new / "authority").is_dir() else 0
+    detail = f"entries after the backup are lost; {withdrawn} open invitations were withdrawn"
+    event = AuditEvent.BACKUP_RESTORED
+    note_at_once(new, [AuditEntry(at_ms=now, event=event, who=acting_user(), target=str(source), detail=detail)])
+    return RestoredMachine(
+        directory=str(directory),
+        made_ms=header.made_ms,
+        nodes=keystore.names(),
+        key_file=str(key_file(directory)) if header.key_id else "",
+        withdrawn=withdrawn,
+        tokens=[token.name for token in Tokens(new).all(now)],
+        is_alone=keystore.is_alone(),
+        has_authority=(new / "authority").is_dir(),
+        shares_strong_store=is_shared,
+    )
+
+
+def _close_ledger(directory: Path, now: int) -> int:
+    """End the open invitations, which may have been used or withdrawn since. Returns their number."""
+    with AuthorityStore(directory).transaction(now) as records:
+        records.next_serial = max(records.next_serial, now)  # above all serials that were used after the backup
+        found = [each for each in records.invitations.values() if each.expires_ms >= now]
+        count = sum(not each.used_by or each.further > 0 for each in found)
+        for each in found:
+            each.expires_ms, each.secret = now - 1, os.urandom(len(each.secret))  # a clock that is set back opens none
+    return count

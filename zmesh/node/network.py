@@ -1,0 +1,932 @@
+"""``AgentNetwork``, the public interface to one node of a mesh. It delegates to the node's components."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+from collections import deque
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from contextlib import aclosing, contextmanager
+from functools import partial
+from types import TracebackType
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    ClassVar,
+    Concatenate,
+    Final,
+    ParamSpec,
+    Protocol,
+    Self,
+    TypeVar,
+    Unpack,
+    overload,
+)
+
+from msgspec.structs import replace
+
+from zmesh.base.config import NetworkConfig, parse_peer_addresses
+from zmesh.base.incidents import Incident
+from zmesh.base.lazy import load
+from zmesh.base.model import AgentMessage, Capability, DistributedState, Overflow, message_sources
+from zmesh.base.process.loop import finished
+from zmesh.base.process.startup_watchdog import starting
+from zmesh.base.statistics import NodeActivity, Statistics
+from zmesh.coordinator.drain import Unfinished
+from zmesh.errors import ConfigurationError, NotJoined, UsageError
+from zmesh.functions.context import Call, CallContext
+from zmesh.functions.remote import CallOptions, NamedRemote, Remote, RemoteStream, remote_for
+from zmesh.functions.service import Functions
+from zmesh.functions.signatures import FunctionInfo
+from zmesh.messaging.agent import SYSTEM_AGENT, Agent
+from zmesh.messaging.durable.tables import DeadLetter
+from zmesh.messaging.explain import Explanation, explain
+from zmesh.messaging.groups.retention import Retention
+from zmesh.messaging.links.receipts import Receipt
+from zmesh.messaging.mailboxes.handlers import Handler
+from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT
+from zmesh.messaging.protocol.loss_log import Loss
+from zmesh.messaging.routes.router import RouteInfo
+from zmesh.messaging.validation import check_seconds
+from zmesh.node.admin.auditor import DoorRefusal
+from zmesh.node.admin.connectivity import DialCheck, check_dialling
+from zmesh.node.admin.pairing import JoinRequest, NearbyMesh
+from zmesh.node.assembly import AuthorityMember, NetworkInfo, Node
+from zmesh.node.environment import Planes
+from zmesh.registry.health import HealthCheck
+from zmesh.registry.registry import EventStream, Registry
+from zmesh.security import Act, PolicyAnswer, PolicyOrder, PolicySentence, PolicyStatus
+from zmesh.security.auditing.log import AuditEvent, AuditFindings, AuditQuery
+from zmesh.security.auditing.verify import AuditVerdict
+from zmesh.security.ca.administration import Outcome
+from zmesh.security.ca.inventory import InventoryListing
+from zmesh.security.crypto.sealing import Unsealed, purpose_of_data
+from zmesh.security.propagation import Reach, Unreached
+
+if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
+    from zmesh.coordinator.coordination import Coordination
+    from zmesh.functions.jobs.service import Jobs
+    from zmesh.state.state import State
+
+__all__ = ["AgentNetwork", "Context"]
+
+logger = logging.getLogger("zmesh")
+
+_LAST_VALUE: Final = Retention()
+MAX_INCIDENTS: Final = 1000
+P = ParamSpec("P")
+R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
+
+
+class Context(CallContext):
+    """The call or job that a function runs for. zmesh fills a first parameter of this type, unseen by callers."""
+
+    def __init__(self, network: AgentNetwork, call: Call) -> None:
+        super().__init__(call)
+        self._network = network
+
+    @property
+    def network(self) -> AgentNetwork:
+        """The network that serves the function. Calls made through it end no later than this one."""
+        return self._network
+
+
+class _NoContext:
+    """For type checkers: only ``object`` and ``Any`` accept it."""
+
+
+class _TakesAnything(Protocol[P, R_co]):
+    """For type checkers: a function whose first parameter is ``object`` or ``Any``, with all its parameters."""
+
+    @overload
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
+    @overload
+    def __call__(self, first: _NoContext, /, *args: Any, **kwargs: Any) -> R_co: ...
+
+
+@contextmanager
+def _explaining_lack() -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # ZeroMQ's errors have a number too
+        if getattr(error, "errno", None) not in (errno.EMFILE, errno.ENFILE):
+            raise
+        raise ConfigurationError(
+            "this process cannot open the files and connections that a node needs: close some, or start it with a "
+            "higher limit (`ulimit -n`)"
+        ) from error
+
+
+class AgentNetwork:
+    """One node of a mesh.
+
+    ``join_network`` starts the node and ``leave_network`` stops it; ``async with`` does both.
+
+        async with zmesh.AgentNetwork() as network:
+            agent = await network.register_agent(capabilities=["summarize"], handler=summarize)
+    """
+
+    _delays_state: ClassVar[bool] = False  # see ``Node``
+
+    def __init__(self, config: NetworkConfig | None = None, planes: Planes | None = None) -> None:
+        """``planes`` default to the ZeroMQ ones; simulations pass their own. Raises ``ConfigurationError``."""
+        self._planes = planes
+        # The settings of this node.
+        self.config = _checked(config) if config is not None else NetworkConfig()
+        self._node: Node | None = None
+        self._functions = Functions(lambda: self._own, partial(Context, self), self)
+        self._joining = asyncio.Lock()
+        self._incidents: EventStream[Incident] = EventStream()
+        self._past_incidents: deque[Incident] = deque(maxlen=MAX_INCIDENTS)
+        self._policy_listeners: dict[object, Callable[[], None]] = {}
+
+    async def join_network(self, addresses: Sequence[str] = (), *, allow_other_mesh: bool = False) -> None:
+        """Join the mesh, and look for other nodes at ``addresses`` and by every configured way of discovery.
+
+        If the home directory has no mesh yet, this founds one. Returns once other nodes can find this one. If
+        ``addresses`` are given, it also waits up to 3 s for one of them to answer. Addresses that do not answer are
+        retried for as long as the node runs. ``is_alone`` tells whether any other node was found.
+
+        If a node of another mesh answers, this raises ``InvitationError``, which says how to join that mesh. With
+        ``allow_other_mesh`` the node runs alone instead, and can ask that mesh to admit it: see ``nearby_meshes``.
+
+        If joining fails or is cancelled, the node is closed completely. Raises ``ConfigurationError``
+        (``AddressInUse``, ``KeystoreError``), ``InvitationError``, ``UsageError``.
+        """
+        addresses = parse_peer_addresses(addresses, "addresses")
+        with starting():
+            async with self._joining:
+                if self._node is not None:
+                    raise UsageError("this network has joined already")
+                with _explaining_lack():
+                    node = await self._start(addresses)
+            try:
+                await node.wait_until_found(addresses, allow_other_mesh=allow_other_mesh)
+            except BaseException:
+                if self._is(node):
+                    await self.leave_network()
+                raise
+
+    async def _start(self, addresses: Sequence[str]) -> Node:
+        if (planes := self._planes) is None:
+            load("zmesh.node.real_environment")  # not at the top: a simulated network does not need sockets
+            from zmesh.node.real_environment import ZmqPlanes
+
+            planes = ZmqPlanes()
+        credentials = await planes.take_credentials(self.config)
+        try:
+            node = Node(self.config, planes, credentials, self._report, delays_state=self._delays_state)
+        except BaseException:
+            credentials.release()
+            raise
+        self._node = node
+        node.plane.runtime.access.on_policy.append(self._policy_changed)
+        try:
+            await node.start(addresses)
+        except BaseException:
+            self._node = None
+            self._functions.close()
+            await finished(node.abandon())
+            raise
+        return node
+
+    async def _stop(self, node: Node) -> None:
+        leaving = asyncio.current_task()  # perhaps the task of a handler
+        try:
+            await node.finish(leaving)  # work that ends now may still use the network
+        finally:
+            self._node = None
+            self._functions.close()
+            await finished(node.close(leaving))
+
+    async def leave_network(self) -> None:
+        """Deliver pending messages, say goodbye to the mesh, and close everything.
+
+        Does nothing if the network is not joined.
+
+        If this is cancelled, it stops waiting for acknowledgements, but still closes everything.
+        """
+        if self._node is not None:
+            self._node.thread.check()
+        async with self._joining:
+            if self._node is not None:
+                try:
+                    await self._stop(self._node)
+                finally:
+                    self._incidents.close()
+                    self._incidents = EventStream()  # for the next time the network is joined
+
+    async def __aenter__(self) -> Self:
+        await self.join_network()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self.leave_network()
+
+    # -- functions -----------------------------------------------------------------------------------------------------
+
+    async def serve(
+        self,
+        function: Callable[..., object],
+        /,
+        *,
+        name: str | None = None,
+        concurrency: int | None = None,
+        agent_id: int | None = None,
+        health: HealthCheck | None = None,
+    ) -> Agent:
+        """Let the mesh call a function, a bound method or a generator. A plain ``def`` runs in threads of its own.
+
+        ``name`` and ``concurrency`` replace those of ``@zmesh.function``. ``agent_id`` and ``health`` are those of
+        ``register_agent``. Returns the function's agent: ``await agent.close()`` stops serving, and lets the calls that
+        have arrived finish. A durable function takes jobs too, and hands them over then. Raises ``UsageError``, which
+        names a parameter whose type cannot travel, and ``NotJoined``.
+        """
+        agent = self._functions.serve(function, name, concurrency, agent_id, health)
+        self._own.policy.warn_of(agent.capabilities)
+        return agent
+
+    # The exact result types keep mypy from taking a signature with Any in it, such as an array's, for ambiguous.
+    # A first parameter that accepts anything would pass for a Context, so it comes first.
+    @overload
+    def remote(self, function: str, /, **options: Unpack[CallOptions]) -> NamedRemote: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self,
+        function: _TakesAnything[P, AsyncIterator[R] | Iterator[R]],
+        /,
+        **options: Unpack[CallOptions],
+    ) -> RemoteStream[P, R]: ...
+    @overload
+    def remote(
+        self,
+        function: _TakesAnything[P, Coroutine[Any, Any, R]],
+        /,
+        **options: Unpack[CallOptions],
+    ) -> Remote[P, R]: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self, function: _TakesAnything[P, R], /, **options: Unpack[CallOptions]
+    ) -> Remote[P, R]: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self,
+        function: Callable[Concatenate[Context, P], AsyncIterator[R] | Iterator[R]],
+        /,
+        **options: Unpack[CallOptions],
+    ) -> RemoteStream[P, R]: ...
+    @overload
+    def remote(
+        self, function: Callable[Concatenate[Context, P], Coroutine[Any, Any, R]], /, **options: Unpack[CallOptions]
+    ) -> Remote[P, R]: ...
+    @overload
+    def remote(
+        self, function: Callable[Concatenate[Context, P], R], /, **options: Unpack[CallOptions]
+    ) -> Remote[P, R]: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self, function: Callable[P, AsyncIterator[R]], /, **options: Unpack[CallOptions]
+    ) -> RemoteStream[P, R]: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self, function: Callable[P, Iterator[R]], /, **options: Unpack[CallOptions]
+    ) -> RemoteStream[P, R]: ...
+    @overload
+    def remote(
+        self, function: Callable[P, Coroutine[Any, Any, R]], /, **options: Unpack[CallOptions]
+    ) -> Remote[P, R]: ...
+    @overload
+    def remote(self, function: Callable[P, R], /, **options: Unpack[CallOptions]) -> Remote[P, R]: ...
+    def remote(self, function: Callable[..., Any] | str, /, **options: Unpack[CallOptions]) -> object:
+        """A function of the mesh, to call like the function itself: ``await network.remote(summarize)(text)``.
+
+        Only the signature of ``function`` is used, so a stub does as well. With a name alone, results are plain values.
+        ``CallOptions`` lists the options. Nothing is sent before the first call, so the network need not be joined yet.
+        Raises ``UsageError``.
+        """
+        return remote_for(self._functions, function, options)
+
+    async def functions(self, name: str | None = None) -> list[FunctionInfo]:
+        """The functions of the mesh, sorted by name; with ``name``, only that one. Raises ``NotJoined``.
+
+        A function is left out while none of its workers describes it within a second. If workers serve different
+        versions, the description is the one that most of them have, and of equals the oldest.
+        """
+        peers = self._own.startup_peers
+        await (peers.wait_for_agent(Capability(name)) if name else peers.wait_for_news())
+        return await self._functions.catalog.describe(name)
+
+    @property
+    def jobs(self) -> Jobs:
+        """The jobs of all functions, by their names. Raises ``NotJoined``."""
+        return self._functions.jobs
+
+    # -- agents and messages -------------------------------------------------------------------------------------------
+
+    async def register_agent(
+        self,
+        agent_id: int | None = None,
+        capabilities: Sequence[str] = (),
+        handler: Handler | None = None,
+        metadata: Mapping[str, str] | None = None,
+        *,
+        health: HealthCheck | None = None,
+        weight: int = 1,
+        mailbox_limit: int = DEFAULT_LIMIT,
+        overflow: Overflow = Overflow.BLOCK,
+        concurrency: int | None = None,
+        payload_views: bool = False,
+    ) -> Agent:
+        """Add an agent to this node and announce it to the mesh. Without an ``agent_id``, it gets an unused one.
+
+        ``handler(message) -> bytes | None`` is called for every message. It is a function or a coroutine function, and
+        its return value answers a request. A plain function blocks the node's event loop while it runs, so do slow work
+        in a coroutine function with ``await asyncio.to_thread(...)``. Without a handler, iterate over the agent.
+
+        With a ``health`` check, the agent is chosen by capability only while the check passes. While it fails, the
+        agent is listed as INACTIVE, and still receives messages sent to its id or its groups. ``weight``, from 1 to
+        65,535, is the agent's share of the messages sent with ``Choice.WEIGHTED``.
+
+        The mailbox holds up to ``mailbox_limit`` messages and a quarter of ``window_bytes``. When it is full,
+        ``overflow`` decides whether senders wait (BLOCK, which does not delay messages to other agents) or messages are
+        dropped. Dropped messages are counted as ``lost_overflow``, and dropped requests fail with ``MailboxFull``.
+
+        At most ``concurrency`` calls of the handler run at a time; further messages wait in the mailbox. The default is
+        ``NetworkConfig.handler_concurrency``, but with DROP_OLDEST and DROP_NEWEST no more than ``mailbox_limit``.
+
+        With ``payload_views``, the payload of a message from another process on this machine may be a read-only
+        ``memoryview`` of shared memory. This saves a copy for payloads from 16 KiB on. The view stays valid and
+        unchanged for as long as you keep it or a part of it. Copy payloads that you keep for long
+        (``bytes(message.payload)``): the sender has only 8 slots for payloads above 96 KiB, and uses a slower path when
+        all are taken. Raises ``AgentExists``, ``ConfigurationError``, ``NotJoined``.
+        """
+        agent = self._own.messenger.register(
+            agent_id,
+            capabilities,
+            handler,
+            metadata,
+            health,
+            weight,
+            mailbox_limit,
+            overflow,
+            payload_views=payload_views,
+            concurrency=concurrency,
+        )
+        self._own.policy.warn_of(agent.capabilities)
+        return agent
+
+    async def unregister_agent(self, agent_id: int) -> None:
+        """Remove an agent of this node from the mesh. Raises ``UnknownAgent``, ``NotJoined``."""
+        await self._own.messenger.unregister(agent_id)
+
+    async def send_message(self, message: AgentMessage) -> Receipt:
+        """Send a message with its own id, timestamp, type, priority and ttl. Raises as ``Agent.send`` does."""
+        if not isinstance(message, AgentMessage):
+            raise UsageError(f"send_message takes a zmesh.AgentMessage, not {message!r:.100}")
+        return await self._own.messenger.send_message(message)
+
+    async def broadcast_message(self, payload: bytes) -> Receipt:
+        """Send to every agent of the mesh, including those of this node. The sender is agent 0."""
+        return await self._own.messenger.groups.publish(SYSTEM_AGENT, None, payload)
+
+    def retain(self, group: str, retention: Retention | None = _LAST_VALUE) -> None:
+        """Retain messages that this node publishes to a group, or to all groups that match a pattern, for late joiners.
+
+        A later call for the same name replaces the earlier one, and None ends the retention. Messages published before
+        the call are not retained. See ``Retention``, ``Agent.publish`` and ``Agent.join_group``. Raises ``UsageError``,
+        ``NotJoined``.
+        """
+        self._own.messenger.groups.retain(group, retention)
+
+    # -- encryption for chosen nodes -----------------------------------------------------------------------------------
+
+    def seal(self, data: bytes, readers: Sequence[str], purpose: str = "") -> bytes:
+        """Encrypt data so that only the named nodes can read it, wherever it is published, retained or stored.
+
+        A reader decrypts it with ``unseal`` and the same ``purpose``. For messages to one agent and for shared values,
+        ``Agent.send(sealed=True)`` and ``State.put(readers=...)`` are simpler. Raises ``UsageError`` for a node that is
+        not in the mesh now, ``NotJoined``.
+        """
+        if not isinstance(data, bytes):
+            raise UsageError(f"only bytes can be sealed, not {type(data).__name__}")
+        return self._joined.sealer.seal(data, readers, purpose_of_data(purpose))
+
+    def unseal(self, sealed: bytes, purpose: str = "") -> Unsealed:
+        """Decrypt data that was sealed for this node, and identify the node that sealed it.
+
+        Raises ``Refused`` if the data was sealed for other nodes or another purpose, or was changed; ``NotJoined``.
+        """
+        if not isinstance(sealed, bytes | bytearray | memoryview):
+            raise UsageError(f"sealed data is bytes, not {type(sealed).__name__}")
+        return self._joined.sealer.open(bytes(sealed), purpose_of_data(purpose))
+
+    # -- dead letters --------------------------------------------------------------------------------------------------
+
+    async def dead_letters(self) -> list[DeadLetter]:
+        """List durable messages whose handlers on this node have failed ``durable_attempts`` times, oldest first.
+
+        Raises ``JournalError``, ``NotJoined``.
+        """
+        return await self._own.durable.dead_letters()
+
+    async def replay_dead_letters(self, letters: Iterable[int], *, to: int | Capability | None = None) -> int:
+        """Deliver dead letters again, by their ``letter`` numbers. Returns how many.
+
+        Raises the same errors as ``dead_letters``.
+
+        With ``to``, they go to another agent, or to one with that capability. They keep their message ids, and their
+        sender is the agent that could not handle them. Raises ``UnknownAgent``, and ``UsageError`` for a sealed
+        message.
+        """
+        replayed = await self._own.durable.replay(letters, to)
+        self._own.auditor.acted(AuditEvent.DEAD_LETTERS_REPLAYED, replayed)
+        return replayed
+
+    async def purge_dead_letters(self, letters: Iterable[int] | None = None) -> int:
+        """Delete dead letters, or all of them if ``letters`` is None. Returns how many.
+
+        Raises as ``dead_letters`` does.
+        """
+        purged = await self._own.durable.purge(letters)
+        self._own.auditor.acted(AuditEvent.DEAD_LETTERS_PURGED, purged)
+        return purged
+
+    # -- maintenance ---------------------------------------------------------------------------------------------------
+
+    def set_maintenance(self, is_on: bool) -> None:
+        """Start or end maintenance of this node and its agents, and tell the mesh.
+
+        Agents in maintenance are not chosen by capability, and work that ``coordinator`` has placed here moves to other
+        nodes. Messages to the agents' ids and groups still arrive, and handlers continue. Raises ``NotJoined``.
+        """
+        self._own.maintenance.set(is_on)
+
+    async def drain(self, timeout_s: float = 30.0, *, node_id: str | None = None) -> Unfinished:
+        """Start maintenance, and wait until this node has finished its work. Returns the work left after ``timeout_s``.
+
+        The work is finished when two heartbeats have told the other nodes of the maintenance, no handler is running, no
+        message is waiting, and every reachable node has acknowledged all messages from here. The node stays in
+        maintenance. Do not call this from a handler: it would wait for itself. Raises ``UsageError``, ``NotJoined``.
+
+        With ``node_id``, another node does this. This can also raise ``Refused``, ``PeerLost``, ``RequestTimeout``.
+        """
+        if node_id is not None and node_id != self.node_id:
+            return await (await self._own_with_news()).maintenance.ask(node_id, timeout_s, is_on=True)
+        unfinished = await self._own.maintenance.drain(timeout_s)
+        self._own.auditor.acted(AuditEvent.NODE_DRAINED, outcome="unfinished" if unfinished else "done")
+        return unfinished
+
+    async def end_maintenance(self, node_id: str, timeout_s: float = 5.0) -> None:
+        """End the maintenance of a node. Raises the same errors as ``drain``."""
+        if node_id == self.node_id:
+            self.set_maintenance(False)
+        else:
+            await (await self._own_with_news()).maintenance.ask(node_id, timeout_s, is_on=False)
+
+    # -- state of the mesh and the node --------------------------------------------------------------------------------
+
+    async def wait_for_news(self) -> bool:
+        """Wait until this node knows the other nodes, which takes a moment after joining. Raises ``NotJoined``.
+
+        Returns False, and logs a warning, if expected nodes have not answered in time: the registry may lack them.
+        """
+        is_complete = await self._own.startup_peers.wait_for_news()
+        if not is_complete:
+            logger.warning("nodes that this one expects have not answered yet, so its registry may be incomplete")
+        return is_complete
+
+    @property
+    def registry(self) -> Registry:
+        """The nodes and agents of the mesh. Raises ``NotJoined``."""
+        return self._joined.registry
+
+    @property
+    def state(self) -> State:
+        """The shared state of the mesh. Raises ``NotJoined``."""
+        return self._joined.shared.state
+
+    @property
+    def coordinator(self) -> Coordination:
+        """Mesh-wide locks and elections. Raises ``NotJoined``."""
+        return self._joined.coordination
+
+    async def sync_state(self, state: DistributedState) -> DistributedState:
+        """Write a value with its own ``consistency_level``, and return the written value.
+
+        Raises as ``State.sync`` does.
+        """
+        return await self.state.sync(state)
+
+    def routes(self, capability: str | None = None) -> list[RouteInfo]:
+        """List the routing data of each agent with a capability: weight, load, outstanding messages, circuit breaker.
+
+        Raises ``NotJoined``.
+        """
+        return self._joined.messenger.routes(capability)
+
+    @property
+    def node_id(self) -> str:
+        """This node's name. Raises ``NotJoined``, because joining may choose the name."""
+        return self._joined.record.node_id
+
+    @property
+    def is_joined(self) -> bool:
+        """Whether the network is joined, and is not leaving."""
+        return self._node is not None and not self._node.is_leaving
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether this node sees no other node of its mesh now. Commands such as ``zmesh members`` do not count.
+
+        Raises ``NotJoined``.
+        """
+        return self._joined.registry.is_alone
+
+    def info(self) -> NetworkInfo:
+        """This node's name, addresses and discovery status. Raises ``NotJoined``."""
+        return self._joined.info()
+
+    def statistics(self) -> Statistics:
+        """A frozen snapshot of the counters. Setting a field raises ``AttributeError``. Raises ``NotJoined``."""
+        return self._joined.statistics()
+
+    async def activity(self, node_id: str, timeout_s: float = 5.0) -> NodeActivity:
+        """Ask any node of the mesh for its statistics, its problems, and how much it sends to each other node.
+
+        Raises ``UsageError`` if that node runs an earlier version, ``PeerLost``, ``RequestTimeout``, ``NotJoined``.
+        """
+        check_seconds(timeout_s=timeout_s)
+        return await (await self._own_with_news()).activity.of(node_id, timeout_s)
+
+    async def ping(self, node_id: str, timeout_s: float = 5.0) -> float:
+        """Measure the round trip of a message to a node and its acknowledgement, in seconds.
+
+        The time includes encryption and both event loops. Raises ``UsageError`` for a node that is not in the mesh,
+        ``RequestTimeout``, ``PeerLost``, ``NotJoined``.
+        """
+        check_seconds(timeout_s=timeout_s)
+        return await (await self._own_with_news()).ping(node_id, timeout_s)
+
+    def losses(self) -> list[Loss]:
+        """List messages that were not delivered or handled: the last 10,000 entries, oldest first.
+
+        Raises ``NotJoined``.
+        """
+        return self._joined.plane.runtime.losses.ledger.losses()
+
+    @contextmanager
+    def continue_trace(self, headers: Mapping[str, str]) -> Iterator[None]:
+        """Make messages sent in this context part of the OpenTelemetry trace in ``headers``, such as ``traceparent``.
+
+        Use it for requests that arrive by other protocols. Does nothing inside a span, without such headers, or without
+        the extra ``tracing``. Raises ``NotJoined``.
+        """
+        with self._joined.plane.runtime.tracing.continuing(headers):
+            yield
+
+    async def all_losses(
+        self, timeout_s: float = 2.0, *, on_unreached: Callable[[Unreached], object] | None = None
+    ) -> list[Loss]:
+        """Collect ``losses`` from all nodes: up to 100 nodes, and the last 100 entries of each.
+
+        Leaves out nodes that do not answer in time, and nodes that a policy forbids to tell this one.
+        ``on_unreached`` is called for each of these, and for each machine that is off. Raises ``NotJoined``.
+        """
+        check_seconds(timeout_s=timeout_s)
+        return await (await self._own_with_news()).activity.losses(timeout_s, on_unreached)
+
+    async def why(self, message_id: str) -> Explanation:
+        """Find out what happened to a message.
+
+        Asks the nodes that the message id names, or else all nodes (up to 100), for up to 5 s. Raises ``UsageError``,
+        ``NotJoined``.
+        """
+        return await explain(self._own.plane, self._joined.registry, message_id)
+
+    def invite(
+        self, valid_s: float = 3600.0, *, free_name: str | None = None, roles: Sequence[str] = (), machines: int = 1
+    ) -> str:
+        """Create a join string, with which ``machines`` machines can join the mesh within ``valid_s`` seconds.
+
+        It is a secret, and each machine can use it once. ``free_name`` is the name of a machine that has lost its keys:
+        the next machine that joins may take it. ``roles``, such as ``["guest"]``, are written into the new machine's
+        certificate, and a policy defines what they may do. Raises ``KeystoreError`` if this machine has no share in the
+        authority, ``UsageError``, ``NotJoined``.
+        """
+        return self._joined.invite(valid_s, free_name, roles, machines)
+
+    async def withdraw_invitation(self, invitation: str, *, timeout_s: float = 5.0) -> Outcome:
+        """End an invitation, by its id in ``inventory`` or by its join string. Machines that have joined stay.
+
+        Only the machine that has made it must be reached. Returns and raises as ``revoke`` does.
+        """
+        return await self._own.administer(lambda desk, _, now_ms: desk.withdraw(invitation, now_ms), timeout_s)
+
+    async def inventory(self, timeout_s: float = 5.0) -> InventoryListing:
+        """List every machine that was ever admitted, and the invitations, without their secrets.
+
+        Asks the other holders of the authority, and ``reach`` names those that did not answer. If a policy is in force,
+        they only answer holders and those who may ``administer``. Raises ``KeystoreError``, ``NotJoined``.
+        """
+        check_seconds(timeout_s=timeout_s)
+        return await (await self._own_with_news()).inventory.listing(timeout_s)
+
+    async def set_roles(self, node: str, roles: Sequence[str], *, timeout_s: float = 5.0) -> Outcome:
+        """Replace the roles of a machine. It need not run or agree, and what it has open is decided again.
+
+        Returns and raises as ``revoke`` does.
+        """
+        return await self._own.administer(
+            lambda desk, members, now_ms: desk.set_roles(node, roles, members, now_ms), timeout_s
+        )
+
+    async def revoke(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
+        """Remove a machine from the mesh, by its name or the fingerprint of its key. ``reinstate`` undoes it.
+
+        Invitations that it has used, and that are still good for others, are withdrawn. Returns once all running nodes
+        have the revocation in force and on their disks, or after ``timeout_s``. ``reach`` of the result names the
+        machines that do not: they learn of it when they return. Raises ``KeystoreError`` if this machine has no share
+        in the authority or cannot store the decision, ``UsageError``, ``NotJoined``.
+        """
+        return await self._own.administer(lambda desk, members, now_ms: desk.revoke(node, members, now_ms), timeout_s)
+
+    async def reinstate(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
+        """Readmit a machine that was revoked by mistake, with its keys. Returns and raises as ``revoke`` does."""
+        return await self._own.administer(lambda desk, _, now_ms: desk.reinstate(node, now_ms), timeout_s)
+
+    async def give_authority(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
+        """Allow another member to invite, certify and revoke machines. Returns and raises as ``revoke`` does."""
+        return await self._own.administer(
+            lambda desk, members, now_ms: desk.give_authority(node, members, now_ms), timeout_s
+        )
+
+    async def take_authority(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
+        """Withdraw a node's share in the authority. It stays a member. Returns and raises as ``revoke`` does."""
+        return await self._own.administer(
+            lambda desk, members, now_ms: desk.take_authority(node, members, now_ms), timeout_s
+        )
+
+    async def reach(self, timeout_s: float = 5.0) -> Reach:
+        """Find out which machines have all revocations, roles, shares and the policy that this one has.
+
+        Waits until all running nodes have them in force and on their disks, for ``timeout_s`` at most. Raises
+        ``NotJoined``.
+        """
+        check_seconds(timeout_s=timeout_s)
+        return await (await self._own_with_news()).reach.wait(timeout_s)
+
+    async def apply_policy(self, text: bytes, *, observe: bool = False, timeout_s: float = 5.0) -> PolicyStatus:
+        """Put a policy in force on all nodes, replacing the present one. An empty text allows everything again.
+
+        ``text`` is the content of a ``policy.toml``. With ``observe``, the policy in force stays, and nodes count what
+        this one would decide otherwise; an empty text ends that, and so does applying a policy. Returns once all nodes
+        that enforce policies have the policy, or after ``timeout_s``; the result lists the nodes that have it. Raises
+        ``PolicyError``, ``KeystoreError`` if this machine has no share in the authority, ``NotJoined``.
+        """
+        return await self._own.apply_policy(text, is_observed=observe, timeout_s=timeout_s)
+
+    async def policy_status(self) -> PolicyStatus:
+        """The policy in force, the nodes that have it, and what they have refused since. Raises ``NotJoined``."""
+        return await (await self._own_with_news()).policy.status()
+
+    async def policy_history(self) -> list[PolicyOrder]:
+        """The last 50 policies that were in force, the present one first. To go back, apply the text of one.
+
+        This machine has those that it has enforced. The nodes that are up add theirs, if the policy lets this one
+        ``administer``. Raises ``KeystoreError``, ``NotJoined``.
+        """
+        return await (await self._own_with_news()).policy.history()
+
+    def authority(self) -> list[AuthorityMember]:
+        """List the nodes that hold the mesh authority, as far as this node knows, and whether they run.
+
+        Raises ``NotJoined``.
+        """
+        return self._joined.authority_members()
+
+    def explain_policy(self, question: str) -> tuple[PolicySentence, PolicyAnswer]:
+        """Ask what the policy in force decides about a sentence such as ``phone may ask lights``.
+
+        The sentence names a party of the policy, or a node that is in the mesh now. Raises ``UsageError``,
+        ``NotJoined``.
+        """
+        return self._own.policy.explain(question)
+
+    def allows_roles(self, roles: Sequence[str] | None, act: Act, target: str | int) -> bool:
+        """Whether the policy in force allows an act to a party with one of these roles; for None, to this node.
+
+        This is for programs that act for others, as the gateway does. ``target`` is a capability, a group, a key or a
+        lock, depending on ``act``, or, with roles, the id of the agent that receives a message. Raises ``NotJoined``.
+        """
+        access = self._joined.plane.runtime.access
+        if roles is None:
+            return access.allows(act, str(target))
+        return access.allows_roles(tuple(roles), act, *self._reached(act, target))
+
+    def check_roles(self, roles: Sequence[str] | None, act: Act, target: str | int, *, who: str = "") -> None:
+        """Raise ``Refused`` unless ``allows_roles`` is true.
+
+        ``zmesh policy observe`` and the audit log count these refusals, and those of an observed policy, for ``who``,
+        such as ``token anna``, or else for this node.
+        """
+        access = self._joined.plane.runtime.access
+        if roles is None:
+            access.check(act, str(target))
+        else:
+            access.check_roles(tuple(roles), act, *self._reached(act, target), who)
+
+    def on_policy_change(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call ``callback()`` when a policy is applied, observed or removed here. Returns a function that ends this.
+
+        A program that acts for others then checks again what they have open. The callback is a plain function, and is
+        called on the event loop before anything else is done under the new policy.
+        """
+        self._policy_listeners[key := object()] = callback
+
+        def stop() -> None:
+            self._policy_listeners.pop(key, None)
+
+        return stop
+
+    def _policy_changed(self) -> None:
+        for key, callback in list(self._policy_listeners.items()):
+            try:
+                if key in self._policy_listeners:
+                    callback()
+            except Exception as error:  # noqa: BLE001  # reported: the others must still be called
+                self._joined.plane.runtime.tasks.failed("a callback of on_policy_change", error)
+
+    def note_refusal(self, door: str, cause: str, who: str = "", what: str = "", rule: str = "") -> None:
+        """Count something that a program has refused to an outsider, as the gateway does for a wrong token.
+
+        ``door`` and ``cause`` are fixed words. With ``who``, the audit log gets an entry, within a ration. Pass no
+        secrets. Raises ``NotJoined``.
+        """
+        node = self._joined
+        node.auditor.doors.add(DoorRefusal(who, what, rule, str(door)), cause, node.plane.runtime.clock())
+
+    def refusals_by_door(self) -> dict[tuple[str, str], int]:
+        """How often outsiders were refused since the node joined, by door and cause. Raises ``NotJoined``.
+
+        The doors are ``http``, ``websocket``, ``mcp``, ``a2a`` and ``command``. The causes are ``token`` (missing,
+        wrong, expired or revoked), the token's ``limits``, the ``policy`` for its roles, and the rights of the
+        ``node``.
+        """
+        return dict(self._joined.auditor.doors.counts)
+
+    def _reached(self, act: Act, target: str | int) -> tuple[str, list[int]]:
+        """The name of the target, and the agents that a message to it may reach."""
+        if isinstance(target, int):
+            return f"agent {target}", [target]
+        able = self._joined.registry.agents(capability=target) if act is Act.ASK else []
+        return target, [agent.agent_id for agent in able]
+
+    async def check_audit_log(self) -> AuditVerdict:
+        """Check this machine's audit log for entries that were changed, are missing, or were cut off at the end.
+
+        Asks the other nodes for their countersignatures. Raises ``KeystoreError``, ``NotJoined``.
+        """
+        return await self._own.auditor.check()
+
+    async def accept_audit_log(self, reason: str, machine: str | None = None, timeout_s: float = 30.0) -> Reach:
+        """End the damaged audit log of a machine, by default this one, and begin a new one. The old files are kept.
+
+        The new log and those of the other nodes record who did this, and the ``reason``. If a policy is in force, it
+        must let this machine ``administer``. Returns which nodes have accepted it; those that are off are told later.
+        Raises ``UsageError`` if this machine's log is sound, ``Refused``, ``KeystoreError``, ``NotJoined``.
+        """
+        check_seconds(timeout_s=timeout_s)
+        if not isinstance(machine, str | None):
+            raise UsageError(f"a machine is given by its name, not {machine!r:.80}")
+        return await (await self._own_with_news()).auditor.accept(reason, machine, timeout_s)
+
+    async def search_audit_logs(self, query: AuditQuery, timeout_s: float = 10.0) -> list[AuditFindings]:
+        """Search the audit logs of all machines in the mesh. Returns at most the last 1,000 matches of each.
+
+        If a policy is in force, other machines only answer if it lets this one ``administer``. Raises ``NotJoined``.
+        """
+        check_seconds(timeout_s=timeout_s)
+        if not isinstance(query, AuditQuery):
+            raise UsageError(f"a query is an AuditQuery, as AuditQuery(words=('desk',)), not {query!r:.80}")
+        return await (await self._own_with_news()).audit_search.find(query, timeout_s)
+
+    async def join_requests(self) -> AsyncIterator[JoinRequest]:
+        """Yield machines on the local network that ask to join. Each shows a code: ``await request.admit("482 913")``.
+
+        Machines can only ask while a program iterates here, on a machine that holds the mesh authority or a share in
+        it. Raises ``KeystoreError``, ``NotJoined``.
+        """
+        self._own.credentials.authority()
+        async with aclosing(self._joined.pairing.requests()) as requests:
+            async for request in requests:
+                yield request
+
+    def nearby_meshes(self) -> AsyncIterator[NearbyMesh]:
+        """Yield other meshes that this node could join. There are none once another machine has joined its own mesh.
+
+        Meshes are found by mDNS, and at the addresses of ``NetworkConfig.bootstrap``. Each is yielded once, and again
+        when one of its nodes is ready to admit machines. Raises ``NotJoined``.
+        """
+        return self._own.pairing.meshes()
+
+    async def other_mesh_at(self, address: str) -> NearbyMesh | None:
+        """The other mesh whose node answers at ``tcp://HOST:PORT``. None if that node is in this mesh, or none answers.
+
+        The mesh's name is "" if none of its nodes is ready to admit machines. This takes up to 4 s. Raises
+        ``ConfigurationError`` if the address is invalid, and ``NotJoined``.
+        """
+        return await self._own.other_mesh_at(address)
+
+    async def check_dialling(self, timeout_s: float = 5.0) -> DialCheck:
+        """Ask members of up to three other machines to dial this node directly, as ``zmesh doctor`` does.
+
+        A node that they cannot dial is reached through ``info().relays``. Raises ``UsageError``, ``NotJoined``.
+        """
+        check_seconds(timeout_s=timeout_s)
+        node = await self._own_with_news()
+        return await check_dialling(node.record, node.registry._records_here(), node.control, timeout_s)
+
+    async def ask_to_join(self, mesh: NearbyMesh, show: Callable[[str], None]) -> str:
+        """Ask a nearby mesh for a join string, which makes this machine a member (``NetworkConfig(join=...)``).
+
+        ``show`` is called with the code that a person has to type on the other machine, and with a new code after each
+        mistake. Raises ``InvitationError``, ``NotJoined``.
+        """
+        return await self._own.pairing.ask_to_join(mesh, show)
+
+    def incidents(self) -> AsyncIterator[Incident]:
+        """Yield refusals and faults: the last 1,000 incidents, then new ones until the network is left."""
+        if self._node is not None:
+            self._node.thread.check()
+        return self._incidents.watch(lambda: tuple(self._past_incidents))
+
+    def past_incidents(self) -> list[Incident]:
+        """The last 1,000 incidents, oldest first. Also works while the network is not joined."""
+        return list(self._past_incidents)
+
+    def problems(self) -> list[Incident]:
+        """The faults of this node that last now, oldest first: what is broken, or stands still.
+
+        ``at_ms`` says since when. Each was an incident when it began, and leaves this list when it ends. ``activity``
+        has those of any other node. Raises ``NotJoined``.
+        """
+        return self._joined.problems()
+
+    def report_incident(self, kind: str, reason: str, source: str = "") -> None:
+        """Report an incident of your own program. ``incidents()`` and the prompt of ``zmesh-node`` show it.
+
+        ``kind`` is a fixed word with underscores, and ``reason`` says what happened and what to do.
+        """
+        self._report(Incident(kind=str(kind), reason=reason, source=source, count=1))
+
+    def _is(self, node: Node) -> bool:
+        return self._node is node
+
+    @property
+    def _joined(self) -> Node:
+        if self._node is None:
+            raise NotJoined("this network is not joined: await network.join_network() first, or use it with async with")
+        return self._node
+
+    @property
+    def _own(self) -> Node:
+        """The node, for calls that are only allowed in its event loop. Raises ``UsageError`` elsewhere."""
+        node = self._joined
+        node.thread.check()
+        return node
+
+    async def _own_with_news(self) -> Node:
+        """The node. Just after the start, wait first until it has learned of the other nodes."""
+        await self._own.startup_peers.wait_for_news()
+        return self._own
+
+    def _report(self, incident: Incident) -> None:
+        logger.warning("%s: %s (%s)", incident.kind, incident.reason, incident.source)
+        wall_ms, _ = message_sources.get()
+        self._past_incidents.append(incident := replace(incident, at_ms=wall_ms()))
+        self._incidents.emit(incident)
+
+    def __repr__(self) -> str:
+        return f"AgentNetwork({self._node.record.node_id!r})" if self._node is not None else "AgentNetwork(not joined)"
+
+
+def _checked(config: object) -> NetworkConfig:
+    if isinstance(config, NetworkConfig):
+        return config
+    node_id = config if isinstance(config, str) else "node-1"
+    raise ConfigurationError(
+        f"the settings of an AgentNetwork are a NetworkConfig, not {config!r:.100}: write "
+        f"AgentNetwork(NetworkConfig(node_id={node_id!r})), for example, to give the node a name"
+    )

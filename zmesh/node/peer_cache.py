@@ -1,0 +1,214 @@
+"""Was in coordinator."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import zlib
+from collections.abc import Callable, Sequence
+from itertools import islice
+from typing import Final
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.config import parse_peer_address
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.process.loop import finished
+from zmesh.base.process.tasks import Tasks
+from zmesh.errors import (
+    ConfigurationError,
+    KeystoreError,
+    RequestTimeout,
+)
+from zmesh.node.environment import NodeCredentials
+from zmesh.registry.registry import Registry
+
+logger = logging.getLogger("zmesh.coordinator.coordinator")
+
+
+# -- addresses of members ----------------------------------------------------------------------------------------------
+
+MAX_REMEMBERED: Final = 32  # one answer is enough, and most members keep their addresses
+DIALLED_AT_ONCE: Final = 8
+# the addresses are also saved when the node leaves, so only a killed node loses the last changes
+SAVE_INTERVAL_S: Final = 10.0
+# for an answer; it grows to allow for DNS, slow links, and machines that start together
+DIAL_WAIT: Final = Backoff(2.0, 60.0)
+LOOK_INTERVAL_S: Final = 2.0  # between two searches for nodes on this machine, while this node is alone
+# how long a node that knows members may be alone before this is reported; mDNS takes a second or two
+REPORT_AFTER_S: Final = 6.0
+
+
+class PeerCache:
+    """Stores the addresses of members beside the node's keys, and dials them while the node is alone.
+
+    While other nodes are there, it dials one absent member at a time.
+
+    Other nodes do not dial a node that has left. Without multicast or a configured address, it would stay alone when it
+    starts again. A node that answers must present a certificate, as at any address. Runs on the event loop.
+    """
+
+    def __init__(
+        self,
+        credentials: NodeCredentials,
+        registry: Registry,
+        *,
+        node_id: str,
+        dial: Callable[[Sequence[tuple[str, int]], bool], None],
+        look: Callable[[], None],
+        incidents: IncidentLog,
+        awaited: Callable[[], set[str]],
+        has_bootstrap: bool,
+        news: asyncio.Event,
+    ) -> None:
+        """``look`` dials the nodes on this machine. ``news`` is set when the members may have changed.
+
+        ``has_bootstrap`` means that the user has configured addresses. If none of them answers, discovery reports it,
+        so this cache does not.
+        """
+        self._credentials = credentials
+        self._registry = registry
+        self._node_id = node_id
+        self._dial = dial
+        self._look, self._news = look, news
+        self._incidents = incidents
+        self._awaited = awaited
+        self._has_reported = has_bootstrap
+        self._members: dict[str, str] = {}  # by node: the stored addresses of present members
+        self._remembered: tuple[str, ...] = ()
+        self._next = 0  # the index of the next address to dial
+        self._saving = asyncio.Lock()  # one write at a time, so that the latest addresses stay
+        self._running: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Read the stored addresses, and start to dial them."""
+        try:
+            self._remembered = self._credentials.remembered()[:MAX_REMEMBERED]
+        except KeystoreError as error:
+            reason = f"the stored addresses of members cannot be read, and are written anew: {error}"
+            self._tell(IncidentKind.ADDRESSES_UNREADABLE, reason)
+        self._running = Tasks(self._incidents).keep("peer cache", self._run)
+
+    async def stop(self) -> None:
+        """Stop dialling, and store the present members."""
+        if self._running is not None:
+            self._running.cancel()
+            await asyncio.gather(self._running, return_exceptions=True)
+            await self._save()
+
+    async def _run(self) -> None:
+        if not self._remembered and self._credentials.addresses:  # after a crash, nobody has the join string any more
+            await finished(self._save())
+        while True:
+            for _ in range(int(SAVE_INTERVAL_S / LOOK_INTERVAL_S)):
+                if self._registry.is_alone:
+                    await self._find()
+                await asyncio.sleep(LOOK_INTERVAL_S)
+            self._news.clear()
+            has_absent = self._dial_absent()
+            await finished(self._save())
+            if not has_absent and not self._registry.is_alone:
+                await self._news.wait()
+
+    # -- while this node is alone --------------------------------------------------------------------------------------
+
+    async def _find(self) -> None:
+        wait_s, waited_s = DIAL_WAIT.first_s, 0.0
+        while True:
+            self._dial_some()
+            slice_s = min(wait_s, LOOK_INTERVAL_S)
+            for _ in range(round(wait_s / slice_s)):
+                self._look()
+                try:
+                    return await self._registry.wait_for_others(slice_s)
+                except RequestTimeout:
+                    waited_s += slice_s
+            wait_s = DIAL_WAIT.longer(wait_s)
+            if waited_s >= REPORT_AFTER_S and self._remembered and not self._has_reported and not self._awaited():
+                self._has_reported = True
+                self._tell_alone(waited_s)
+
+    def _dial_some(self) -> None:
+        """Dial a few of the addresses, and the next ones in the next call."""
+        count = len(self._remembered)
+        chosen = [self._remembered[(self._next + n) % count] for n in range(min(count, DIALLED_AT_ONCE))]
+        self._next = (self._next + len(chosen)) % count if count else 0
+        if chosen:
+            logger.debug("asking where members were: %s", ", ".join(chosen))
+            self._dial([parse_peer_address(address) for address in chosen], False)
+
+    def _tell_alone(self, waited_s: float) -> None:
+        places = f"{len(self._remembered)} address{'es' if len(self._remembered) > 1 else ''}"
+        reason = (
+            f"no node of this mesh was found within {waited_s:g} s, nor at the {places} that members had last: start "
+            "another node, or give the address of one that runs with --bootstrap tcp://HOST:PORT; the search goes on"
+        )
+        self._tell(IncidentKind.NOBODY_FOUND, reason)
+
+    # -- while other nodes are there -----------------------------------------------------------------------------------
+
+    def _dial_absent(self) -> bool:
+        """Dial one absent member, and return whether there is one.
+
+        After ``forget_after_s``, the sides of a partition would not look for each other.
+        """
+        there = {self._registry.address_of(name) for name in self._registry.names()}
+        absent = [address for address in self._remembered if address not in there]
+        if absent:
+            self._next += 1
+            self._dial([parse_peer_address(absent[self._next % len(absent)])], False)
+        return bool(absent)
+
+    async def _save(self) -> None:
+        async with self._saving:
+            current = self._current()
+            if current == self._remembered:
+                return
+            self._remembered = current
+            try:
+                await self._credentials.remember(current)
+            except KeystoreError as error:
+                self._tell(IncidentKind.ADDRESSES_NOT_STORED, f"the addresses of members could not be stored: {error}")
+
+    def _current(self) -> tuple[str, ...]:
+        """The addresses to store: first those of members, preferably stored ones, and then those of earlier members."""
+        address_of = self._registry._direct_address_of
+        kept = {name: address for name in self._members if (address := address_of(name))}
+        if len(kept) < MAX_REMEMBERED:
+            names = self._registry.names()
+            first = zlib.crc32(self._node_id.encode()) % len(names)  # so that not all nodes store the same members
+            more = ((name, address_of(name)) for name in (*names[first:], *names[:first]) if name not in kept)
+            found = ((name, address) for name, address in more if address and _can_be_dialled(address))
+            kept.update(islice(found, MAX_REMEMBERED - len(kept)))
+        self._members = kept
+        known = tuple(dict.fromkeys((*kept.values(), *self._remembered)))[:MAX_REMEMBERED]
+        return known or self._credentials.addresses
+
+    def _tell(self, kind: IncidentKind, reason: str) -> None:
+        self._incidents.report(kind, source=self._node_id, reason=reason, always=True)
+
+
+def _can_be_dialled(address: str) -> bool:
+    try:
+        parse_peer_address(address)
+    except ConfigurationError:
+        return False
+    return True
+
+
+def take_later_number(credentials: NodeCredentials, above: int, incidents: IncidentLog) -> None:
+    """Give this node an incarnation above the one that the mesh remembers.
+
+    If it could not be stored, ``credentials.incarnation`` stays as it was.
+    """
+    before, name = credentials.incarnation, credentials.identity.node_id
+    try:
+        incarnation = credentials.renumber(above)
+    except KeystoreError as error:
+        reason = f"the mesh remembers a later start of {name}, and a later number could not be stored: {error}"
+        incidents.report(IncidentKind.RENUMBERING_FAILED, source=name, reason=reason, always=True)
+        return
+    reason = (
+        f"the mesh remembers a later start of {name} than this one: was the clock set back, or the key directory "
+        f"restored? It goes on as start {incarnation} instead of {before}; look at the clock"
+    )
+    incidents.report(IncidentKind.RENUMBERED, source=name, reason=reason, always=True)

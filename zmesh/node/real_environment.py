@@ -1,0 +1,736 @@
+"""The planes of a real node: keys on disk, four ZeroMQ sockets, a control thread, and discovery on the network.
+
+``AgentNetwork`` uses ``ZmqPlanes`` unless it is given other planes. ``take_identity`` makes this machine a member of
+the mesh, and ``CertificateRenewal`` keeps its certificate valid.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import logging
+import os
+import threading
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+import zmq
+from msgspec import Struct
+
+from zmesh.base.config import (
+    DEFAULT_PORT,
+    LAST_PORT,
+    PORTS_PER_NODE,
+    NetworkConfig,
+    parse_advertised,
+    parse_listen,
+    slowness_of,
+)
+from zmesh.base.incidents import Incident, IncidentKind, IncidentLog
+from zmesh.base.limits import MAX_PART_BYTES
+from zmesh.base.model import now_ms
+from zmesh.base.process.forks import direct_descriptors, is_worker, listening_ports, peer_endpoints
+from zmesh.base.process.loop import outcome
+from zmesh.base.process.memory import keep_freed_memory
+from zmesh.base.process.open_files import raise_file_limit
+from zmesh.base.process.portability import try_lock
+from zmesh.base.process.threads import in_thread
+from zmesh.base.process.timers import Alarms
+from zmesh.base.records import AuthorityPart, NodeRecord, RelayPart, Tenure
+from zmesh.base.version import __version__
+from zmesh.errors import AddressInUse, ConfigurationError, InvitationError, KeystoreError, NetworkError
+from zmesh.messaging.durable.tables import MessageFile, MessageStorage
+from zmesh.node.control.handshake import RevokedKeys, enrol, renew
+from zmesh.node.control.thread import ControlPlane
+from zmesh.node.environment import AuthorityHolder, NodeCredentials
+from zmesh.registry.control_events import ControlNotice
+from zmesh.registry.discovery.addresses import Announcement, OwnAddresses, machine_id, why_unusable
+from zmesh.registry.discovery.service import Discovery
+from zmesh.security import (
+    RENEW_AHEAD_MS,
+    Authority,
+    BroadcastSigner,
+    CertificateRefused,
+    Enrolment,
+    Identity,
+    IdentityLock,
+    Invitation,
+    Keystore,
+    NodeKeys,
+    RunningNode,
+    Verifier,
+    parse_join_string,
+)
+from zmesh.security.auditing.log import AuditFiles
+from zmesh.security.ca.administration import Administration
+from zmesh.security.ca.inventory import Inventory
+from zmesh.security.crypto.certificates import decode_chain
+from zmesh.security.keystore import StoredNode
+from zmesh.security.policy.signed import PolicyOrder
+from zmesh.security.protocol.chains import CLOCK_GRACE_MS, show_span
+from zmesh.security.rulings_file import Rulings
+from zmesh.state.storage import StateStorage, VoterMemory
+from zmesh.transport.connections import NodeCarrier
+from zmesh.transport.interfaces import SharedPlaneState
+from zmesh.transport.tls import tls_socket
+from zmesh.transport.zeromq import BoundSockets, bind_port_block, endpoint, slow_handshakes
+
+logger = logging.getLogger("zmesh.zeromq.planes")
+
+DATA_OPTIONS: Final = {zmq.MAXMSGSIZE: MAX_PART_BYTES}
+PUBLISH_OPTIONS: Final = {
+    zmq.MAXMSGSIZE: MAX_PART_BYTES,
+    zmq.SNDHWM: 1024,  # frames for one subscriber: twice the window, so only a slow subscriber reaches it
+    zmq.XPUB_VERBOSE: 1,  # report every node's subscription, not only the first one to a topic
+}
+AWAY_S: Final = 30.0  # after so long without contact to other nodes, a machine may have missed revocations
+ENOUGH_TO_ASK: Final = 2  # remembered members: with only one, there is no other node to ask about it
+MAX_SOCKETS: Final = 65_536  # ZeroMQ's default of 1,023 is enough for about 250 peers
+
+
+class ZmqPlanes:
+    """Implements ``Planes`` with ZeroMQ."""
+
+    async def take_credentials(self, config: NetworkConfig) -> KeystoreCredentials:
+        """Runs on a thread, because it waits for disks and other machines."""
+        abandoned = threading.Event()
+        taking = asyncio.ensure_future(in_thread(take_identity, config, abandoned.is_set))
+        try:
+            return await outcome(taking)
+        except asyncio.CancelledError:
+            abandoned.set()
+            with contextlib.suppress(NetworkError):
+                (await taking).release()
+            raise
+
+    def open(
+        self, config: NetworkConfig, credentials: NodeCredentials, notify: Callable[[ControlNotice], None]
+    ) -> OpenZmqPlanes:
+        return OpenZmqPlanes(config, credentials, notify)
+
+
+class OpenZmqPlanes:
+    """Implements ``OpenPlanes`` with ZeroMQ."""
+
+    def __init__(
+        self, config: NetworkConfig, credentials: NodeCredentials, notify: Callable[[ControlNotice], None]
+    ) -> None:
+        check_libzmq()
+        raise_file_limit()
+        keep_freed_memory()
+        self._config = config
+        self._credentials = credentials
+        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self._opened = contextlib.ExitStack()  # for ``abort``
+        self._opened.callback(self._context.destroy, 0)
+        try:
+            self._open(config, credentials, notify)
+        except BaseException:
+            self._opened.close()
+            raise
+
+    def _open(
+        self, config: NetworkConfig, credentials: NodeCredentials, notify: Callable[[ControlNotice], None]
+    ) -> None:
+        self._context.set(zmq.MAX_SOCKETS, min(MAX_SOCKETS, int(self._context.get(zmq.SOCKET_LIMIT))))
+        slowness = slowness_of(config.effective_timings)
+        slow_handshakes(self._context, slowness)
+        self._plane_state = SharedPlaneState()
+        identity = credentials.identity
+        self._rulings = credentials.open_rulings()
+        self._verifier = Verifier(identity.mesh_id, identity.authority_public, self._rulings)
+        self._listen_host, port = parse_listen(config.listen)
+        self.control = self._make_control(notify)
+        self._bound = self._bind(port)
+        self._opened.callback(self._forget_ports)
+        self._opened.callback(self._bound.close)
+        self._listening, self._why_unmapped = self._own_addresses(port)
+        self.local_address = self._listening.here
+        takes_tls = config.tls and not config.client  # a client ends before a TLS listener would pay off
+        self._tls_socket = tls_socket(self._bound.data, self._bound.base_port) if takes_tls else None
+        self._opened.callback(self._close_tls_socket)
+        self.seal = BroadcastSigner(identity, self._verifier, now_ms)
+        self._carrier_incidents = IncidentLog(notify)
+        self.carrier = NodeCarrier(
+            asyncio.get_running_loop(),
+            self._context,
+            (identity.curve_public, identity.curve_secret),
+            self._bound.data,
+            self._bound.publish,
+            self._plane_state,
+            self._carrier_incidents,
+            uses_unix=config.unix_sockets,
+            uses_tls=config.tls,
+            tls_socket=self._tls_socket,
+            least_wait_s=config.effective_timings.least_wait_s,
+            slowness=slowness,
+            relays=self.control.relays,
+        )
+
+    def _make_control(self, notify: Callable[[ControlNotice], None]) -> ControlPlane:
+        credentials, identity = self._credentials, self._credentials.identity
+        return ControlPlane(
+            context=self._context,
+            identity=identity,
+            verifier=self._verifier,
+            timings=self._config.effective_timings,
+            authority=lambda: _authority_of(credentials),
+            notify=notify,
+            seed=int.from_bytes(os.urandom(8)),
+            plane_state=self._plane_state,
+            rulings=self._rulings,
+            trusted=lambda: self._rulings.away_s() < AWAY_S or len(credentials.remembered()) < ENOUGH_TO_ASK,
+        )
+
+    def _bind(self, port: int | None) -> BoundSockets:
+        try:
+            return self._bind_at(port)
+        except AddressInUse:
+            if "listen" not in self._config.found_elsewhere:
+                raise
+            return self._bind_at(None)  # another node of this machine uses the same variable or file
+
+    def _bind_at(self, port: int | None) -> BoundSockets:
+        return bind_port_block(
+            self._context,
+            self._credentials.identity,
+            self._listen_host,
+            port,
+            data_options=DATA_OPTIONS,
+            publish_options=PUBLISH_OPTIONS,
+        )
+
+    def _own_addresses(self, asked_port: int | None) -> tuple[OwnAddresses, str]:
+        """Also returns why the mapped addresses of ``advertise`` are left out, or "".
+
+        All programs of a machine may read one variable or file, but a mapping leads to only one of them.
+        """
+        advertise, own = tuple(map(parse_advertised, self._config.advertise)), self._credentials.identity.node_id
+        mapped = [endpoint(host, port) for host, port in advertise if port is not None]
+        others = [node for node in self._credentials.neighbours() if node.node_id != own] if mapped else []
+        base, why = self._bound.base_port, ""
+        if rival := next((node for node in others if not set(mapped).isdisjoint(node.addresses)), None):
+            why = f"node {rival.node_id} of this machine announces that already: give each node a mapping of its own"
+        elif mapped and base != (DEFAULT_PORT if asked_port is None else asked_port):
+            why = (
+                f"it has taken any free port, {base}: name the port to which that is mapped, with "
+                "--listen 'tcp://*:PORT'"
+            )
+        if why:
+            advertise = tuple((host, port) for host, port in advertise if port is None)
+            why = f"this node does not announce {', '.join(mapped)}, because {why}"
+        return OwnAddresses(self._listen_host, base, advertise), why
+
+    def policy(self) -> PolicyOrder | None:
+        return self._rulings.policy.order if self._rulings.policy is not None else None
+
+    def make_record(self) -> NodeRecord:
+        base = self._listening.port
+        shift = base - self._bound.base_port
+        tls_port = self._tls_socket.getsockname()[1] + shift if self._tls_socket is not None else 0
+        return NodeRecord(
+            node_id=self._credentials.identity.node_id,
+            incarnation=self._credentials.incarnation,
+            version=1,
+            certificate=self._credentials.identity.certificate,
+            machine=machine_id(),
+            hosts=self._listening.hosts(),
+            more_addresses=self._listening.more(),
+            introduction_port=base,
+            control_port=base + 1,
+            data_port=base + 2,
+            publish_port=base + 3,
+            client=self._config.client,
+            software=f"zmesh-agents {__version__}",
+            zone=self._config.zone,
+            has_policies=True,
+            tells_activity=True,
+            tells_audit=True,
+            tenure=Tenure.WORKER if is_worker() else Tenure.UNKNOWN,
+            authority=self._credentials.authority_part(),
+            tls_port=tls_port if tls_port <= LAST_PORT else 0,
+            relay_part=RelayPart.OFFERS if self._config.relay and not self._config.client else RelayPart.DECLINES,
+        )
+
+    def new_search(
+        self,
+        record: NodeRecord,
+        addresses: Sequence[str],
+        hosts_changed: Callable[[tuple[str, ...], tuple[tuple[str, int], ...]], None],
+        incidents: IncidentLog,
+        nearby: Callable[[Announcement], None],
+    ) -> Discovery:
+        if self._why_unmapped and "advertise" not in self._config.found_elsewhere:
+            incidents.report(IncidentKind.NOT_ADVERTISED, source=record.node_id, reason=self._why_unmapped, always=True)
+        advertise = tuple(map(parse_advertised, self._config.advertise))
+        if not self._config.client and (why := why_unusable(self._listen_host, advertise)):
+            incidents.report(IncidentKind.UNUSABLE_ADDRESS, source=record.node_id, reason=why, always=True)
+        own = Announcement(
+            node_id=record.node_id,
+            mesh=self._credentials.identity.mesh,
+            mesh_id=self._credentials.identity.mesh_id,
+            hosts=record.hosts,
+            port=record.introduction_port,
+            incarnation=record.incarnation,
+            machine=record.machine,
+        )
+        return Discovery(
+            own,
+            listening=self._listening,
+            addresses=addresses,
+            discover=self._config.discover,
+            mdns=self._config.mdns,
+            registers=not self._config.client,
+            dial=self.control.dial,
+            forget=self.control.forget,
+            members=self.control.member_addresses,
+            hosts_changed=hosts_changed,
+            incidents=incidents,
+            is_alone=self._credentials.is_alone,
+            nearby=nearby,
+            least_wait_s=self._config.effective_timings.least_wait_s,
+            delays_mdns=self._config.mdns and self._may_be_brief() and bool(self._credentials.neighbours()),
+        )
+
+    def _may_be_brief(self) -> bool:
+        return self._config.client or self._config.node_id is None
+
+    def problems(self) -> list[Incident]:
+        return [*self.control.problems(), *self._carrier_incidents.problems()]
+
+    def incident_counts(self) -> Mapping[str, int]:
+        return Counter(self.control.statistics().incidents) + Counter(self._carrier_incidents.counts())
+
+    def start_control(self, record: NodeRecord, alarms: Alarms) -> None:
+        def count_turn(now: float) -> float:
+            self._plane_state.loop_turns += 1
+            return alarms.next_pulse(now)
+
+        alarms.add(count_turn)
+        self._plane_state.pulse_s = alarms.pulse_s
+        self.control.start(self._bound, record)
+
+    async def stop_control(self) -> None:
+        await in_thread(self.control.stop, goodbye=True)
+
+    async def close(self) -> None:
+        """Waits until ZeroMQ has sent its remaining frames."""
+        await in_thread(self._context.term)
+        if self.control.relays.is_running:
+            await in_thread(self.control.relays.stop)
+        self._forget_ports()
+
+    def abort(self) -> None:
+        """ZeroMQ would wait for ever for a socket that is still open, so this closes them all first."""
+        self.control.stop(goodbye=False)  # if that fails, its thread still uses the sockets
+        for each in list(self._context._sockets):  # pyzmq has no public list of them
+            if not each.closed:  # uvloop aborts the process if a descriptor is closed while it is watched
+                asyncio.get_running_loop().remove_reader(int(each.getsockopt(zmq.FD)))
+        self._opened.close()
+        self.control.relays.stop()
+
+    def _close_tls_socket(self) -> None:
+        if self._tls_socket is not None and self._tls_socket.fileno() >= 0:
+            asyncio.get_running_loop().remove_reader(self._tls_socket.fileno())
+            direct_descriptors.discard(self._tls_socket.fileno())
+            self._tls_socket.close()
+
+    def _forget_ports(self) -> None:
+        listening_ports.difference_update(range(self._bound.base_port, self._bound.base_port + PORTS_PER_NODE))
+        if not listening_ports:
+            peer_endpoints.clear()
+
+
+def _authority_of(credentials: NodeCredentials) -> Authority | None:
+    try:
+        return credentials.authority()
+    except KeystoreError:
+        return None
+
+
+DAY_MS: Final = 86_400_000
+REVIEW_INTERVAL_S: Final = 3600.0
+INVALID_INTERVAL_S: Final = 5.0  # a node without a valid certificate cannot connect to any other
+NEWS_PULSES: Final = 5  # between two checks of the clock, and of what other processes have stored
+WARNINGS_MS: Final = (RENEW_AHEAD_MS, 7 * DAY_MS, DAY_MS, 0)  # there is a warning when this much time is left
+RENEWED_HERE: Final = "renewing it has failed, as reported before, and is tried again each hour"
+RENEWED_BY_JOINING: Final = (
+    "a machine that holds the mesh authority renews it when this one can reach it: start one ('zmesh authority list' "
+    "names them), or run `zmesh invite` there, and with its answer `zmesh-node --join STRING` on this one"
+)
+
+
+class CertificateRenewal:
+    """Renews a running node's certificate in time, or warns that it will expire.
+
+    The machine that founded the mesh renews its own certificate, and every machine renews those of names below its own
+    (``desk/2``, and clients). The certificate of an enrolled machine is renewed by any node that holds the authority,
+    once half of its lifetime is over. If none can be reached until it expires, the machine needs a new join string. A
+    running node then finds the new certificate in its key directory.
+
+    ``renewed`` is called on the event loop after the claim has a new certificate, or this machine's share in the
+    authority has changed. ``holders`` returns the reachable nodes that hold the authority.
+    """
+
+    def __init__(
+        self,
+        keystore: Keystore,
+        claim: IdentityLock,
+        *,
+        client: bool,
+        renewed: Callable[[], None],
+        incidents: IncidentLog,
+        clock: Callable[[], int] = now_ms,
+        holders: Callable[[], Sequence[AuthorityHolder]] = lambda: (),
+    ) -> None:
+        self._holders = holders
+        self._part = keystore.authority_part()
+        self._ruled = keystore.rulings().digest
+        self._has_asked_founder = False
+        self._keystore = keystore
+        self._claim = claim
+        self._client = client
+        self._renewed = renewed
+        self._incidents = incidents
+        self._clock = clock
+        self._warned = 0  # the number of warnings given so far
+        self._failure = ""
+
+    async def run(
+        self, interval_s: float = REVIEW_INTERVAL_S, rest: Callable[[], Awaitable[None]] | None = None
+    ) -> None:
+        """Review the certificate every hour, and every few seconds while it is invalid. Runs until cancelled.
+
+        An invalid certificate may become valid at any time, for example when a wrong clock is corrected. ``rest`` waits
+        between two checks of a valid one.
+        """
+        await asyncio.sleep(min(interval_s, INVALID_INTERVAL_S))  # by then, this node has met those that can renew it
+        while True:
+            await self.review()
+            review_at = time.monotonic() + interval_s
+            while time.monotonic() < review_at:
+                await (rest() if rest and self._is_valid() else asyncio.sleep(min(interval_s, INVALID_INTERVAL_S)))
+                if not self._is_valid() or await self._has_news():
+                    break
+
+    def _is_valid(self) -> bool:
+        begins_ms, ends_ms = self._claim.identity.period_ms
+        return begins_ms - CLOCK_GRACE_MS <= self._clock() < ends_ms
+
+    async def _has_news(self) -> bool:
+        """Whether this machine's share in the authority may have changed, or the founding key has become reachable."""
+        is_founder_there = any(holder.is_founding for holder in self._holders())
+        is_new, self._has_asked_founder = is_founder_there and not self._has_asked_founder, is_founder_there
+        return is_new or await in_thread(self._is_ruled_anew)
+
+    def _is_ruled_anew(self) -> bool:
+        was_restored = self._keystore.has_authority() and self._part is not AuthorityPart.FOUNDING
+        return was_restored or self._digest() != self._ruled
+
+    def _digest(self) -> int:
+        try:
+            return self._keystore.rulings().digest
+        except KeystoreError:  # reported where rulings are used
+            return self._ruled
+
+    async def review(self) -> None:
+        """Renew the certificate if that is due and possible, and warn if it expires soon."""
+        now, identity = self._clock(), self._claim.identity
+        self._ruled = await in_thread(self._digest)
+        await self._ask_holders(now)
+        try:
+            better = await in_thread(self._keystore.renew, identity, client=self._client, now_ms=now)
+        except KeystoreError as error:
+            better = identity
+            self._report_failure(str(error), has_expired=now > identity.period_ms[1])
+        if better is not identity:
+            self._claim.identity = better
+            self._warned, self._failure = 0, ""
+            self._incidents.end(IncidentKind.CERTIFICATE_EXPIRES, source=identity.node_id)
+            logger.info(
+                "the certificate of %s is renewed, for %s", better.node_id, show_span(better.period_ms[1] - now)
+            )
+        part = self._keystore.authority_part()
+        if better is not identity or part is not self._part:
+            self._part = part
+            self._renewed()
+        self._warn(better.vouched_until_ms - now)
+
+    async def _ask_holders(self, now: int) -> None:
+        """Have this machine's certificate renewed by others if that is due.
+
+        ``Keystore.renew`` then reads the new one.
+        """
+        holders = sorted(self._holders(), key=lambda holder: not holder.is_founding)[:MAX_ASKED]
+        if self._client or not holders:
+            return
+        abandoned, node_id = threading.Event(), self._claim.identity.node_id
+        try:
+            machine = await in_thread(self._keystore.to_renew, node_id, now, is_founder_there=holders[0].is_founding)
+            if machine is None:
+                return
+            for holder in holders:
+                addresses = await holder.stand_ins() if holder.stand_ins else (holder.address,)
+                if not addresses:
+                    continue
+                is_renewed = await in_thread(self._renew_at, addresses, machine, now, abandoned.is_set)
+                if is_renewed:
+                    return
+        except KeystoreError as error:
+            self._report_failure(str(error), has_expired=False)
+        finally:
+            abandoned.set()
+
+    def _renew_at(
+        self, addresses: Sequence[str], machine: StoredNode, now: int, is_abandoned: Callable[[], bool]
+    ) -> bool:
+        try:
+            renewed = renew(self._keystore.whom_to_ask(addresses), machine, RENEW_TIMEOUT_S, is_abandoned)
+        except InvitationError as error:
+            logger.info("%s did not renew the certificate of this machine: %s", addresses[0], error)
+            return False
+        self._keystore.save_renewed(machine, renewed.certificate, now)
+        return True
+
+    def _report_failure(self, reason: str, *, has_expired: bool) -> None:
+        if reason != self._failure and not has_expired:  # the last warning says that it has expired
+            self._failure = reason
+            reason = f"the certificate of this node could not be renewed: {reason}"
+            own = self._claim.identity.node_id
+            self._incidents.report(IncidentKind.RENEWAL_FAILED, source=own, reason=reason, always=True)
+
+    def _warn(self, left_ms: int) -> None:
+        due = sum(left_ms <= stage_ms for stage_ms in WARNINGS_MS)
+        if due <= self._warned:
+            return
+        self._warned = due
+        what = f"ends in {show_span(left_ms)}" if left_ms > 0 else "has expired, and other nodes refuse this one"
+        remedy = RENEWED_HERE if self._keystore.has_authority() else RENEWED_BY_JOINING
+        reason, own = f"the certificate of this machine {what}; {remedy}", self._claim.identity.node_id
+        self._incidents.end(IncidentKind.CERTIFICATE_EXPIRES, source=own)  # each warning is news
+        self._incidents.begin(IncidentKind.CERTIFICATE_EXPIRES, source=own, reason=reason)
+
+
+ENROL_TIMEOUT_S: Final = 15.0
+ENROL_LOOK_S: Final = 0.02  # between two looks whether another process of this machine still enrols
+RENEW_TIMEOUT_S: Final = 5.0
+MAX_ASKED: Final = 4  # nodes that hold the authority, in each review
+
+
+class KeystoreCredentials(Struct, frozen=True):
+    """Implements ``NodeCredentials`` with a key directory."""
+
+    keystore: Keystore
+    claim: IdentityLock
+    addresses: tuple[str, ...]
+
+    @property
+    def identity(self) -> Identity:
+        """The node's name, keys and certificate. It changes when the certificate is renewed."""
+        return self.claim.identity
+
+    @property
+    def incarnation(self) -> int:
+        return self.claim.incarnation
+
+    @property
+    def directory(self) -> Path | None:
+        path = self.claim.journal
+        return None if path is None else path.parent
+
+    @property
+    def journal(self) -> MessageStorage | None:
+        path = self.claim.journal
+        return None if path is None else MessageFile(path)
+
+    @property
+    def state(self) -> StateStorage | None:
+        files = self.claim.state
+        return None if files is None else StateStorage.of(files)
+
+    @property
+    def audit(self) -> AuditFiles | None:
+        return self.keystore.audit()
+
+    @property
+    def voters(self) -> VoterMemory:
+        return VoterMemory(self.keystore.remembered_voters, self._remember_voters)
+
+    async def _remember_voters(self, voters: Sequence[str]) -> None:
+        if self.claim.state is not None:  # a client leaves nothing on the disk
+            await in_thread(self.keystore.remember_voters, voters)
+
+    def strong_founder(self) -> tuple[bytes, str]:
+        return self.authority().strong_founder(self.identity.node_id, now_ms())
+
+    def idle_journals(self) -> Mapping[str, Path]:
+        running = {self.identity.node_id, *(node.node_id for node in self.keystore.running())}
+        return {name: path for name, path in self.keystore.journals().items() if name not in running}
+
+    def renumber(self, above: int) -> int:
+        return self.claim.renumber(now_ms(), above)
+
+    def open_rulings(self) -> Rulings:
+        return self.keystore.open_rulings()
+
+    def administration(self) -> Administration:
+        return self.keystore.administration()
+
+    def inventory(self) -> Inventory | None:
+        return self.keystore.inventory()
+
+    def has_authority(self) -> bool:
+        return self.keystore.has_authority()
+
+    def is_alone(self) -> bool:
+        return self.keystore.is_alone()
+
+    def authority(self) -> Authority:
+        return self.keystore.authority()
+
+    def neighbours(self) -> Sequence[RunningNode]:
+        return self.keystore._running_at_once()
+
+    def remembered(self) -> tuple[str, ...]:
+        return self.claim.remembered() or self.keystore.remembered()
+
+    async def remember(self, addresses: Sequence[str]) -> None:
+        await in_thread(self.claim.remember, addresses)
+
+    def announce(self, addresses: Sequence[str], relays: Sequence[str] = (), no_way: str = "") -> None:
+        self.claim.announce(addresses, relays, no_way)
+
+    def authority_part(self) -> AuthorityPart:
+        return self.keystore.authority_part()
+
+    async def keep_renewed(
+        self,
+        *,
+        client: bool,
+        renewed: Callable[[], None],
+        incidents: IncidentLog,
+        holders: Callable[[], Sequence[AuthorityHolder]],
+        alarms: Alarms,
+    ) -> None:
+        renewal = CertificateRenewal(
+            self.keystore, self.claim, client=client, renewed=renewed, incidents=incidents, holders=holders
+        )
+        await renewal.run(rest=lambda: alarms.pulses(NEWS_PULSES))
+
+    async def is_disk_full(self) -> bool:
+        return await in_thread(self.keystore.is_disk_full)
+
+    def release(self) -> None:
+        self.claim.release()
+
+
+def take_identity(config: NetworkConfig, is_abandoned: Callable[[], bool] = lambda: False) -> KeystoreCredentials:
+    """Make this machine a member as configured: found a mesh, enrol in one, or use the existing keys.
+
+    Blocks on the disk and, when it enrols, on the network; that ends early if ``is_abandoned`` becomes true. Raises
+    ``InvitationError``, ``KeystoreError``, ``ConfigurationError``.
+    """
+    invitation = parse_join_string(config.join) if config.join is not None else None
+    if invitation is not None:
+        keystore = Keystore(config.home, config.mesh or invitation.mesh)
+        if not config.client:
+            keystore.check_key()  # before the invitation is used up
+        with _turn_to_enrol(config, is_abandoned):
+            _enrol(keystore, invitation, config, is_abandoned)
+    else:
+        keystore = Keystore(config.home, config.mesh_name)
+        if not config.client and keystore.ensure(now_ms()):
+            logger.info("founded the mesh %r in %s", config.mesh_name, config.home)
+            if config.bootstrap:
+                logger.warning(
+                    "this machine has founded a mesh of its own, although it has the bootstrap addresses %s: to join "
+                    "theirs, run 'zmesh invite' where it was founded, and then --join STRING --mesh ANOTHER-NAME here",
+                    ", ".join(config.bootstrap),
+                )
+    node_id = config.node_id
+    if "node_id" in config.found_elsewhere and node_id in [node.node_id for node in keystore.running()]:
+        node_id = None  # another node of this machine uses the same variable or file
+    claim = keystore.claim(node_id, client=config.client, now_ms=now_ms())
+    joined_at = (*invitation.addresses, *config.bootstrap) if invitation is not None else ()
+    return KeystoreCredentials(keystore, claim, joined_at)
+
+
+@contextlib.contextmanager
+def _turn_to_enrol(config: NetworkConfig, is_abandoned: Callable[[], bool]) -> Iterator[None]:
+    """A server's workers all start with one join string, which admits one set of keys: the first one uses it."""
+    place = hashlib.blake2b(os.fsencode(f"{config.home.absolute()} {config.join}"), digest_size=16).hexdigest()
+    until = time.monotonic() + ENROL_TIMEOUT_S
+    turn = None
+    with contextlib.suppress(OSError):  # without a lock, the first worker still gets in
+        while (turn := try_lock(f"zmesh-enrol-{place}")) is None and time.monotonic() < until and not is_abandoned():
+            time.sleep(ENROL_LOOK_S)
+    with turn or contextlib.nullcontext():
+        yield
+
+
+def _enrol(keystore: Keystore, invitation: Invitation, config: NetworkConfig, is_abandoned: Callable[[], bool]) -> None:
+    if keystore.is_member_by(invitation, now_ms()) and config.node_id in (None, *keystore.names()):
+        if keystore.may_enrol_again(now_ms()):
+            _renew(keystore, invitation, config, is_abandoned)
+        else:
+            logger.info("this machine is a member of the mesh %r already: it needs no join string", invitation.mesh)
+        return
+    _ask(keystore, invitation, config, is_abandoned)
+
+
+def _renew(keystore: Keystore, invitation: Invitation, config: NetworkConfig, is_abandoned: Callable[[], bool]) -> None:
+    """Try to renew the certificate. It is still valid, so a failure, perhaps by an old join string, is only logged."""
+    try:
+        _ask(keystore, invitation, config, is_abandoned)
+    except InvitationError as error:
+        logger.warning("the certificate of this machine was not renewed: %s", error)
+
+
+def _ask(keystore: Keystore, invitation: Invitation, config: NetworkConfig, is_abandoned: Callable[[], bool]) -> None:
+    name, keys = keystore.to_enrol(config.node_id)
+    logger.info("asking %s to enrol this machine in the mesh %r", ", ".join(invitation.addresses), invitation.mesh)
+    try:
+        enrolled = enrol(invitation, name, keys, ENROL_TIMEOUT_S, is_abandoned, config.bootstrap)
+    except RevokedKeys:
+        logger.info("the keys of %s were revoked: it joins with new ones", name)
+        enrolled = enrol(invitation, name, NodeKeys.generate(), ENROL_TIMEOUT_S, is_abandoned, config.bootstrap)
+    keystore.save_enrolled(enrolled)
+    _check_clock(invitation, enrolled)
+    if config.node_id is not None and config.node_id != enrolled.name:
+        raise KeystoreError(
+            f"another machine of the mesh is called {config.node_id!r}, so this one has been let in as "
+            f"{enrolled.name!r}: start it again with --name {enrolled.name}, or without --name. If that was this "
+            f"machine, which has lost its keys, run `zmesh invite --name {config.node_id}` where the mesh was founded, "
+            f"and join again with --name {config.node_id}"
+        )
+
+
+def _check_clock(invitation: Invitation, enrolled: Enrolment) -> None:
+    """Check the new certificate. If it is not valid now, one of the two clocks is wrong. Raises ``InvitationError``."""
+    now, verifier = now_ms(), Verifier(invitation.mesh_id, invitation.authority_public)
+    try:
+        verifier.verify(enrolled.certificate, now)
+    except CertificateRefused:
+        issued_ms = decode_chain(enrolled.certificate)[0].certificate.not_before_ms
+        raise InvitationError(
+            f"this machine is a member of the mesh {invitation.mesh!r} now, as {enrolled.name!r}, but its clock and "
+            f"that of the machine that founded the mesh are {show_span(abs(now - issued_ms))} apart: set the one that "
+            "is wrong, and start again, without a join string"
+        ) from None
+
+
+MIN_LIBZMQ: Final = (4, 3, 5)
+
+
+def check_libzmq() -> None:
+    """Refuse versions before 4.3.5, because peers can make them abort the process."""
+    if zmq.zmq_version_info() < MIN_LIBZMQ:
+        raise ConfigurationError(
+            f"libzmq {zmq.zmq_version()} is too old: install pyzmq 27 or newer, which brings 4.3.5"
+        )
+    if not zmq.has("curve"):
+        raise ConfigurationError("this libzmq was built without CURVE: install pyzmq from PyPI, whose wheels have it")

@@ -1,0 +1,430 @@
+"""The addresses of this machine, which it announces to others, and the bootstrap addresses from the configuration.
+
+A machine's addresses have an order, in which users see them and peers try them: routable IPv4, routable IPv6 (global or
+unique local), self-assigned IPv4, link-local IPv6, loopback. A link-local IPv6 address is only used if there is nothing
+better, because the peer must know on which of its own interfaces to use it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import ipaddress
+import os
+import re
+import socket
+from collections import Counter
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from contextlib import closing
+from functools import partial
+from typing import Annotated, TypeVar
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.config import parse_peer_address
+from zmesh.base.process.network_interfaces import InterfaceNews, first_card, list_addresses
+from zmesh.base.process.portability import boot_identity
+from zmesh.base.process.tasks import Tasks
+from zmesh.base.process.threads import look_up
+from zmesh.base.records import MAX_HOSTS
+from zmesh.errors import ConfigurationError
+
+IPV4_WILDCARDS = frozenset({"0.0.0.0"})
+WILDCARDS = IPV4_WILDCARDS | {"*", "::", ""}
+ROUTABLE_IPV4, ROUTABLE_IPV6, SELF_ASSIGNED_IPV4, LINK_LOCAL_IPV6, LOOPBACK = range(5)
+
+_WATCH_INTERVAL_S = 1.0  # a laptop that has changed its network is away for so long; a reading takes about 0.2 ms
+_SETTLE_SHARE = 0.1  # of that interval: a link and its addresses change one after the other
+_QUIET_INTERVALS = 120  # between two readings without a notice: a sandbox may accept the question and never answer
+MAX_KNOWN = 1024  # announcements of one kind that are stored
+OF_CONTAINERS = ("docker", "br-", "veth", "virbr", "cni", "cali", "podman", "lxc", "kube-")  # names of interfaces
+MAX_HOST_LENGTH = 255
+_LABEL_BYTES = 63  # of one part of a DNS name
+_LIKE_AN_INTERFACE = re.compile(r"(eth|en|eno|ens|wlan|tun|utun|wg|tailscale)\d|(en|wl)p\d+s\d+")
+_NO_HOST = re.compile(r"auto|any|all|default|public|external|none|off|no|false|on|yes|true", re.IGNORECASE)
+_NOT_IN_LABEL = re.compile(r"[^A-Za-z0-9-]")
+
+T = TypeVar("T")
+
+
+def usable_addresses() -> list[str]:
+    """This machine's addresses, best first. Link-local IPv6 addresses have their zone (``fe80::1%eth0``)."""
+    return best_first(_interface_addresses())
+
+
+def connected_addresses() -> list[str]:
+    """The usable addresses of interfaces that are connected to a network now."""
+    return best_first(_interface_addresses(are_connected=True))
+
+
+def advertised_hosts(listen_host: str, advertise: Sequence[str] = ()) -> tuple[str, ...]:
+    """The hosts to announce to others, best first.
+
+    These are the hosts in ``advertise``, if the user has configured any. Otherwise it is the listening address, or, if
+    that is a wildcard, the usable addresses of its family, as many as an announcement holds.
+    """
+    if len(given := tuple(dict.fromkeys(advertise))) > MAX_HOSTS:
+        raise ConfigurationError(f"advertise has {len(given)} hosts, and a node can announce {MAX_HOSTS}: name fewer")
+    if given:
+        return given
+    if listen_host not in WILDCARDS:
+        return (listen_host,)
+    usable = usable_addresses()
+    if listen_host in IPV4_WILDCARDS:
+        usable = [address for address in usable if ":" not in address]
+    return tuple(usable if len(usable) <= MAX_HOSTS else most_useful(usable, _interface_addresses()))
+
+
+def why_unusable(listen_host: str, advertise: Sequence[tuple[str, int | None]]) -> str:
+    """Cause and remedy if ``advertise`` looks like a mistake, or "". It is no error: any name may be a host's."""
+    interfaces = _interface_addresses() if any(not is_numeric(host) for host, _ in advertise) else {}
+    leave_out = "or leave the setting out, and the node announces the addresses of this machine"
+    for host, _ in advertise:
+        if host in interfaces.values() or _LIKE_AN_INTERFACE.fullmatch(host):
+            found = best_first(address for address, name in interfaces.items() if name == host)
+            address = f"its address, {found[0]}" if found else "an address"
+            return f"advertise takes a host, and {host!r} is the name of an interface: give {address}, {leave_out}"
+        if _NO_HOST.fullmatch(host):
+            return f"advertise takes {host!r} for a host's name: give the address at which others dial, {leave_out}"
+    is_only_local = all(is_loopback(host.lower()) and port is None for host, port in advertise)
+    if advertise and is_only_local and not is_loopback(listen_host):
+        return (
+            f"advertise has only {advertise[0][0]!r}, which other machines cannot dial: give the address at which they "
+            f"do, {leave_out}. To keep them out, use --listen tcp://127.0.0.1:7650"
+        )
+    return ""
+
+
+class OwnAddresses(Struct, frozen=True):
+    """Where a node listens, and the addresses that it therefore announces.
+
+    An advertised address with a port is *mapped*: a router or a container's host forwards that port to the node's first
+    one, and the following ports to the following ones.
+    """
+
+    listen_host: str
+    listen_port: int
+    advertise: tuple[tuple[str, int | None], ...] = ()
+
+    @property
+    def port(self) -> int:
+        """The first port at the ``hosts``."""
+        return next((port for _, port in self.advertise if port is not None), self.listen_port)
+
+    @property
+    def here(self) -> tuple[str, int]:
+        """Where other programs of this machine reach the node."""
+        return "127.0.0.1" if self.listen_host in WILDCARDS else self.listen_host, self.listen_port
+
+    def hosts(self) -> tuple[str, ...]:
+        """The hosts of the node's record, best first."""
+        given = [host for host, port in self.advertise if (port or self.listen_port) == self.port]
+        return advertised_hosts(self.listen_host, given)
+
+    def more(self) -> tuple[tuple[str, int], ...]:
+        """The other addresses of a node with a mapped one, each with its first port.
+
+        They include the machine's own, because many routers do not forward what comes from inside.
+        """
+        if all(port is None for _, port in self.advertise):
+            return ()
+        given = [(host, port or self.listen_port) for host, port in self.advertise]
+        inside = [(host, self.listen_port) for host in self.on_link() if not is_loopback(host)]
+        first = {(host, self.port) for host in self.hosts()}
+        return tuple(each for each in dict.fromkeys((self.here, *given, *inside)) if each not in first)[:MAX_HOSTS]
+
+    def on_link(self) -> tuple[str, ...]:
+        """The hosts at which machines of the same network reach the ``listen_port``."""
+        unmapped = [host for host, port in self.advertise if port is None]
+        if len(unmapped) == len(self.advertise):
+            return advertised_hosts(self.listen_host, unmapped)
+        return tuple(dict.fromkeys((*unmapped, *advertised_hosts(self.listen_host))))[:MAX_HOSTS]
+
+
+def most_useful(addresses: Sequence[str], interfaces: Mapping[str, str]) -> list[str]:
+    """``MAX_HOSTS`` of the addresses, in their order. ``interfaces`` has the interface of each.
+
+    Networks of containers come last. Before an interface gets a second address of a kind, each gets its first.
+    """
+    seen: Counter[tuple[str, int]] = Counter()
+    order: dict[str, tuple[bool, int]] = {}
+    for address in addresses:
+        interface = interfaces.get(address, "")
+        seen[interface, _rank(address)] += 1
+        order[address] = interface.startswith(OF_CONTAINERS), seen[interface, _rank(address)]
+    chosen = sorted(addresses, key=order.__getitem__)[:MAX_HOSTS]
+    return [address for address in addresses if address in chosen]
+
+
+def reachable_hosts(hosts: Iterable[str], machine: str) -> tuple[str, ...]:
+    """The hosts of a peer that this machine can reach: no loopback addresses, unless the peer is on this machine."""
+    same_machine = machine == machine_id()
+    return tuple(host for host in hosts if same_machine or not is_loopback(host))
+
+
+def machine_id() -> str:
+    """16 hexadecimal digits, equal for processes that share a loopback interface, and for no others.
+
+    It is a hash of the kernel's boot id and the network namespace. So containers have different ones, it changes at
+    reboot, and tells nothing about the machine. Where these cannot be read, the host's name and its first network
+    card stand in for them.
+    """
+    return _MACHINE_ID
+
+
+async def watch_addresses(interval_s: float = _WATCH_INTERVAL_S) -> AsyncGenerator[tuple[str, ...], None]:
+    """Yield the usable addresses each time they or the connected links change, at most once within ``interval_s``.
+
+    Where the system announces no changes, this polls.
+    """
+    with closing(InterfaceNews()) as news:
+        known = (usable_addresses(), connected_addresses())
+        while True:
+            await asyncio.sleep(interval_s * (1 - _SETTLE_SHARE))
+            await news.wait(interval_s * _QUIET_INTERVALS)
+            await asyncio.sleep(interval_s * _SETTLE_SHARE)
+            current = (usable_addresses(), connected_addresses())
+            if current != known:
+                known = current
+                yield tuple(current[0])
+
+
+def is_numeric(host: str) -> bool:
+    """Whether ``host`` is an IP address, rather than a name."""
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+def is_loopback(host: str) -> bool:
+    """Whether ``host`` is an address of the loopback interface, or its usual name."""
+    return host == "localhost" or (is_numeric(host) and ipaddress.ip_address(host).is_loopback)
+
+
+def best_first(addresses: Iterable[str]) -> list[str]:
+    """Addresses in the order that the module's docstring describes, each once."""
+    ranked = sorted(dict.fromkeys(addresses), key=_rank)  # stable: within a rank, the order given
+    better_than_link_local = any(_rank(address) < LINK_LOCAL_IPV6 for address in ranked)
+    return [address for address in ranked if _rank(address) != LINK_LOCAL_IPV6 or not better_than_link_local]
+
+
+def _interface_addresses(*, are_connected: bool = False) -> dict[str, str]:
+    """The name of each address's interface.
+
+    Those of interfaces that are not connected are announced too, since they are an alternative if another link fails.
+    """
+    addresses = {}
+    for host, name in list_addresses(are_connected=are_connected):
+        addresses[f"{host}%{name}" if ":" in host and ipaddress.ip_address(host).is_link_local else host] = name
+    return addresses
+
+
+def _rank(host: str) -> int:
+    address = ipaddress.ip_address(host)
+    if address.is_loopback:
+        return LOOPBACK
+    if address.version == 4:
+        return SELF_ASSIGNED_IPV4 if address.is_link_local else ROUTABLE_IPV4
+    return LINK_LOCAL_IPV6 if address.is_link_local else ROUTABLE_IPV6
+
+
+def read_machine_id() -> str:
+    try:
+        seed = boot_identity() or os.fsencode(socket.gethostname()) + first_card()
+    except OSError:
+        seed = os.urandom(16)
+    return hashlib.blake2b(seed, digest_size=8, person=b"zmesh machine").hexdigest()
+
+
+_MACHINE_ID = read_machine_id()
+
+
+class DiscoveredNode(Struct, frozen=True):
+    """Addresses at which a node may answer on its introduction port: ``hosts``, best first, IPv6 without brackets.
+
+    ``source`` is for the log, as in ``"mDNS: desk"``. It contains a name that the announcer has chosen, so do not trust
+    it.
+    """
+
+    hosts: tuple[str, ...]
+    port: int
+    source: str
+
+
+HostName = Annotated[str, Meta(min_length=1, max_length=MAX_HOST_LENGTH)]
+Port = Annotated[int, Meta(ge=0, le=65_535)]
+
+
+class Announcement(Struct, frozen=True, kw_only=True):
+    """The data that a node publishes about itself for discovery. It is not verified."""
+
+    node_id: str
+    mesh: str = ""  # the mesh's name
+    mesh_id: str
+    hosts: Annotated[tuple[HostName, ...], Meta(max_length=MAX_HOSTS)]  # best first
+    port: Port  # the introduction port
+    incarnation: int = 0
+    machine: str = ""  # see ``machine_id``
+    is_alone: bool = False  # no other machine has joined its mesh
+    door: Port = 0  # the port for requests to join; 0 if it is closed
+
+
+class AnnouncementTracker:
+    """Reports each announced node once, and again when its announcement changes: those of this mesh to ``found``.
+
+    ``nearby`` gets those of other meshes. The number of stored announcements is limited, since anyone can announce
+    nodes that do not exist.
+    """
+
+    def __init__(
+        self,
+        mesh_id: str,
+        node_id: str,
+        way: str,
+        found: Callable[[DiscoveredNode], None],
+        nearby: Callable[[Announcement], None],
+        gone: Callable[[DiscoveredNode], None] = lambda _: None,
+    ) -> None:
+        """``way`` is for the log. ``gone`` gets a node that ``found`` got, when it is no longer announced."""
+        self._mesh_id, self._node_id, self._way = mesh_id, node_id, way
+        self._found, self._nearby, self._gone = found, nearby, gone
+        self._known: dict[str, tuple[DiscoveredNode, int]] = {}  # by the name of the announcement
+        # the same for other meshes, stored separately so that they do not displace nodes of this mesh
+        self._strangers: dict[str, Announcement] = {}
+
+    def __len__(self) -> int:
+        """The number of other nodes of this mesh that are announced."""
+        return len(self._known)
+
+    def consider(self, name: str, seen: Announcement) -> None:
+        """Handle an announcement that is there now."""
+        hosts = reachable_hosts(seen.hosts, seen.machine)
+        if (seen.mesh_id, seen.node_id) == (self._mesh_id, self._node_id) or not hosts or not seen.port:
+            return
+        if seen.mesh_id != self._mesh_id:
+            stranger = replace(seen, hosts=hosts)
+            if _is_news(self._strangers, name, stranger):
+                self._nearby(stranger)
+            return
+        node, before = DiscoveredNode(hosts, seen.port, f"{self._way}: {seen.node_id}"), self._known.get(name)
+        if _is_news(self._known, name, (node, seen.incarnation)):
+            if before is not None:
+                self._gone(before[0])
+            self._found(node)
+
+    def forget(self, name: str) -> None:
+        """Handle the end of an announcement."""
+        self._strangers.pop(name, None)
+        known = self._known.pop(name, None)
+        if known is not None:
+            self._gone(known[0])
+
+    def clear(self) -> None:
+        """Forget all announcements, so that they are reported again."""
+        self._known.clear()
+        self._strangers.clear()
+
+
+def _is_news(known: dict[str, T], name: str, report: T) -> bool:
+    if known.get(name) == report or (name not in known and len(known) >= MAX_KNOWN):
+        return False
+    known[name] = report
+    return True
+
+
+def instance_label(mesh_id: str, node_id: str) -> str:
+    """A unique DNS label for a node, which begins with its name."""
+    unique = hashlib.blake2b(f"{mesh_id}/{node_id}".encode(), digest_size=6).hexdigest()
+    return f"{_NOT_IN_LABEL.sub('-', node_id)[: _LABEL_BYTES - len(unique) - 1]}-{unique}"
+
+
+RESOLVE_TIMEOUT_S = 10.0
+RETRY = Backoff(2.0, 30.0)  # after a failed look-up
+REFRESH_S = 60.0  # after a successful one, since names rarely change their addresses
+
+
+class BootstrapDiscovery:
+    """Resolves the names in the configured ``tcp://HOST:PORT`` addresses, for as long as it runs.
+
+    So a laptop that was started without a network finds its mesh later. ``found`` is called once for each address. When
+    its name resolves to something else, ``gone`` is called with the old result, and ``found`` with the new one.
+    ``failed`` is called once when a name stops resolving. All are called on the event loop. A slow look-up does not
+    delay other addresses. Raises ``ConfigurationError`` for text that is not an address.
+    """
+
+    def __init__(
+        self,
+        addresses: Sequence[str],
+        tasks: Tasks,
+        *,
+        found: Callable[[DiscoveredNode], None],
+        failed: Callable[[str], None],
+        gone: Callable[[DiscoveredNode], None] = lambda _: None,
+    ) -> None:
+        self._addresses = {address: parse_peer_address(address) for address in addresses}
+        self._found = found
+        self._gone = gone
+        self._failed = failed
+        self._tasks = tasks
+        self._unresolved: set[str] = set()
+        self._stopped = False
+
+    @property
+    def state(self) -> str:
+        """The state in one line, for the user."""
+        if self._stopped:
+            return "stopped"
+        if not self._addresses:
+            return "no addresses given"
+        text = f"dialling {', '.join(self._addresses)}"
+        return f"{text} (cannot resolve {', '.join(sorted(self._unresolved))})" if self._unresolved else text
+
+    async def start(self) -> None:
+        """Report the numeric addresses at once, and start to resolve the names."""
+        for address, (host, port) in self._addresses.items():
+            if is_numeric(host):
+                self._found(DiscoveredNode((host,), port, f"bootstrap: {address}"))
+            else:
+                self._tasks.keep(f"look-ups of {host}", partial(self._follow, address, host, port))
+
+    async def stop(self) -> None:
+        """Stop resolving. Idempotent."""
+        self._stopped = True
+        await self._tasks.close()
+
+    async def _follow(self, address: str, host: str, port: int) -> None:
+        known: DiscoveredNode | None = None
+        failures = 0
+        while True:
+            hosts = await self._resolve(address, host)
+            if hosts and (known is None or set(hosts) != set(known.hosts)):
+                if known is not None:
+                    self._gone(known)
+                known = DiscoveredNode(hosts, port, f"bootstrap: {address}")
+                self._found(known)
+            failures = 0 if hosts else failures + 1
+            await asyncio.sleep(RETRY.pause_s(failures) if failures else REFRESH_S)
+
+    async def _resolve(self, address: str, host: str) -> tuple[str, ...]:
+        """The addresses of ``host``. If there are none, this reports the reason and returns ()."""
+        try:
+            async with asyncio.timeout(RESOLVE_TIMEOUT_S):
+                answers = await look_up(host, None, type=socket.SOCK_STREAM)
+        except TimeoutError:
+            self._report(address, f"cannot resolve {host!r}: no answer within {RESOLVE_TIMEOUT_S:.0f} s")
+        except (OSError, UnicodeError) as error:
+            reason = error.strerror if isinstance(error, OSError) else "not a host name"
+            self._report(address, f"cannot resolve {host!r}: {reason}")
+        else:
+            self._unresolved.discard(address)
+            return tuple(dict.fromkeys(str(answer[4][0]) for answer in answers))
+        return ()
+
+    def _report(self, address: str, reason: str) -> None:
+        if address not in self._unresolved:
+            self._unresolved.add(address)
+            self._failed(f"bootstrap address {address}: {reason}; check its spelling, or give a numeric address")

@@ -1,0 +1,311 @@
+"""Catalogs: servers that list nodes, a Consul or an etcd. Each node keeps an entry there, and dials the others.
+
+``CatalogDiscovery`` is the same for both. The server's protocol is in a ``Catalog``: ``EtcdCatalog`` below, or
+``ConsulCatalog``. An entry expires when its node does not renew it, so a node that was killed stays listed for
+``LEASE_S``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import aclosing, suppress
+from functools import partial
+from typing import Final, Protocol
+
+import msgspec
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.config import EtcdAddress
+from zmesh.base.etcd_client import (
+    DELETED,
+    EtcdKeyValue,
+    Gateway,
+    MemberUnavailable,
+    PutRequest,
+    PutResponse,
+    RangeRequest,
+    RangeResponse,
+    RevisionGone,
+    WatchCreateRequest,
+    end_of,
+)
+from zmesh.base.process.tasks import Tasks
+from zmesh.errors import NetworkError, PeerLost, Refused
+from zmesh.registry.discovery.addresses import Announcement, AnnouncementTracker, DiscoveredNode
+
+logger = logging.getLogger("zmesh.discovery")
+
+LEASE_S: Final = 15.0
+RENEW_S: Final = 5.0  # so that two renewals may fail
+ANSWER_S: Final = 5.0  # for each request to a server
+RETRY: Final = Backoff(1.0, 8.0)  # after a failure
+MOST_UNLISTED: Final = 3  # entries in a row that no listing has shown, before the user is told
+GOODBYE_S: Final = 2.0  # to remove the entry when the node leaves
+
+Listing = Mapping[str, Announcement]  # by the name of the entry
+
+
+class Catalog(Protocol):
+    """A server that lists nodes. Its methods raise ``NetworkError`` if the server does not carry out a request."""
+
+    advice_if_hidden: str  # what to do if the server accepts an entry, and does not list it
+
+    async def register(self, own: Announcement) -> None:
+        """Write or replace this node's entry. It expires after ``LEASE_S`` without ``renew``."""
+
+    async def renew(self) -> bool:
+        """Renew the entry. Returns False if the server has lost it."""
+
+    async def withdraw(self, timeout_s: float) -> None:
+        """Remove the entry."""
+
+    def listings(self) -> AsyncGenerator[Listing, None]:
+        """Yield all entries, at once and after each change."""
+
+    async def close(self) -> None:
+        """Close the connections."""
+
+
+class CatalogDiscovery:
+    """Keeps this node's entry in a catalog, and reports the other nodes there. It retries while that fails.
+
+    ``describe`` returns the announcement to register; None if this node should not be listed. ``found`` is called for
+    each node of this mesh, ``gone`` when its entry has ended, ``nearby`` for nodes of other meshes, and ``failed`` with
+    a message for the user when the catalog stops working. All are called on the event loop.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        catalog: Catalog,
+        own: Announcement,
+        describe: Callable[[], Announcement] | None,
+        tasks: Tasks,
+        *,
+        found: Callable[[DiscoveredNode], None],
+        gone: Callable[[DiscoveredNode], None],
+        nearby: Callable[[Announcement], None],
+        failed: Callable[[str], None],
+        least_wait_s: float = 0.0,
+    ) -> None:
+        """``name`` is the catalog's address without secrets."""
+        self._name, self._catalog, self._describe, self._failed = name, catalog, describe, failed
+        self._announcements = AnnouncementTracker(own.mesh_id, own.node_id, name, found, nearby, gone)
+        self._own = (own.mesh_id, own.node_id)
+        self._least_wait_s = least_wait_s
+        self._registered: Announcement | None = None
+        self._is_listed = False  # whether the last listing has this node
+        self._writing = asyncio.Lock()
+        self._listed: frozenset[str] = frozenset()
+        self._has_answered = asyncio.Event()
+        self._is_stale = asyncio.Event()  # set when this node's announcement has changed
+        self._troubles: dict[str, str] = {}  # by operation: why it fails
+        self._works: set[str] = set()  # the operations that succeeded last time
+        self._is_told = False  # whether the user knows of the trouble, until everything works again
+        self._unlisted = 0  # entries that were written since a listing has had this node
+        self._tasks = tasks
+        self._following: asyncio.Task[None] | None = None
+        self._staying: asyncio.Task[None] | None = None
+        self._is_stopped = False
+
+    @property
+    def state(self) -> str:
+        """The state in one line, for the user."""
+        if self._is_stopped:
+            return "stopped"
+        if self._troubles:
+            return f"failed: {next(iter(self._troubles.values()))}"
+        if not self._has_answered.is_set():
+            return "asking"
+        others = f"{len(self._announcements)} other node{'' if len(self._announcements) == 1 else 's'} listed"
+        return f"registered, {others}" if self._registered is not None else others
+
+    async def start(self) -> None:
+        """Start both tasks, without waiting."""
+        self._follow_anew()
+        if self._describe is not None:
+            self._staying = self._tasks.keep(f"entry in {self._name}", partial(self._stay, self._describe))
+
+    async def stop(self) -> None:
+        """Remove the entry, and stop. Idempotent. If the server does not answer, this takes ``GOODBYE_S``."""
+        if self._is_stopped:
+            return
+        self._is_stopped = True
+        wait_s = max(GOODBYE_S, self._least_wait_s)
+        try:
+            if self._staying is not None:
+                # Wait for a running request: a cancelled one may still take effect, and leave the entry behind.
+                async with asyncio.timeout(wait_s), self._writing:
+                    self._staying.cancel()
+                    await self._catalog.withdraw(wait_s)
+        except (NetworkError, TimeoutError) as error:
+            logger.info("%s did not remove this node's entry, which expires by itself: %s", self._name, error)
+        finally:
+            await self._tasks.close()
+            await self._catalog.close()
+
+    def update(self) -> None:
+        """Update the entry, because the result of ``describe`` has changed."""
+        self._is_stale.set()
+
+    async def look(self) -> bool:
+        """Wait until the catalog has answered or failed. Returns whether other nodes of this mesh are listed."""
+        await self._has_answered.wait()
+        return bool(self._announcements)
+
+    # -- this node's entry ---------------------------------------------------------------------------------------------
+
+    async def _stay(self, describe: Callable[[], Announcement]) -> None:
+        failures = 0
+        while True:
+            self._is_stale.clear()
+            try:
+                await self._renew(describe())
+            except NetworkError as error:
+                self._note_trouble("entry", error)
+                failures += 1
+            else:
+                self._note_success("entry")
+                failures = 0
+            with suppress(TimeoutError):
+                async with asyncio.timeout(RETRY.pause_s(failures) if failures else RENEW_S):
+                    await self._is_stale.wait()
+
+    async def _renew(self, own: Announcement) -> None:
+        async with self._writing:
+            if own == self._registered and self._is_listed:  # otherwise, the entry may have been deleted
+                if await self._catalog.renew():
+                    return
+                self._follow_anew()  # the server has lost its data, and may not notify those who wait for changes
+            await self._catalog.register(own)
+            self._registered = own
+            self._unlisted = 0 if self._is_listed or "listing" in self._troubles else self._unlisted + 1
+            if self._unlisted >= MOST_UNLISTED:
+                raise Refused(f"it accepts this node's entry, and does not list it: {self._catalog.advice_if_hidden}")
+
+    # -- other nodes ---------------------------------------------------------------------------------------------------
+
+    def _follow_anew(self) -> None:
+        if self._following is not None:
+            self._following.cancel()
+        self._following = self._tasks.keep(f"listings of {self._name}", self._follow)
+
+    async def _follow(self) -> None:
+        failures = 0
+        while True:
+            try:
+                async with aclosing(self._catalog.listings()) as listings:
+                    async for listing in listings:
+                        failures = 0
+                        self._note_success("listing")
+                        self._compare(listing)
+                        self._has_answered.set()
+            except NetworkError as error:
+                self._note_trouble("listing", error)
+            self._has_answered.set()
+            failures += 1
+            await asyncio.sleep(RETRY.pause_s(failures))
+
+    def _compare(self, listing: Listing) -> None:
+        for name in self._listed - listing.keys():
+            self._announcements.forget(name)
+        self._listed = frozenset(listing)
+        for name, seen in listing.items():
+            self._announcements.consider(name, seen)
+        self._is_listed = self._own in {(seen.mesh_id, seen.node_id) for seen in listing.values()}
+
+    def _note_success(self, what: str) -> None:
+        self._troubles.pop(what, None)
+        self._works.add(what)
+        if len(self._works) > (self._describe is not None):  # listings, and this node's entry if it has one
+            self._is_told = False
+
+    def _note_trouble(self, what: str, error: NetworkError) -> None:
+        self._troubles[what] = str(error)
+        self._works.discard(what)
+        if not self._is_told:
+            self._is_told = True
+            self._failed(f"cannot get the nodes from {self._name}, trying again: {error}")
+
+
+# -- etcd --------------------------------------------------------------------------------------------------------------
+
+PREFIX: Final = b"zmesh/nodes/"  # followed by the mesh id and the node's name; all other keys begin with a mesh id
+WATCH_RETRY_S: Final = 0.2
+
+
+class EtcdCatalog:
+    """See ``Catalog``. Each node has a key with an ``Announcement`` in JSON, attached to a lease of its own."""
+
+    advice_if_hidden = "check that all its addresses belong to one etcd, and that nothing deletes keys below zmesh/"
+
+    def __init__(self, address: EtcdAddress, least_wait_s: float = 0.0) -> None:
+        self._gateway = Gateway(address, asyncio.get_running_loop().time, least_wait_s=least_wait_s)
+        self._answer_s = max(ANSWER_S, least_wait_s)
+        self._lease = 0
+
+    async def register(self, own: Announcement) -> None:
+        # The previous lease ends without the key.
+        self._lease = (await self._gateway.grant_lease(LEASE_S, self._answer_s)).ID
+        key = PREFIX + f"{own.mesh_id}/{own.node_id}".encode()
+        question = PutRequest(key, msgspec.json.encode(own), self._lease)
+        await self._gateway.ask("/v3/kv/put", question, PutResponse, self._answer_s)
+
+    async def renew(self) -> bool:
+        return bool(await self._gateway.renew_leases([self._lease], self._answer_s))
+
+    async def withdraw(self, timeout_s: float) -> None:
+        if self._lease:
+            await self._gateway.revoke_lease(self._lease, timeout_s)
+
+    async def listings(self) -> AsyncGenerator[Listing, None]:
+        """See ``Catalog``. Reads everything again after a broken connection, since the server may have lost its data.
+
+        Its revisions may then start again from 1.
+        """
+        question = RangeRequest(PREFIX, end_of(PREFIX))
+        while True:
+            found = await self._gateway.ask("/v3/kv/range", question, RangeResponse, self._answer_s)
+            listing = {item.key.decode(errors="replace"): seen for item in found.kvs if (seen := _announced(item))}
+            yield listing
+            endpoint = self._gateway.endpoint
+            try:
+                async with aclosing(self._changes(endpoint, listing, found.header.revision + 1)) as changes:
+                    async for changed in changes:
+                        yield changed
+            except MemberUnavailable:
+                self._gateway.give_up(endpoint)
+            except Refused:
+                self._gateway.forget_token()  # etcd gives the same answer here if the token has expired
+            except RevisionGone:
+                pass
+            await asyncio.sleep(WATCH_RETRY_S)
+
+    async def _changes(
+        self, endpoint: str, listing: dict[str, Announcement], since: int
+    ) -> AsyncGenerator[Listing, None]:
+        create = WatchCreateRequest(PREFIX, end_of(PREFIX), since)
+        async with aclosing(self._gateway.changes(endpoint, create)) as changes:
+            async for news in changes:
+                for event in news.events:
+                    name = event.kv.key.decode(errors="replace")
+                    seen = _announced(event.kv) if event.type != DELETED else None
+                    if seen is None:
+                        listing.pop(name, None)
+                    else:
+                        listing[name] = seen
+                if news.events:
+                    yield listing
+
+    async def close(self) -> None:
+        await self._gateway.close(PeerLost("this node has left the mesh"))
+
+
+def _announced(item: EtcdKeyValue) -> Announcement | None:
+    try:
+        return msgspec.json.decode(item.value, type=Announcement)
+    except (msgspec.DecodeError, RecursionError) as error:
+        logger.info("the key %r in etcd describes no node: %s", item.key, error)
+        return None

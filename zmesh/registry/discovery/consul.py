@@ -1,0 +1,201 @@
+"""A Consul as a ``Catalog``, by its HTTP API: https://developer.hashicorp.com/consul/api-docs.
+
+A node registers with a Consul agent, as an instance of the service ``zmesh``. Every few seconds it reports to the agent
+that it is alive (a TTL check). Its announcement is in the instance's ``Meta``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import AsyncGenerator, Mapping
+from typing import Final
+
+import aiohttp
+import msgspec
+
+from zmesh.base.config import ConsulAddress
+from zmesh.base.etcd_client import MAX_SHOWN, OK, distrust, open_session
+from zmesh.errors import NetworkError, PeerError, Refused
+from zmesh.registry.discovery.addresses import Announcement, instance_label
+from zmesh.registry.discovery.catalogs import ANSWER_S, LEASE_S, Listing
+
+logger = logging.getLogger("zmesh.discovery")
+
+SERVICE: Final = "zmesh"
+DEREGISTER_AFTER: Final = "1m"  # the least that Consul accepts; until then, killed nodes are listed as critical
+MAX_META_CHARACTERS: Final = 512
+MAX_DIGITS: Final = 20  # of an index
+MAX_ANSWER_BYTES: Final = 64 * 1024 * 1024  # enough for 50,000 nodes
+WAIT_S: Final = 30.0  # how long one query waits for changes; Consul adds up to a sixteenth
+PAUSE_S: Final = 0.5  # between two queries, since Consul asks its clients to limit their rate
+FORBIDDEN: Final = 403
+NOT_FOUND: Final = 404
+SERVER_ERROR: Final = 500
+PERMISSION: Final = (
+    'give its token the rules service "zmesh" { policy = "write" } and node_prefix "" { policy = "read" }'
+)
+
+
+class _Service(msgspec.Struct):
+    meta: dict[str, str] | None = msgspec.field(name="Meta", default=None)
+    port: int = msgspec.field(name="Port", default=0)
+    name: str = msgspec.field(name="ID", default="")
+
+
+class _Instance(msgspec.Struct):
+    service: _Service = msgspec.field(name="Service")
+
+
+class ConsulCatalog:
+    """See ``Catalog``."""
+
+    advice_if_hidden = f"{PERMISSION}, and see that the agent's own checks pass"
+
+    def __init__(self, address: ConsulAddress, least_wait_s: float = 0.0) -> None:
+        """Without a token in the address, the one in ``CONSUL_HTTP_TOKEN`` is used, as by Consul's own tools."""
+        self._url = address.url
+        self._answer_s = max(ANSWER_S, least_wait_s)
+        token = (
+            address.token or os.environ.get("CONSUL_HTTP_TOKEN", "")
+        ).strip()  # a token from a file ends with a line end
+        self._headers = {"X-Consul-Token": token} if token else {}
+        self._session: aiohttp.ClientSession | None = None
+        self._id = ""
+
+    async def register(self, own: Announcement) -> None:
+        self._id = instance_label(own.mesh_id, own.node_id)
+        check = {
+            "Name": "the node has renewed its entry",
+            "TTL": f"{LEASE_S:.0f}s",
+            "Status": "passing",
+            "DeregisterCriticalServiceAfter": DEREGISTER_AFTER,
+        }
+        service = {
+            "ID": self._id,
+            "Name": SERVICE,
+            "Tags": [own.mesh],
+            "Address": own.hosts[0] if own.hosts else "",
+            "Port": own.port,
+            "Meta": meta_of(own),
+            "Check": check,
+        }
+        query = {"replace-existing-checks": "true"}
+        await self._ask("PUT", "agent/service/register", self._answer_s, query, msgspec.json.encode(service))
+
+    async def renew(self) -> bool:
+        try:
+            await self._ask("PUT", f"agent/check/pass/service:{self._id}", self._answer_s)
+        except _Unknown:
+            return False
+        return True
+
+    async def withdraw(self, timeout_s: float) -> None:
+        if self._id:
+            try:
+                await self._ask("PUT", f"agent/service/deregister/{self._id}", timeout_s)
+            except _Unknown:
+                return
+
+    async def listings(self) -> AsyncGenerator[Listing, None]:
+        """See ``Catalog``. Each query waits for changes after the ``index`` of the last answer.
+
+        An answer with the same index can still differ, if the agent has lost its data in between.
+        """
+        index, last = 0, b""
+        while True:
+            query = {"passing": "true", "index": str(index), "wait": f"{WAIT_S:.0f}s"}
+            patience_s = WAIT_S * 17 / 16 + self._answer_s if index else self._answer_s
+            headers, data = await self._ask("GET", f"health/service/{SERVICE}", patience_s, query)
+            index = index_after(index, headers.get("X-Consul-Index", ""))
+            if data != last:
+                last, listing = data, entries_in(self._url, data)
+                if not listing and headers.get("X-Consul-Results-Filtered-By-ACLs") == "true":
+                    raise Refused(f"{self._url} hides all nodes from this token: {PERMISSION}")
+                yield listing
+            await asyncio.sleep(PAUSE_S)
+
+    async def close(self) -> None:
+        if self._session is not None:
+            await self._session.close()
+
+    async def _ask(
+        self, method: str, path: str, timeout_s: float, query: Mapping[str, str] = {}, body: bytes = b""
+    ) -> tuple[Mapping[str, str], bytes]:
+        if self._session is None:
+            self._session = open_session(self._url)
+        url = f"{self._url}/v1/{path}"
+        try:
+            async with (
+                asyncio.timeout(timeout_s),
+                self._session.request(method, url, params=query, data=body, headers=self._headers) as response,
+            ):
+                data = await _read(self._url, response)
+        except aiohttp.ClientConnectorCertificateError as error:
+            raise distrust(self._url, error) from None
+        except TimeoutError:
+            raise PeerError(f"{self._url} does not answer") from None
+        except (aiohttp.ClientError, OSError) as error:
+            raise PeerError(f"{self._url} cannot be reached ({error}): does a Consul agent run there?") from None
+        if response.status != OK:
+            raise failure_of(self._url, response.status, data)
+        return response.headers, data
+
+
+async def _read(url: str, response: aiohttp.ClientResponse) -> bytes:
+    data = bytearray()
+    async for part in response.content.iter_any():
+        data += part
+        if len(data) > MAX_ANSWER_BYTES:
+            raise PeerError(f"{url} answers with more than {MAX_ANSWER_BYTES} bytes: is it a Consul?")
+    return bytes(data)
+
+
+class _Unknown(PeerError):
+    """The agent does not know the service or check: it has lost its data, or somebody has removed the service."""
+
+
+def failure_of(url: str, status: int, data: bytes) -> NetworkError:
+    """Convert an error response of Consul to an exception."""
+    text = data[:MAX_SHOWN].decode(errors="replace").strip()
+    if status == FORBIDDEN or "Permission denied" in text or "ACL not found" in text:
+        return Refused(f"{url} says: {text}: {PERMISSION}")
+    if status == NOT_FOUND or (status == SERVER_ERROR and "does not have associated TTL" in text):  # before Consul 1.11
+        return _Unknown(f"{url} says: {text}")
+    return PeerError(f"{url} says: {status} {text}")
+
+
+def index_after(before: int, told: str) -> int:
+    """The index for the next query: 0, which requests everything, if the server has started to count anew."""
+    index = int(told) if told.isascii() and told.isdigit() and len(told) <= MAX_DIGITS else 0
+    return index if index >= before else 0
+
+
+def meta_of(own: Announcement) -> dict[str, str]:
+    """Encode an announcement as short texts."""
+    hosts = list(own.hosts)
+    while len(" ".join(hosts)) > MAX_META_CHARACTERS:
+        hosts.pop()
+    said = {name: str(getattr(own, name)) for name in own.__struct_fields__ if name not in ("hosts", "port")}
+    return said | {"hosts": " ".join(hosts)}
+
+
+def entries_in(url: str, data: bytes) -> Listing:
+    """Decode the instances in an answer that describe nodes. Raises ``PeerError`` if it is no answer of a Consul."""
+    try:
+        instances = msgspec.json.decode(data, type=list[_Instance])
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise PeerError(f"{url} is not a Consul: {data[:MAX_SHOWN]!r} ({error})") from None
+    found: dict[str, Announcement] = {}
+    for service in (instance.service for instance in instances):
+        said = dict(service.meta or {})
+        try:
+            found[service.name] = msgspec.convert(
+                said | {"hosts": said.get("hosts", "").split(), "port": service.port}, Announcement, strict=False
+            )
+        except msgspec.ValidationError as error:
+            logger.info(
+                "the instance %r of the service %s in Consul describes no node: %s", service.name, SERVICE, error
+            )
+    return found

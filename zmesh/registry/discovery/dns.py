@@ -1,0 +1,241 @@
+"""Finds nodes by a DNS name.
+
+The name ``_zmesh._tcp.NAME`` has SRV records, with ports. Without them, the plain addresses of NAME are used, which a
+headless service of Kubernetes and a service of Docker Compose have for each of their containers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import logging
+import socket
+from collections.abc import Callable
+from typing import Final
+
+import dns.asyncresolver
+import dns.exception
+import dns.rdatatype
+import dns.resolver
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.config import DnsAddress
+from zmesh.base.process.tasks import Tasks
+from zmesh.base.process.threads import look_up
+from zmesh.errors import PeerError
+from zmesh.registry.discovery.addresses import DiscoveredNode
+
+logger = logging.getLogger("zmesh.discovery")
+
+SERVICE: Final = "_zmesh._tcp."
+ANSWER_S: Final = 5.0  # for each query, with all its attempts
+SERVICE_ANSWER_S: Final = 2.0  # for SRV records, since some servers that do not support them never answer
+HEAD_START_S: Final = 1.0  # of a name server on the next one, which may know fewer names
+RETRY: Final = Backoff(1.0, 30.0)  # after a failure
+REFRESH_S: Final = 5.0  # at least between two successful look-ups ...
+REFRESH_MAX_S: Final = 30.0  # ... and at most, whatever lifetime the records have
+
+Records = tuple[frozenset[DiscoveredNode], float]  # the nodes' addresses, and for how many seconds they are valid
+
+
+class NoSuchName(PeerError):
+    """A server has answered, and has no records of the kind."""
+
+
+class DnsDiscovery:
+    """Looks a name up regularly, and reports the addresses of nodes.
+
+    ``found`` is called for each address, ``gone`` when the name no longer has it, and ``failed`` with a message for the
+    user when the look-up fails. The addresses found before stay valid then.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        address: DnsAddress,
+        tasks: Tasks,
+        *,
+        found: Callable[[DiscoveredNode], None],
+        gone: Callable[[DiscoveredNode], None],
+        failed: Callable[[str], None],
+    ) -> None:
+        """``name`` is the address as the user has written it."""
+        self._name, self._address = name, address
+        self._found, self._gone, self._failed = found, gone, failed
+        self._known: frozenset[DiscoveredNode] = frozenset()
+        self._trouble = ""
+        self._has_answered = asyncio.Event()
+        self._tasks = tasks
+        self._is_stopped = False
+
+    @property
+    def state(self) -> str:
+        """The state in one line, for the user."""
+        if self._is_stopped:
+            return "stopped"
+        if self._trouble:
+            return f"failed: {self._trouble}"
+        if not self._has_answered.is_set():
+            return "asking"
+        return f"{len(self._known)} address{'' if len(self._known) == 1 else 'es'}"
+
+    async def start(self) -> None:
+        """Start the look-ups, without waiting."""
+        self._tasks.keep(f"look-ups of {self._name}", self._follow)
+
+    async def stop(self) -> None:
+        """Stop the look-ups. Idempotent."""
+        self._is_stopped = True
+        await self._tasks.close()
+
+    def update(self) -> None:
+        """Nothing to do: a node has no entry of its own in the DNS."""
+
+    async def look(self) -> bool:
+        """Wait until the first look-up ends. Returns whether there are several addresses, since one may be our own."""
+        await self._has_answered.wait()
+        return len(self._known) > 1
+
+    async def _follow(self) -> None:
+        retry_s = 0.0
+        while True:
+            try:
+                places, pause_s = await self._look_up()
+            except PeerError as error:
+                self._note_trouble(str(error))
+                pause_s = retry_s = RETRY.longer(retry_s)
+            else:
+                self._trouble, retry_s = "", 0.0
+                self._compare(places)
+            self._has_answered.set()
+            await asyncio.sleep(pause_s)
+
+    def _compare(self, places: frozenset[DiscoveredNode]) -> None:
+        before, self._known = self._known, places
+        for place in before - places:
+            self._gone(place)
+        for place in places - before:
+            self._found(place)
+
+    def _note_trouble(self, reason: str) -> None:
+        is_news, self._trouble = not self._trouble, reason
+        if is_news:
+            self._failed(f"{self._name}: {reason}; it is looked up again from time to time")
+
+    # -- queries -------------------------------------------------------------------------------------------------------
+
+    async def _look_up(self) -> Records:
+        """Look the name up. Raises ``PeerError`` if there are no records, or no answer."""
+        resolver = await self._resolver()
+        name = self._address.name
+        if name.startswith("_"):
+            return await self._services(resolver, name, ANSWER_S)
+        services, addresses = await asyncio.gather(
+            self._services(resolver, SERVICE + name, SERVICE_ANSWER_S),
+            self._addresses(resolver, name),
+            return_exceptions=True,
+        )
+        if isinstance(services, PeerError) and not isinstance(addresses, NoSuchName):
+            services = addresses
+        if isinstance(services, BaseException):
+            raise services
+        return services
+
+    async def _resolver(self) -> dns.asyncresolver.Resolver:
+        """Created for each look-up, because the system's settings change with the network."""
+        if self._address.server is None:
+            try:
+                return dns.asyncresolver.Resolver()
+            except dns.resolver.NoResolverConfiguration as error:
+                raise PeerError(f"this machine names no DNS server ({error})") from None
+        resolver = dns.asyncresolver.Resolver(configure=False)
+        host, resolver.port = self._address.server
+        try:
+            found = await look_up(host, resolver.port, type=socket.SOCK_DGRAM)
+        except OSError as error:
+            raise PeerError(f"the DNS server {host} has no address ({error.strerror})") from None
+        resolver.nameservers = [str(found[0][4][0])]
+        return resolver
+
+    async def _services(self, resolver: dns.asyncresolver.Resolver, name: str, timeout_s: float) -> Records:
+        answer = await ask_servers(resolver, name, dns.rdatatype.SRV, timeout_s)
+        looking = [self._place(resolver, answer, str(record.target), record.port) for record in answer]
+        found = await asyncio.gather(*looking, return_exceptions=True)
+        places = frozenset(place for place in found if isinstance(place, DiscoveredNode))
+        if not places:  # otherwise, some records are just out of date
+            raise next(error for error in found if isinstance(error, BaseException))
+        return places, _seconds(answer)
+
+    async def _place(
+        self, resolver: dns.asyncresolver.Resolver, answer: dns.resolver.Answer, target: str, port: int
+    ) -> DiscoveredNode:
+        """The address of the node in an SRV record. Most servers include it in their answer."""
+        hosts = [str(record) for added in answer.response.additional if str(added.name) == target for record in added]
+        if not hosts:
+            hosts = [host for each in await _addresses(resolver, target) for host in map(str, each)]
+        return DiscoveredNode(tuple(sorted(hosts)), port or self._address.port, self._name)
+
+    async def _addresses(self, resolver: dns.asyncresolver.Resolver, name: str) -> Records:
+        answers = await _addresses(resolver, name)
+        places = {DiscoveredNode((str(each),), self._address.port, self._name) for answer in answers for each in answer}
+        return frozenset(places), min(map(_seconds, answers))
+
+
+async def _addresses(resolver: dns.asyncresolver.Resolver, name: str) -> list[dns.resolver.Answer]:
+    """The answers with IPv4 and IPv6 addresses, or with one of them. Raises ``PeerError`` if there is none."""
+    kinds = (dns.rdatatype.A, dns.rdatatype.AAAA)
+    said = await asyncio.gather(
+        *(ask_servers(resolver, name, kind, ANSWER_S) for kind in kinds), return_exceptions=True
+    )
+    answers = [answer for answer in said if isinstance(answer, dns.resolver.Answer)]
+    if not answers:
+        raise next(answer for answer in said if isinstance(answer, BaseException))
+    return answers
+
+
+async def ask_servers(
+    resolver: dns.asyncresolver.Resolver, name: str, kind: dns.rdatatype.RdataType, timeout_s: float
+) -> dns.resolver.Answer:
+    """The records of one kind, from the first server that answers. Raises ``PeerError``.
+
+    Each server gets a head start on the next. So one that is down costs that much, and not the whole ``timeout_s``.
+    """
+    asking: list[asyncio.Task[dns.resolver.Answer]] = []
+    for place, server in enumerate(resolver.nameservers):
+        single = copy.copy(resolver)
+        single.nameservers = [server]
+        asking.append(asyncio.create_task(_ask_one(single, name, kind, timeout_s, place * HEAD_START_S)))
+    failure = PeerError("this machine names no DNS server")
+    try:
+        for answer in asyncio.as_completed(asking):
+            try:
+                return await answer
+            except NoSuchName:
+                raise
+            except PeerError as error:
+                failure = error
+        raise failure
+    finally:
+        for task in asking:
+            task.cancel()
+        await asyncio.gather(*asking, return_exceptions=True)
+
+
+async def _ask_one(
+    resolver: dns.asyncresolver.Resolver, name: str, kind: dns.rdatatype.RdataType, timeout_s: float, delay_s: float
+) -> dns.resolver.Answer:
+    await asyncio.sleep(delay_s)
+    try:
+        return await resolver.resolve(name, kind, lifetime=timeout_s, search=True)
+    except (dns.resolver.NXDOMAIN, dns.resolver.NoAnswer):
+        raise NoSuchName("the DNS has no such name: check its spelling, and that nodes run") from None
+    except dns.exception.Timeout:
+        raise PeerError("the DNS servers do not answer") from None
+    except (dns.exception.DNSException, OSError) as error:
+        raise PeerError(f"the DNS look-up failed ({error})") from None
+
+
+def _seconds(answer: dns.resolver.Answer) -> float:
+    """How long the answer is valid, within the limits for the time between look-ups."""
+    lifetime = answer.rrset.ttl if answer.rrset is not None else 0
+    return min(max(lifetime, REFRESH_S), REFRESH_MAX_S)

@@ -1,0 +1,307 @@
+"""mDNS / DNS-SD: nodes on one network find each other without any configuration (RFC 6762, RFC 6763).
+
+A node announces the service ``_zmesh._tcp.local.`` with its introduction port and addresses, and looks for the same
+service of other nodes. Announcements are public and prove nothing: a node at a found address still has to present a
+certificate.
+
+The TXT record has ``txtvers`` (1), ``mesh`` (the mesh id), ``node`` (the node id), ``incarnation``, and ``machine``, so
+that loopback addresses are only used on the announcer's own machine. For nodes of other meshes it has ``name`` (the
+mesh's), ``alone`` (1 if no other machine has joined that mesh), and ``door`` (the port at which a machine can ask to
+join, or 0).
+
+A node announces itself when it starts and when its announcement or a network link has changed, but never without a
+reason (RFC 6762, section 8.3). Nodes that were cut off at that time are found by queries. A node queries the service
+when it starts and when its links change, and then again after pauses that double, up to an hour (section 5.2). So if a
+link was broken for ten minutes, its nodes find each other at most ten minutes after it is back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import Any
+
+import zeroconf
+from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.process.tasks import Tasks
+from zmesh.base.records import MAX_HOSTS
+from zmesh.registry.discovery.addresses import (
+    Announcement,
+    AnnouncementTracker,
+    DiscoveredNode,
+    best_first,
+    connected_addresses,
+    instance_label,
+    is_numeric,
+    machine_id,
+)
+
+__all__ = ["SERVICE_TYPE", "MdnsDiscovery"]
+
+SERVICE_TYPE = "_zmesh._tcp.local."
+TXT_VERSION = b"1"
+ASK_AGAIN = Backoff(8.0, 3600.0)  # after the first four queries, which the browser sends within some seconds
+REVIEW_INTERVAL_S = 10.0  # between two checks whether this mesh is still alone
+RESOLVE_TIMEOUT_MS = 3000.0  # for the rest of an announcement that arrived in parts
+MAX_DIGITS = 19
+
+FIRST_PAUSE_S = 1.0  # after a change of the links, which may need a moment
+
+QUERY, PTR, INTERNET = 0, 12, 1  # the flags of a query, a type and a class (RFC 1035, sections 3.2 and 4.1.1)
+
+_FAILURES = (OSError, RuntimeError, TimeoutError, zeroconf.Error)  # zeroconf raises RuntimeError without an interface
+
+
+class MdnsDiscovery:
+    """Announces this node, and reports others of its mesh.
+
+    ``port`` is the introduction port, and ``hosts`` are the addresses to announce; names cannot be announced. ``found``
+    is called on the event loop for each node, and again when its addresses, port or incarnation change. ``failed`` is
+    called with a message for the user if mDNS does not work here; ``start`` and ``update_hosts`` do not raise errors
+    then. ``nearby`` is called for each node of another mesh, and again when its announcement changes. ``gone`` is
+    called when a node is no longer announced, with the argument that ``found`` got for it.
+    """
+
+    def __init__(
+        self,
+        *,
+        mesh_id: str,
+        node_id: str,
+        incarnation: int,
+        port: int,
+        hosts: Sequence[str],
+        found: Callable[[DiscoveredNode], None],
+        failed: Callable[[str], None],
+        tasks: Tasks,
+        mesh: str = "",
+        is_alone: Callable[[], bool] = lambda: False,
+        nearby: Callable[[Announcement], None] = lambda _: None,
+        gone: Callable[[DiscoveredNode], None] = lambda _: None,
+    ) -> None:
+        self._mesh_id = mesh_id
+        self._mesh = mesh
+        self._is_alone = is_alone
+        self._door = 0
+        self._changes = 0
+        self._node_id = node_id
+        self._incarnation = incarnation
+        self._port = port
+        self._hosts = tuple(hosts)
+        self._failed = failed
+        self._zeroconf: AsyncZeroconf | None = None
+        self._browser: AsyncServiceBrowser | None = None
+        self._info: AsyncServiceInfo | None = None
+        self._announcements = AnnouncementTracker(mesh_id, node_id, "mDNS", found, nearby, gone)
+        self._resolving: set[str] = set()
+        self._tasks = tasks
+        self._announcing: asyncio.Task[Any] | None = None
+        self._asking: asyncio.Task[Any] | None = None
+        self._changing = asyncio.Lock()  # ``start``, ``update_hosts`` and ``stop`` exclude one another
+        self._state = "not started"
+
+    @property
+    def state(self) -> str:
+        """The state in one line, for the user: ``announcing on 10.0.0.5, fd00::2``, ``failed: ...``, ``stopped``."""
+        return self._state
+
+    async def start(self) -> None:
+        """Open the sockets, announce this node and look for others. If that fails, ``update_hosts`` tries again."""
+        async with self._changing:
+            await self._attempt(self._open)
+
+    async def update_hosts(self, hosts: Sequence[str]) -> None:
+        """Announce these addresses on the interfaces that are connected now, and query other nodes."""
+        async with self._changing:
+            if self._state == "stopped":
+                return
+            self._hosts = tuple(hosts)
+            if self._zeroconf is None:
+                await self._attempt(self._open)
+            else:
+                await self._attempt(self._move)
+                self._ask_anew(FIRST_PAUSE_S)
+
+    async def update_pairing_port(self, port: int) -> None:
+        """Announce to other meshes the port at which a machine can ask to join this one; 0 for none."""
+        async with self._changing:
+            self._door = port
+            self._changes += 1
+            if self._zeroconf is not None:
+                await self._attempt(self._move)
+
+    async def stop(self) -> None:
+        """Withdraw the announcement and close every socket. Idempotent; takes about a quarter of a second."""
+        async with self._changing:
+            await self._close()
+            self._state = "stopped"
+
+    async def _attempt(self, action: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        try:
+            await action()
+        except _FAILURES as error:
+            await self._close()
+            reason = str(error) or type(error).__name__
+            self._state = f"failed: {reason}"
+            self._failed(
+                f"mDNS discovery is off ({reason}): nodes on this network are not found automatically: "
+                "name one of them with a bootstrap address"
+            )
+
+    async def _open(self) -> None:
+        interfaces = self._interfaces()
+        self._info = self._describe()
+        self._zeroconf = AsyncZeroconf(interfaces=interfaces, ip_version=_ip_version(interfaces))
+        await self._zeroconf.zeroconf.async_wait_for_start()
+        self._check_senders()
+        # The name contains a hash of mesh and node, so checking first whether it is taken would only cost 0.7 s.
+        self._announce(await self._zeroconf.async_register_service(self._info, cooperating_responders=True))
+        self._browser = AsyncServiceBrowser(self._zeroconf.zeroconf, SERVICE_TYPE, handlers=[self._on_change])
+        self._tasks.keep("mDNS announcement", self._watch_alone)
+        self._ask_anew(ASK_AGAIN.first_s)
+        self._state = f"announcing on {', '.join(interfaces)}"
+
+    async def _move(self) -> None:
+        if self._zeroconf is None:
+            return
+        interfaces = self._interfaces()
+        self._info = self._describe()
+        # Update first: opening sockets for new interfaces announces the present registration on all interfaces.
+        self._announce(await self._zeroconf.async_update_service(self._info))
+        await self._zeroconf.async_update_interfaces(interfaces, _ip_version(interfaces))
+        self._check_senders()
+        self._state = f"announcing on {', '.join(interfaces)}"
+
+    async def _close(self) -> None:
+        await self._tasks.close()
+        if self._announcing is not None:
+            self._announcing.cancel()
+            await asyncio.gather(self._announcing, return_exceptions=True)
+        browser, self._browser = self._browser, None
+        if browser is not None:
+            await browser.async_cancel()
+        opened, self._zeroconf = self._zeroconf, None
+        if opened is not None:
+            await opened.async_close()
+        self._announcements.clear()
+        self._resolving.clear()
+
+    def _interfaces(self) -> list[str]:
+        """The interfaces of the announced addresses; all interfaces if there are none, for example behind NAT."""
+        local = connected_addresses()
+        chosen = [host for host in self._hosts if host in local] or local
+        if not chosen:
+            raise RuntimeError("this machine has no network interface with an address")
+        return chosen
+
+    def _check_senders(self) -> None:
+        if self._zeroconf is not None and not self._zeroconf.zeroconf.engine.senders:
+            raise RuntimeError("no network interface supports multicast")
+
+    def _describe(self) -> AsyncServiceInfo:
+        addresses = [host.partition("%")[0] for host in self._hosts if is_numeric(host)]
+        if not addresses:
+            raise RuntimeError(
+                f"none of the hosts to announce is numeric: {', '.join(self._hosts) or 'there are none'}"
+            )
+        label = instance_label(self._mesh_id, self._node_id)
+        return AsyncServiceInfo(
+            SERVICE_TYPE,
+            f"{label}.{SERVICE_TYPE}",
+            server=f"{label}.local.",  # not the machine's host name, which another program may announce
+            port=self._port,
+            parsed_addresses=addresses,
+            properties={
+                b"txtvers": TXT_VERSION,
+                b"mesh": self._mesh_id.encode(),
+                b"node": self._node_id.encode(),
+                b"incarnation": str(self._incarnation).encode(),
+                b"machine": machine_id().encode(),
+                b"name": self._mesh.encode(),
+                b"alone": b"1" if self._is_alone() else b"0",
+                b"door": str(self._door).encode(),
+                # otherwise, others miss a change back to a state that they still have in their cache
+                b"change": str(self._changes).encode(),
+            },
+        )
+
+    async def _watch_alone(self) -> None:
+        """Update the announcement when another machine has joined this mesh."""
+        while self._info is None or self._info.properties[b"alone"] == b"1":
+            await asyncio.sleep(REVIEW_INTERVAL_S)
+            if not self._is_alone():
+                await self.update_pairing_port(self._door)
+
+    def _announce(self, repetitions: Awaitable[Any]) -> None:
+        """Zeroconf repeats an announcement for half a second, even if a newer one has replaced it meanwhile."""
+        if self._announcing is not None:
+            self._announcing.cancel()
+        self._announcing = asyncio.ensure_future(repetitions)  # it is a task of zeroconf already
+
+    def _ask_anew(self, pause_s: float) -> None:
+        """Query other nodes, after this pause and then after growing ones."""
+        if self._asking is not None:
+            self._asking.cancel()
+        self._asking = self._tasks.keep("mDNS queries", lambda: self._keep_asking(pause_s))
+
+    async def _keep_asking(self, pause_s: float) -> None:
+        while True:
+            await asyncio.sleep(pause_s)
+            pause_s = ASK_AGAIN.longer(pause_s)
+            if self._zeroconf is not None:
+                # The query does not list the known answers, so that nodes that have changed meanwhile answer too.
+                question = zeroconf.DNSOutgoing(QUERY)  # type: ignore[attr-defined]  # exported, but not listed
+                question.add_question(zeroconf.DNSQuestion(SERVICE_TYPE, PTR, INTERNET))  # type: ignore[attr-defined]  # the same
+                self._zeroconf.zeroconf.async_send(question)
+
+    def _on_change(
+        self, zeroconf: zeroconf.Zeroconf, service_type: str, name: str, state_change: zeroconf.ServiceStateChange
+    ) -> None:
+        """Zeroconf calls this on the event loop, with keyword arguments."""
+        if state_change.name == "Removed":
+            self._announcements.forget(name)
+        elif name not in self._resolving:  # a running look-up will see this change
+            self._resolving.add(name)
+            self._tasks.spawn(self._resolve(zeroconf, name), "mDNS look-up")
+
+    async def _resolve(self, core: zeroconf.Zeroconf, name: str) -> None:
+        info = AsyncServiceInfo(SERVICE_TYPE, name)
+        try:
+            complete = await info.async_request(core, RESOLVE_TIMEOUT_MS)
+        finally:
+            self._resolving.discard(name)
+        if complete:
+            self._consider(info)
+
+    def _consider(self, info: AsyncServiceInfo) -> None:
+        text = {key: (value or b"").decode(errors="replace") for key, value in info.properties.items()}
+        announced = [host for host in info.parsed_scoped_addresses()[:MAX_HOSTS] if not _lacks_zone(host)]
+        seen = Announcement(
+            node_id=text.get(b"node", ""),
+            mesh=text.get(b"name", ""),
+            mesh_id=text.get(b"mesh", ""),
+            hosts=tuple(best_first(announced)),
+            port=info.port or 0,
+            incarnation=_number(text.get(b"incarnation", "")),
+            machine=text.get(b"machine", ""),
+            is_alone=text.get(b"alone") == "1",
+            door=_number(text.get(b"door", "")),
+        )
+        self._announcements.consider(info.name, seen)
+
+
+def _number(text: str) -> int:
+    return int(text) if text.isascii() and text.isdigit() and len(text) < MAX_DIGITS else 0
+
+
+def _ip_version(interfaces: Sequence[str]) -> zeroconf.IPVersion:
+    """Use IPv6 sockets only if there are IPv6 addresses, because a kernel may not support IPv6 at all."""
+    return zeroconf.IPVersion.All if any(":" in address for address in interfaces) else zeroconf.IPVersion.V4Only
+
+
+def _lacks_zone(host: str) -> bool:
+    """Whether an address cannot be used: a link-local one that was announced over IPv4 has no zone."""
+    address = ipaddress.ip_address(host)
+    return isinstance(address, ipaddress.IPv6Address) and address.is_link_local and not address.scope_id

@@ -1,0 +1,302 @@
+"""Runs all ways in which one node looks for others."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Sequence
+from contextlib import aclosing, suppress
+from typing import TYPE_CHECKING, Final, Protocol
+
+from msgspec.structs import replace
+
+from zmesh.base.config import (
+    LAST_PORT,
+    PORTS_PER_NODE,
+    ConsulAddress,
+    DnsAddress,
+    parse_discovery_address,
+    without_secrets,
+)
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.lazy import load
+from zmesh.base.process.tasks import Tasks
+from zmesh.base.process.threads import in_thread
+from zmesh.registry.discovery.addresses import (
+    Announcement,
+    BootstrapDiscovery,
+    DiscoveredNode,
+    OwnAddresses,
+    watch_addresses,
+)
+
+if TYPE_CHECKING:
+    from zmesh.registry.discovery.mdns import MdnsDiscovery
+
+Addresses = Sequence[tuple[str, int]]
+
+
+class DiscoveryMethod(Protocol):
+    """A way to find nodes: a Consul, an etcd, or a DNS name."""
+
+    @property
+    def state(self) -> str:
+        """The state in one line, for the user. It begins with "failed" while the way does not work."""
+
+    async def start(self) -> None:
+        """Start looking for nodes."""
+
+    async def stop(self) -> None:
+        """Stop, and remove this node's entry."""
+
+    def update(self) -> None:
+        """Update this node's entry, because its announcement has changed."""
+
+    async def look(self) -> bool:
+        """Wait until the first answer or failure. Returns whether there are other nodes."""
+
+
+AT_ONCE: Final = 8  # nodes that are dialled together
+SETTLE_S: Final = 2.0  # how long the nodes that have answered need to introduce the others
+REVIEW_S: Final = 15.0  # between two searches for listed nodes that are not members, as after a long partition
+# A node of the same machine names all members at once. A program that has ended by this time saves the start of mDNS,
+# and the quarter of a second that its goodbye takes.
+MDNS_DELAY_S: Final = 0.5
+
+
+class Candidates:
+    """The nodes that were found. Dials a few of those that are not members: one that answers knows the others.
+
+    If each node dialled all that it finds, a hundred nodes that start together would make ten thousand introductions.
+    """
+
+    def __init__(
+        self,
+        dial: Callable[[Addresses, bool], None],
+        forget: Callable[[Addresses], None],
+        members: Callable[[], set[tuple[str, int]]],
+    ) -> None:
+        """``members`` returns the addresses of the other members."""
+        self._dial, self._forget, self._members = dial, forget, members
+        self._listed: dict[DiscoveredNode, None] = {}
+        self._dialled: dict[DiscoveredNode, None] = {}
+        self._has_news = asyncio.Event()
+
+    def add(self, node: DiscoveredNode) -> None:
+        self._listed[node] = None
+        self._has_news.set()
+
+    def remove(self, node: DiscoveredNode) -> None:
+        """Stop dialling a node that is gone, since it would take the place of others."""
+        self._listed.pop(node, None)
+        if node in self._dialled:
+            del self._dialled[node]
+            wanted = {address for each in self._dialled for address in _addresses(each)}
+            self._forget([address for address in _addresses(node) if address not in wanted])
+
+    def dial(self, node: DiscoveredNode) -> None:
+        self._dialled[node] = None
+        self._dial(_addresses(node), True)
+
+    async def dial_strangers(self) -> None:
+        """Dial nodes that are not members, until this is cancelled."""
+        clock = asyncio.get_running_loop().time
+        is_new_until = clock() + SETTLE_S
+        while True:
+            if self._members() and (clock() > is_new_until or len(self._dialled) >= AT_ONCE):
+                await asyncio.sleep(SETTLE_S)  # a node that has just joined dials the present members by itself
+            self._has_news.clear()
+            members = self._members()
+            strangers = [
+                node for node in self._listed if node not in self._dialled and members.isdisjoint(_addresses(node))
+            ]
+            for node in random.sample(strangers, min(AT_ONCE, len(strangers))):
+                self.dial(node)
+            wait_s = SETTLE_S if len(strangers) > AT_ONCE else REVIEW_S
+            with suppress(TimeoutError):
+                async with asyncio.timeout(wait_s if len(self._listed) > len(self._dialled) else None):
+                    await self._has_news.wait()
+
+
+def _addresses(node: DiscoveredNode) -> Addresses:
+    return [(host, node.port) for host in node.hosts]
+
+
+class Discovery:
+    """Looks for nodes in all configured ways, and dials those that it finds. If one way fails, the others go on.
+
+    It also watches this machine's addresses, which change when a laptop changes networks.
+    """
+
+    def __init__(
+        self,
+        own: Announcement,
+        *,
+        listening: OwnAddresses,
+        addresses: Sequence[str],
+        discover: Sequence[str],
+        mdns: bool,
+        registers: bool,
+        dial: Callable[[Addresses, bool], None],
+        forget: Callable[[Addresses], None],
+        members: Callable[[], set[tuple[str, int]]],
+        hosts_changed: Callable[[tuple[str, ...], tuple[tuple[str, int], ...]], None],
+        incidents: IncidentLog,
+        is_alone: Callable[[], bool],
+        nearby: Callable[[Announcement], None],
+        least_wait_s: float = 0.0,
+        delays_mdns: bool = False,
+    ) -> None:
+        """``own`` is this node's announcement. With ``registers``, it is entered into the catalogs among ``discover``.
+
+        ``members`` returns the addresses of the other members. ``delays_mdns`` starts mDNS after ``MDNS_DELAY_S``.
+        """
+        self._own = own
+        self._listening, self._more = listening, listening.more()
+        self._candidates = Candidates(dial, forget, members)
+        self._hosts_changed, self._incidents = hosts_changed, incidents
+        self._is_alone, self._nearby = is_alone, nearby
+        self._least_wait_s = least_wait_s
+        self._tasks = Tasks(incidents)
+        self._bootstrap = BootstrapDiscovery(
+            addresses,
+            Tasks(incidents),
+            found=self._candidates.dial,
+            gone=self._candidates.remove,
+            failed=lambda reason: self._failed("bootstrap", reason),
+        )
+        self._mdns = self._make_mdns() if mdns and not delays_mdns else None
+        self._is_mdns_delayed = mdns and delays_mdns
+        self._methods = {without_secrets(address): self._make_method(address, registers) for address in discover}
+
+    def _failed(self, way: str, reason: str) -> None:
+        """The problem ends when ``states`` no longer shows it. A way calls this only with news, so each is told."""
+        self._incidents.end(IncidentKind.DISCOVERY_FAILED, source=way)
+        self._incidents.begin(IncidentKind.DISCOVERY_FAILED, source=way, reason=reason)
+
+    def _make_mdns(self) -> MdnsDiscovery:
+        load("zmesh.registry.discovery.mdns")  # slow to import, and not every node needs it
+        from zmesh.registry.discovery.mdns import MdnsDiscovery
+
+        return MdnsDiscovery(
+            mesh_id=self._own.mesh_id,
+            node_id=self._own.node_id,
+            incarnation=self._own.incarnation,
+            port=self._listening.listen_port,  # mDNS does not pass a router, so no mapping applies
+            hosts=self._listening.on_link(),
+            found=self._candidates.add,
+            failed=lambda reason: self._failed("mdns", reason),
+            tasks=Tasks(self._incidents),
+            mesh=self._own.mesh,
+            is_alone=self._is_alone,
+            nearby=self._nearby,
+            gone=self._candidates.remove,
+        )
+
+    def _make_method(self, address: str, registers: bool) -> DiscoveryMethod:
+        """Create a way. Its module is imported here, because it needs packages that may be missing."""
+        name, parsed, tasks = without_secrets(address), parse_discovery_address(address), Tasks(self._incidents)
+
+        def failed(reason: str) -> None:
+            self._failed(name, reason)
+
+        if isinstance(parsed, DnsAddress):
+            from zmesh.registry.discovery.dns import DnsDiscovery
+
+            return DnsDiscovery(
+                name, parsed, tasks, found=self._candidates.add, gone=self._candidates.remove, failed=failed
+            )
+        from zmesh.registry.discovery.catalogs import Catalog, CatalogDiscovery, EtcdCatalog
+
+        catalog: Catalog
+        if isinstance(parsed, ConsulAddress):
+            from zmesh.registry.discovery.consul import ConsulCatalog
+
+            catalog = ConsulCatalog(parsed, self._least_wait_s)
+        else:
+            catalog = EtcdCatalog(parsed, self._least_wait_s)
+        return CatalogDiscovery(
+            name,
+            catalog,
+            self._own,
+            self._describe if registers else None,
+            tasks,
+            found=self._candidates.add,
+            gone=self._candidates.remove,
+            nearby=self._nearby,
+            failed=failed,
+            least_wait_s=self._least_wait_s,
+        )
+
+    async def start(self) -> None:
+        await self._bootstrap.start()
+        for method in self._methods.values():
+            await method.start()
+        if self._mdns is not None:
+            await self._mdns.start()
+        elif self._is_mdns_delayed:
+            self._tasks.spawn(self._start_mdns_later(), "start of mDNS")
+        self._tasks.keep("watch of the interfaces", self._watch_interfaces)
+        self._tasks.keep("dialling of found nodes", self._candidates.dial_strangers)
+
+    async def _start_mdns_later(self) -> None:
+        await asyncio.sleep(MDNS_DELAY_S)
+        await in_thread(load, "zmesh.registry.discovery.mdns")  # on a busy machine it would block the loop for seconds
+        self._mdns = self._make_mdns()
+        if self._own.door:
+            await self._mdns.update_pairing_port(self._own.door)
+        await self._mdns.start()
+
+    async def stop(self) -> None:
+        await self._tasks.close()
+        stopping = [self._bootstrap.stop(), *(method.stop() for method in self._methods.values())]
+        if self._mdns is not None:
+            stopping.append(self._mdns.stop())
+        await asyncio.gather(*stopping)
+
+    async def look(self) -> bool:
+        """Wait until a way has found other nodes, or all have answered or failed. Returns whether there are others."""
+        looking = [asyncio.ensure_future(method.look()) for method in self._methods.values()]
+        try:
+            for found in asyncio.as_completed(looking):
+                if await found:
+                    return True
+            return False
+        finally:
+            for task in looking:
+                task.cancel()
+
+    async def update_pairing_port(self, port: int) -> None:
+        self._change(replace(self._own, door=port))
+        if self._mdns is not None:
+            await self._mdns.update_pairing_port(port)
+
+    def states(self) -> dict[str, str]:
+        without_mdns = "starts in a moment" if self._is_mdns_delayed else "switched off"
+        return {
+            "mdns": self._mdns.state if self._mdns is not None else without_mdns,
+            "bootstrap": self._bootstrap.state,
+            **{name: method.state for name, method in self._methods.items()},
+        }
+
+    def _describe(self) -> Announcement:
+        door, listening = self._own.door, self._listening
+        if door == listening.listen_port + PORTS_PER_NODE:  # any other port is outside a mapped block
+            door = listening.port + PORTS_PER_NODE
+        return replace(self._own, is_alone=self._is_alone(), door=door if door <= LAST_PORT else 0)
+
+    def _change(self, own: Announcement) -> None:
+        self._own = own
+        for method in self._methods.values():
+            method.update()
+
+    async def _watch_interfaces(self) -> None:
+        async with aclosing(watch_addresses()) as changes:
+            async for _ in changes:
+                hosts, more = self._listening.hosts(), self._listening.more()
+                if (hosts, more) != (self._own.hosts, self._more):
+                    self._more = more
+                    self._change(replace(self._own, hosts=hosts))
+                    self._hosts_changed(hosts, more)
+                if self._mdns is not None:
+                    await self._mdns.update_hosts(self._listening.on_link())

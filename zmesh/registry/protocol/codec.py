@@ -1,0 +1,174 @@
+"""Encoding of the control plane's messages (records, membership, introductions) and of broadcast trees.
+
+The messages, with their fields and limits, are defined where they are used: ``registry/protocol/messages.py``,
+``registry/protocol/handshake.py`` and ``messaging/protocol/plumtree.py``. This module has the versions, the limits on
+sizes, and the checks that involve several fields. The specifications have golden vectors: docs/spec/02, 06 and 08.
+"""
+
+from __future__ import annotations
+
+import functools
+import operator
+from functools import lru_cache
+from typing import Annotated, Any, Final, Generic, TypeVar, get_args
+
+import msgspec
+from msgspec import Meta, Struct
+
+from zmesh.base.limits import MAX_INTRODUCTION_BYTES, MAX_MEMBERSHIP_BYTES
+from zmesh.base.records import (
+    MAX_RECORD_BYTES,
+    MAX_STATEMENTS,
+    AgentRecord,
+    Alive,
+    Departure,
+    NodeRecord,
+    Unsigned,
+)
+from zmesh.errors import ConfigurationError, MessageTooLarge, ProtocolViolation
+from zmesh.registry.protocol.handshake import IntroductionMessage
+from zmesh.registry.protocol.messages import MembershipMessage, ViewUpdate
+
+RECORD_VERSION: Final = 1
+CONTROL_VERSION: Final = 2
+INTRODUCTION_VERSION: Final = 1  # these frames negotiate the version of all others, so this should never change
+MAX_ANSWER_BYTES: Final = 8 * 1024 * 1024  # for nodes that support rulings: 8,192 of about 800 bytes
+
+_encode = msgspec.msgpack.Encoder().encode
+_M = TypeVar("_M")
+
+
+class _FrameCodec(Generic[_M]):
+    """Frames of a version byte and one MessagePack array. Fields that a later version appends are ignored."""
+
+    def __init__(self, version: int, max_bytes: int, message_type: Any) -> None:
+        self._version = bytes([version])
+        self._max_bytes = max_bytes
+        self._decoder = msgspec.msgpack.Decoder(message_type)
+
+    def encode(self, message: object) -> bytes:
+        """Encode a message as a frame. Raises ``MessageTooLarge``."""
+        data = self._version + _encode(message)
+        if len(data) > self._max_bytes:
+            what = type(message).__name__
+            raise MessageTooLarge(f"a {what} of {len(data)} bytes exceeds the limit of {self._max_bytes} bytes")
+        return data
+
+    def decode(self, data: bytes) -> _M:
+        """Decode the message in a frame. Raises only ``ProtocolViolation``."""
+        if len(data) > self._max_bytes:
+            raise ProtocolViolation("oversize_frame", f"{len(data)} bytes, {self._max_bytes} at most are allowed")
+        if data[:1] != self._version:
+            raise ProtocolViolation("wrong_version", f"the frame starts with {data[:1].hex() or 'nothing'}")
+        try:
+            message: _M = self._decoder.decode(memoryview(data)[1:])
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            raise ProtocolViolation("malformed_frame", str(error)) from None
+        return message
+
+
+# -- records of nodes: docs/spec/02-control-plane.md, section 4 --------------------------------------------------------
+
+_records = _FrameCodec[NodeRecord](RECORD_VERSION, MAX_RECORD_BYTES, NodeRecord)
+_agent_decoder = msgspec.msgpack.Decoder(AgentRecord)
+
+
+def encode_record(record: NodeRecord) -> bytes:
+    """Encode a record. Raises ``MessageTooLarge`` above 8 MiB."""
+    return _records.encode(record)
+
+
+def decode_record(data: bytes) -> NodeRecord:
+    """Decode a record. Raises only ``ProtocolViolation``."""
+    record = _records.decode(data)
+    if len({agent.agent_id for agent in record.agents}) != len(record.agents):
+        raise ProtocolViolation("malformed_frame", "an agent id occurs twice in one record")
+    return record
+
+
+def check_agent(agent: AgentRecord) -> None:
+    """Check that other nodes will accept this agent in a record. Raises ``ConfigurationError``."""
+    try:
+        _agent_decoder.decode(_encode(agent))
+    except (msgspec.MsgspecError, OverflowError, TypeError, UnicodeError) as error:
+        raise ConfigurationError(f"agent {agent.agent_id} cannot be described to peers: {error}") from None
+
+
+# -- messages between members: docs/spec/06-membership.md, section 2 ---------------------------------------------------
+#
+# A view has thousands of statements of life, most of which are received repeatedly. The latest decoded ones are cached
+# by their bytes, for all nodes of the process: so each is decoded once, and equal statements are one object.
+
+MAX_REMEMBERED: Final = 8192  # statements of life, of about 500 bytes each
+MAX_REMEMBERED_BYTES: Final = 2048  # of each: a member could send one as long as a frame, with meaningless fields
+
+
+class _ViewUpdate(Struct, array_like=True, frozen=True, tag=40):
+    """A ``ViewUpdate`` whose statements of life are still encoded."""
+
+    base: Unsigned
+    digest: Unsigned
+    alive: Annotated[tuple[msgspec.Raw, ...], Meta(max_length=MAX_STATEMENTS)] = ()
+    gone: Annotated[tuple[Departure, ...], Meta(max_length=MAX_STATEMENTS)] = ()
+
+
+_received = (_ViewUpdate if kind is ViewUpdate else kind for kind in get_args(MembershipMessage))
+_membership = _FrameCodec[Any](CONTROL_VERSION, MAX_MEMBERSHIP_BYTES, functools.reduce(operator.or_, _received))
+_decode_alive = msgspec.msgpack.Decoder(Alive).decode
+remembered_alive = lru_cache(maxsize=MAX_REMEMBERED)(_decode_alive)
+remembered_record = lru_cache(maxsize=MAX_REMEMBERED)(decode_record)
+
+
+def known_record(data: bytes) -> NodeRecord:
+    """As ``decode_record``. The nodes of a process share the result, which must not be changed."""
+    return remembered_record(data) if len(data) <= MAX_REMEMBERED_BYTES else decode_record(data)
+
+
+def encode_membership(message: MembershipMessage) -> bytes:
+    """Encode a message as a frame. Raises ``MessageTooLarge`` above ``MAX_MEMBERSHIP_BYTES``."""
+    return _membership.encode(message)
+
+
+def decode_membership(data: bytes) -> MembershipMessage:
+    """Decode the message in a frame. Raises only ``ProtocolViolation``."""
+    message: MembershipMessage | _ViewUpdate = _membership.decode(data)
+    if not isinstance(message, _ViewUpdate):
+        return message
+    try:
+        alive = tuple(map(_known_alive, message.alive))
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ProtocolViolation("malformed_frame", str(error)) from None
+    return ViewUpdate(message.base, message.digest, alive, message.gone)
+
+
+def _known_alive(raw: msgspec.Raw) -> Alive:
+    data = bytes(raw)
+    return remembered_alive(data) if len(data) <= MAX_REMEMBERED_BYTES else _decode_alive(data)
+
+
+# -- introductions: docs/spec/02-control-plane.md, section 2 -----------------------------------------------------------
+
+_introductions = _FrameCodec[IntroductionMessage](INTRODUCTION_VERSION, MAX_INTRODUCTION_BYTES, IntroductionMessage)
+
+
+_answers = _FrameCodec[IntroductionMessage](INTRODUCTION_VERSION, MAX_ANSWER_BYTES, IntroductionMessage)
+
+
+def encode_introduction(message: IntroductionMessage) -> bytes:
+    """Encode an introduction message as a frame. Raises ``MessageTooLarge`` above ``MAX_INTRODUCTION_BYTES``."""
+    return _introductions.encode(message)
+
+
+def encode_answer(message: IntroductionMessage) -> bytes:
+    """Encode the answer to an introduction. Raises ``MessageTooLarge`` above ``MAX_ANSWER_BYTES``."""
+    return _answers.encode(message)
+
+
+def decode_answer(data: bytes) -> IntroductionMessage:
+    """Decode an answer from an introduction port. Raises only ``ProtocolViolation``."""
+    return _answers.decode(data)
+
+
+def decode_introduction(data: bytes) -> IntroductionMessage:
+    """Decode an introduction message. Raises only ``ProtocolViolation``."""
+    return _introductions.decode(data)

@@ -1,0 +1,430 @@
+"""Introductions between nodes that do not know each other's keys: the messages, and the dialling side.
+
+The rules are in docs/spec/02-control-plane.md, section 3.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Container, Sequence
+from typing import TYPE_CHECKING, Annotated, Final
+
+from msgspec import Meta, Struct, field
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.records import (
+    MAX_RULINGS,
+    CertificateChain,
+    Contact,
+    Count,
+    Label,
+    MachineId,
+    Name,
+    RulingData,
+    Unsigned,
+    Word,
+)
+from zmesh.errors import check
+
+if TYPE_CHECKING:
+    import random
+
+
+# -- messages, sent as MessagePack arrays of their tag and fields: docs/spec/02-control-plane.md, section 2 ------------
+
+
+# The rulings that the other side lacks, by the digest in its request. Earlier versions neither send nor receive any.
+RulingList = Annotated[tuple[RulingData, ...], Meta(max_length=MAX_RULINGS)]
+
+
+MAX_DETAIL: Final = 1024  # of a sentence for users
+MAX_HINTS: Final = 4
+
+
+class Asking(enum.IntEnum):
+    """A question that comes with an introduction (docs/spec/16-relays.md)."""
+
+    NOTHING = 0
+    DIAL_BACK = 1  # can you dial me?
+    RELAY = 2  # will you relay for me?
+
+
+class DialBack(Struct, array_like=True, frozen=True):
+    """The answer to such a question."""
+
+    # why the dialler cannot be dialled; "" if it can, and None if that was not tried
+    trouble: Annotated[str, Meta(max_length=MAX_DETAIL)] | None = None
+    relays: Annotated[tuple[Contact, ...], Meta(max_length=MAX_HINTS)] = ()  # others that the answering node can dial
+    offers_relay: bool = False
+    offset: Annotated[int, Meta(ge=0, le=9)] = 0  # its open port for relaying, counted from its first one; 0 for none
+
+
+class IntroductionRequest(Struct, array_like=True, frozen=True, tag=16):
+    """Identify this node, with proof, and ask to be accepted."""
+
+    # of the control protocol, those that the dialler speaks
+    versions: Annotated[tuple[Count, ...], Meta(max_length=16)]
+    mesh_id: MachineId
+    certificate: CertificateChain
+    contact: Contact
+    rulings: Unsigned = 0  # digest of the rulings that the dialler knows
+    asking: Count = 0  # an ``Asking``
+
+
+class Welcome(Struct, array_like=True, frozen=True, tag=17):
+    """Accept the dialler, and identify the answering node."""
+
+    version: Count  # of the control protocol, chosen for this connection
+    certificate: CertificateChain
+    contact: Contact
+    digest: Unsigned = 0  # of the rulings that the sender knows
+    rulings: RulingList = ()
+    seen_at: Label = ""  # the address from which the request came
+    dial_back: DialBack | None = None
+
+
+class Rejection(Struct, array_like=True, frozen=True, tag=18):
+    """Refuse the dialler."""
+
+    code: Word
+    detail: Annotated[str, Meta(max_length=MAX_DETAIL)]
+    # for "superseded": the incarnation in which that node ended; 0 while a node of that name lives
+    incarnation: Count = 0
+    rulings: RulingList = ()
+
+
+class Enrol(Struct, array_like=True, frozen=True, tag=19):
+    """Ask for membership with an invitation."""
+
+    invitation_id: Annotated[bytes, Meta(min_length=16, max_length=16)]
+    name: Name
+    curve_public: Annotated[bytes, Meta(min_length=40, max_length=40)]  # Z85
+    signing_public: Annotated[bytes, Meta(min_length=32, max_length=32)]
+    proof: Annotated[bytes, Meta(min_length=32, max_length=32)]
+    rulings: Unsigned = 0  # as in ``IntroductionRequest``
+
+
+class SealedEnrolment(Struct, array_like=True, frozen=True, tag=20):
+    """Grant membership. The certificate and the mesh's gate secret are sealed to the new member's key."""
+
+    sealed: Annotated[bytes, Meta(max_length=8192)]
+    rulings: RulingList = ()
+
+
+class Renew(Struct, array_like=True, frozen=True, tag=21):
+    """Ask for a new certificate for the same keys, while the old one is valid. It is answered like ``Enrol``."""
+
+    certificate: CertificateChain
+    rulings: Unsigned = 0
+
+
+IntroductionMessage = IntroductionRequest | Welcome | Rejection | Enrol | SealedEnrolment | Renew
+
+
+# -- effects of the ``Dialler``, to be carried out in this order -------------------------------------------------------
+
+
+class OpenDial(Struct, frozen=True):
+    """Connect to this introduction port, and send an ``IntroductionRequest``."""
+
+    dial: int
+    host: str
+    port: int
+
+
+class CloseDial(Struct, frozen=True):
+    """Close the connection of this dial."""
+
+    dial: int
+
+
+class DialSucceeded(Struct, frozen=True):
+    """The node answered at ``host``."""
+
+    contact: Contact
+    host: str
+    port: int
+
+
+class DialFailed(Struct, frozen=True):
+    """The node answered at none of its addresses."""
+
+    node_id: str
+    reason: str
+
+
+class SeedUnanswered(Struct, frozen=True):
+    """No node of the mesh answered at an address that the user gave. The dialler will try again."""
+
+    host: str
+    port: int
+    reason: str
+
+
+DialEffect = OpenDial | CloseDial | DialSucceeded | DialFailed | SeedUnanswered
+
+
+ADMISSION_DELAY_S = 1.0  # how long a returning node waits for a second node's list of revoked nodes
+
+
+class AdmissionDelay:
+    """Decides whom a returning node may admit before it has heard which nodes were revoked while it was away.
+
+    The first node that answers may itself be revoked. So each node must wait until another one has sent its rulings,
+    but not for long: there may be no third node.
+    """
+
+    def __init__(self, now: float, *, is_informed: bool) -> None:
+        """``is_informed``: this node was not away."""
+        self.until = now if is_informed else now + ADMISSION_DELAY_S
+        self._rulings_from: dict[str, None] = {}
+
+    def must_wait(self, now: float, node_id: str) -> bool:
+        """Whether to wait before admitting this node, because it may have been revoked."""
+        return now < self.until and not (self._rulings_from.keys() - {node_id})
+
+    def add_rulings_from(self, now: float, node_id: str) -> bool:
+        """Note that this node's rulings are all known here. Returns whether waiting nodes may now be admitted."""
+        is_new = now < self.until and node_id not in self._rulings_from
+        if is_new:
+            self._rulings_from[node_id] = None
+        return is_new
+
+
+DIAL_TIMEOUT_S = 4.0  # connecting and the handshake may take 3 s each at worst; together they rarely take 10 ms
+SLOW_DIAL_TIMEOUTS = (
+    5  # a dial that is connected stays open for so many: a new one would be last in a busy node's queue
+)
+MAX_DIALS = 64  # open at once; others wait, so that a flood of addresses uses no more sockets
+MAX_SEEDS = 256
+NO_ANSWER = "no answer"
+OWN_ADDRESS = "this node has the same address"
+# refusals that end without any action by this node
+PASSING = frozenset(("expired", "not_yet_valid", "duplicate_name", "superseded", "revoked"))
+
+_Key = str | tuple[str, int]  # a node's name, or a seed's address
+
+
+class _Target(Struct):
+    """A node or an address to dial."""
+
+    key: _Key
+    addresses: tuple[tuple[str, int], ...]
+    is_persistent: bool = False
+    dials: list[int] = field(default_factory=list)  # open ones
+    is_waiting: bool = False  # until there are few enough open dials
+    deadline: float = 0.0
+    timeouts: int = 0  # of the open dials
+    retry_at: float | None = None
+    failures: int = 0
+    reason: str = NO_ANSWER
+    answered_by: str = ""
+    has_answered: bool = False
+
+
+class Dialler:
+    """Decides which nodes to dial, where, and when to retry. Inputs take the time and return effects, in order.
+
+    A target is either a node or a seed. A node is dialled at all its addresses at once, and its first welcome wins. A
+    seed is an address without a name, where any node may answer. Each address has its own connection, so that one that
+    does not answer delays no other.
+    """
+
+    def __init__(
+        self, redial_interval_s: float, redial_interval_max_s: float, random: random.Random, slowness: float = 1.0
+    ) -> None:
+        self._timeout_s = DIAL_TIMEOUT_S * slowness
+        self._redial = Backoff(redial_interval_s, redial_interval_max_s)
+        self._random = random
+        self._targets: dict[_Key, _Target] = {}
+        self._of_dial: dict[int, _Target] = {}
+        self._ports: dict[int, int] = {}  # by open dial
+        self._last_dial = 0
+        self._now = float("-inf")
+        self._effects: list[DialEffect] = []
+
+    def next_deadline(self) -> float | None:
+        times = [t.deadline for t in self._targets.values() if t.dials]
+        times += [t.retry_at for t in self._targets.values() if t.retry_at is not None]
+        return min(times, default=None)
+
+    def is_open(self, dial: int) -> bool:
+        """Whether an answer to this dial still matters."""
+        return dial in self._of_dial
+
+    def dial_node(self, now: float, contact: Contact, hosts: Sequence[str | tuple[str, int]]) -> list[DialEffect]:
+        """Dial the node at all these hosts, some with another port. This replaces a running dial at other ones."""
+        self._begin(now)
+        places = ((host, contact.introduction_port) if isinstance(host, str) else host for host in hosts)
+        addresses = tuple(dict.fromkeys(places))[:MAX_DIALS]
+        previous = self._targets.get(contact.node_id)
+        if previous is None or previous.addresses != addresses:
+            if previous is not None:
+                self._close(previous)
+            self._add(_Target(contact.node_id, addresses))
+        return self._end()
+
+    def dial_address(self, now: float, host: str, port: int, *, persistent: bool) -> list[DialEffect]:
+        """Dial an address. With ``persistent``, retry until a node answers, and dial again after that node is gone."""
+        self._begin(now)
+        target = self._targets.get((host, port))
+        if target is not None:
+            target.is_persistent |= persistent
+        elif len(self._targets) < MAX_SEEDS:
+            self._add(_Target((host, port), ((host, port),), is_persistent=persistent))
+        return self._end()
+
+    def forget_address(self, now: float, host: str, port: int) -> list[DialEffect]:
+        """Stop dialling this address."""
+        self._begin(now)
+        target = self._targets.pop((host, port), None)
+        if target is not None:
+            self._close(target)
+        return self._end()
+
+    def answered(self, now: float, dial: int, contact: Contact, host: str) -> list[DialEffect]:
+        """Process a welcome from this node, whose certificate was verified."""
+        self._begin(now)
+        target = self._of_dial.get(dial)
+        if target is not None and target.key in (contact.node_id, *target.addresses):
+            port = self._ports[dial]
+            self._finish(target, contact.node_id)
+            self._effects.append(DialSucceeded(contact, host, port))
+        elif target is not None:
+            self._fail_dial(target, dial, f"{contact.node_id} answered instead")
+        return self._end()
+
+    def rejected(self, now: float, dial: int, code: str, reason: str) -> list[DialEffect]:
+        """Process a refusal or a failure. The code "self" means that the address is this node's own.
+
+        If a seed refuses for a reason that will pass (a wrong clock, an expired certificate, a name still in use), it
+        is dialled until it accepts, without growing pauses.
+        """
+        self._begin(now)
+        target = self._of_dial.get(dial)
+        if target is not None and code == "self" and isinstance(target.key, tuple):
+            target.is_persistent = False
+            self._finish(target, "")
+        elif target is not None:
+            if code in PASSING and isinstance(target.key, tuple):
+                target.is_persistent, target.failures = True, 0
+            self._fail_dial(target, dial, reason)
+        return self._end()
+
+    def explain(self, dial: int, reason: str) -> None:
+        """Set the reason to report if this dial fails."""
+        target = self._of_dial.get(dial)
+        if target is not None:
+            target.reason = reason
+
+    def lost(self, now: float, node_id: str) -> list[DialEffect]:
+        """Process the loss of a node: dial the persistent seed at which it answered again."""
+        self._begin(now)
+        for target in self._targets.values():
+            if target.answered_by == node_id:
+                target.answered_by = ""
+                target.failures = 0
+                self._retry_later(target)
+        return self._end()
+
+    def start_anew(self, now: float) -> list[DialEffect]:
+        """Process a change of this node's network: begin all running and planned dials again, at once."""
+        self._begin(now)
+        for target in self._targets.values():
+            if target.dials or target.retry_at is not None:
+                self._close(target)
+                target.retry_at, target.failures, target.is_waiting = None, 0, True
+        return self._end()
+
+    def is_overdue(self, dial: int) -> bool:
+        """Whether this dial was reported as failed, and stays open for a late answer."""
+        target = self._of_dial.get(dial)
+        return target is not None and target.timeouts > 0
+
+    def handle_timeout(self, now: float, connected: Container[int] = ()) -> list[DialEffect]:
+        """End dials that took too long, and start due retries. The ``connected`` dials wait for a late answer."""
+        self._begin(now)
+        for target in list(self._targets.values()):
+            if target.dials and target.deadline <= now:
+                self._time_out(target, any(dial in connected for dial in target.dials))
+            elif target.retry_at is not None and target.retry_at <= now:
+                target.retry_at = None
+                target.is_waiting = True
+        return self._end()
+
+    # -- steps -------------------------------------------------------------------------------------------------------
+
+    def _begin(self, now: float) -> None:
+        check(now >= self._now, f"time went back from {self._now} to {now}")
+        self._now = now
+        self._effects = []
+
+    def _end(self) -> list[DialEffect]:
+        for target in self._targets.values():
+            if target.is_waiting and len(self._of_dial) + len(target.addresses) <= MAX_DIALS:
+                self._open(target)
+        return self._effects
+
+    def _add(self, target: _Target) -> None:
+        self._targets[target.key] = target
+        target.is_waiting = True
+
+    def _open(self, target: _Target) -> None:
+        target.is_waiting = False
+        target.deadline = self._now + self._timeout_s
+        target.reason, target.timeouts = NO_ANSWER, 0
+        for host, port in target.addresses:
+            self._last_dial += 1
+            target.dials.append(self._last_dial)
+            self._of_dial[self._last_dial], self._ports[self._last_dial] = target, port
+            self._effects.append(OpenDial(self._last_dial, host, port))
+
+    def _close(self, target: _Target) -> None:
+        for dial in target.dials:
+            del self._of_dial[dial], self._ports[dial]
+            self._effects.append(CloseDial(dial))
+        target.dials.clear()
+        target.is_waiting = False
+
+    def _finish(self, target: _Target, answered_by: str) -> None:
+        self._close(target)
+        target.answered_by = answered_by
+        target.has_answered = True
+        target.failures = 0
+        if not target.is_persistent:
+            del self._targets[target.key]
+
+    def _fail_dial(self, target: _Target, dial: int, reason: str) -> None:
+        target.reason = reason
+        target.dials.remove(dial)
+        del self._of_dial[dial], self._ports[dial]
+        self._effects.append(CloseDial(dial))
+        if not target.dials:
+            self._fail(target)
+
+    def _time_out(self, target: _Target, is_connected: bool) -> None:
+        if not is_connected or target.timeouts + 1 >= SLOW_DIAL_TIMEOUTS:
+            self._fail(target)
+            return
+        if not target.timeouts:
+            self._report(target)
+        target.timeouts += 1
+        target.deadline = self._now + self._timeout_s
+
+    def _fail(self, target: _Target) -> None:
+        self._close(target)
+        target.failures += 1
+        if target.is_persistent:
+            self._retry_later(target)
+        else:
+            del self._targets[target.key]
+        self._report(target)
+
+    def _report(self, target: _Target) -> None:
+        if isinstance(target.key, str):
+            self._effects.append(DialFailed(target.key, target.reason))
+        elif target.is_persistent and not target.has_answered:
+            self._effects.append(SeedUnanswered(*target.key, target.reason))
+
+    def _retry_later(self, target: _Target) -> None:
+        target.retry_at = self._now + self._redial.pause_s(target.failures, self._random)

@@ -1,0 +1,127 @@
+"""Holds back requests to join while more newcomers are on their way, so that one view admits them all.
+
+Stewards collect joins too, but see only those that were proposed. The node that newcomers turn to also sees those that
+it has not answered yet. If it is slow, they would trickle into the mesh, and each view costs all members work, which on
+a shared machine slows it further (docs/design/03-membership.md). ``FirstWord`` says who speaks first after that view.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from math import inf
+from typing import Final
+
+from zmesh.base.records import Alive
+from zmesh.registry.protocol.messages import MembershipMessage
+from zmesh.registry.protocol.view import MAX_MEMBERS
+from zmesh.registry.protocol.view_change import CROWD
+
+LOOK_S: Final = 0.1  # between two looks whether all have arrived
+QUIET_EACH_S: Final = 0.005  # for each request that waits: the larger the crowd, the likelier is a straggler
+LONGEST_QUIET_S: Final = 2.0
+FEW_MISSING_S: Final = 1.0  # without an arrival, while only a few are on their way: they may never come
+MANY_MISSING_S: Final = 8.0  # the same while many are
+LONGEST_S: Final = 30.0  # of one request's wait, however many keep coming
+
+
+class Crowd:
+    """The newcomers at this node. Times are in seconds."""
+
+    def __init__(self, under_way: Callable[[], int], slowness: float = 1.0) -> None:
+        """``under_way`` counts the records that are being fetched, and the connections at the introduction port.
+
+        Anybody can open the latter. So they prolong a wait, but only nodes with certificates begin one.
+        """
+        self._under_way = under_way
+        self._slowness = slowness
+        self._expected: dict[str, float] = {}  # nodes that were introduced and have not asked yet, the oldest first
+        self._waiting: dict[str, MembershipMessage] = {}  # the latest request of each
+        self._first_at = self._last_at = -inf
+        self.due = inf
+
+    @property
+    def is_there(self) -> bool:
+        """Whether more than a few nodes are joining here."""
+        return bool(self._waiting) or len(self._expected) > CROWD
+
+    def held(self) -> list[str]:
+        """The nodes whose requests wait. Safe on any thread."""
+        return list(self._waiting)
+
+    def introduced(self, now: float, node_id: str) -> None:
+        """Expect the request of a node that is no member."""
+        self._forget_late(now)
+        if node_id not in self._waiting and len(self._expected) < MAX_MEMBERS:
+            self._expected.setdefault(node_id, now)
+            self._last_at = now
+
+    def holds(self, now: float, node_id: str, request: MembershipMessage) -> bool:
+        """Whether this request to join must wait for ``release``."""
+        self._forget_late(now)
+        is_held = self.is_there and len(self._waiting) < MAX_MEMBERS
+        is_new = self._expected.pop(node_id, None) is not None
+        if not is_held or not (is_new or node_id in self._waiting):
+            return False  # one that asks again has waited for an earlier crowd
+        if not self._waiting:
+            self._first_at, self.due = now, now + LOOK_S
+        if is_new:
+            self._last_at = now
+        self._waiting[node_id] = request
+        return True
+
+    def forget(self, node_id: str) -> None:
+        """Forget a node that is a member now, or has given up."""
+        self._expected.pop(node_id, None)
+        self._waiting.pop(node_id, None)
+
+    def release(self, now: float) -> dict[str, MembershipMessage]:
+        """The requests that wait, by their senders, if their wait is over. Call this at ``due``."""
+        missing = len(self._expected) + self._under_way()
+        quiet_s = min(QUIET_EACH_S * len(self._waiting), LONGEST_QUIET_S)
+        if missing:
+            quiet_s = max(quiet_s, (MANY_MISSING_S if missing > CROWD else FEW_MISSING_S) * self._slowness)
+        if self._waiting and now < min(self._last_at + quiet_s, self._first_at + LONGEST_S * self._slowness):
+            self.due = now + LOOK_S
+            return {}
+        waiting, self._waiting, self.due = self._waiting, {}, inf
+        self._expected.clear()
+        return waiting
+
+    def _forget_late(self, now: float) -> None:
+        """Forget nodes that never ask, such as those of another part of the mesh."""
+        before = now - LONGEST_S * self._slowness
+        while self._expected and next(iter(self._expected.values())) < before:
+            del self._expected[next(iter(self._expected))]
+
+
+NEWCOMER_S: Final = 10.0  # how long a new member may refuse our connections because it has no view yet
+TOGETHER_MS: Final = 60_000  # nodes that have started within this time may join in one view
+PER_FELLOW_S: Final = 0.02  # for each of them to get that view
+
+
+class FirstWord:
+    """Decides how long this node leaves the first word to a new member, which may have no view yet.
+
+    The node that has just joined begins. Each of two may take the other for that one, if their views grew in steps.
+    So the one that started later begins in any case.
+    """
+
+    def __init__(self) -> None:
+        self._members: Mapping[str, Alive] = {}
+        self._has_joined = False
+        self._fellows: int | None = None  # counted when needed
+
+    def follow(self, members: Mapping[str, Alive]) -> None:
+        """Note the present view. A node that comes from one of at most half its size has just joined."""
+        if members is not self._members:
+            self._has_joined = len(members) >= 2 * len(self._members)
+            self._members, self._fellows = members, None
+
+    def wait_s(self, own: Alive, new: Alive) -> float:
+        """Even the one that begins waits: those that have started with it need time to get the view."""
+        if not self._has_joined and (own.incarnation, own.node_id) < (new.incarnation, new.node_id):
+            return NEWCOMER_S
+        if self._fellows is None:
+            started = (alive.incarnation for alive in self._members.values())
+            self._fellows = sum(abs(at_ms - own.incarnation) < TOGETHER_MS for at_ms in started) - 1
+        return min(PER_FELLOW_S * self._fellows, NEWCOMER_S)

@@ -1,0 +1,647 @@
+"""The membership protocol of one node, without input or output. Its rules: docs/spec/06-membership.md.
+
+``Membership`` takes messages and events, each with the time, which must never go back, and returns effects. The driver
+must carry them out in order. Most messages are heartbeats without news: ``receive`` handles them first, and changes
+nothing but the ``Neighbour`` that sent them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar, Final
+
+from msgspec.structs import replace
+
+from zmesh.base.config import MembershipSettings
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.records import Alive, Charge, Contact, Departure, Left, Notary, Removal
+from zmesh.errors import check
+from zmesh.registry.protocol.failure_detector import FailureDetector, Neighbour
+from zmesh.registry.protocol.messages import (
+    Heartbeat,
+    HeartbeatAnswer,
+    Hello,
+    JoinRefusal,
+    MembershipEffect,
+    MembershipMessage,
+    ProbeOutcome,
+    Proposal,
+    RecordRequest,
+    Records,
+    Refutation,
+    RulingNews,
+    SuspectQuery,
+    ViewNotice,
+    ViewRequest,
+    ViewUpdate,
+    outlives,
+    signed,
+)
+from zmesh.registry.protocol.ruling_gossip import NoRulings, RulingExchange, RulingKeeper
+from zmesh.registry.protocol.self_state import HeartbeatSender, OwnMembership
+from zmesh.registry.protocol.view import MembershipState, RecordStore, View, ViewExchange, ViewStore, record_hash_of
+from zmesh.registry.protocol.view_change import LAST_TURN, Proposals, ViewSteward
+
+if TYPE_CHECKING:
+    import random
+
+FOREVER: Final = float("inf")
+GREET_INTERVAL_S: Final = 1.0  # two members whose views differ for a while must not greet each other endlessly
+
+
+class Membership:
+    """The membership of a mesh, as one node sees it."""
+
+    # The parts. Tests replace them, to show that each rule is needed.
+    state_type: ClassVar[type[MembershipState]] = MembershipState
+    steward_type: ClassVar[type[ViewSteward]] = ViewSteward
+    detector_type: ClassVar[type[FailureDetector]] = FailureDetector
+    own_membership_type: ClassVar[type[OwnMembership]] = OwnMembership
+    records_type: ClassVar[type[RecordStore]] = RecordStore
+    rulings_type: ClassVar[type[RulingExchange]] = RulingExchange
+
+    def __init__(
+        self,
+        own: Alive,
+        settings: MembershipSettings,
+        notary: Notary,
+        random: random.Random,
+        store: ViewStore | None = None,
+        record: bytes = b"",
+        rulings: RulingKeeper | None = None,
+    ) -> None:
+        """``own`` need not be signed yet, nor contain the hash of ``record``, this node's encoded ``NodeRecord``.
+
+        The nodes of one process may share a ``store``, to save memory. ``rulings`` are those known to this node.
+        """
+        rulings = rulings if rulings is not None else NoRulings()
+        own = signed(replace(own, record_hash=record_hash_of(record) or own.record_hash), notary)
+        store = store or ViewStore(settings.near_size)
+        self.state = self.state_type(own, settings, notary, store, random, rulings.revocation_of)
+        self._steward = self.steward_type(self.state, self._can_refute)
+        self._proposals = Proposals(self.state, self._steward)
+        self._detector = self.detector_type(self.state, self._proposals)
+        self.exchange = ViewExchange(self.state)
+        self.records = self.records_type(self.state, record)
+        self._own_membership = self.own_membership_type(self.state, self._proposals, self._detector)
+        self._merger = ViewMerger(self.state, self._detector, self._own_membership)
+        self._rulings = self.rulings_type(self.state, self._detector, rulings, lambda drop: self._install([], drop, ""))
+        self._heartbeats = HeartbeatSender(
+            self.state, self._detector, self._own_membership, lambda: self._rulings.digest
+        )
+        self.greetings = RateLimit(GREET_INTERVAL_S)
+        self._due = -FOREVER
+        self._rest_due = -FOREVER  # of everything but heartbeats and the detector
+        self.excused_at = -FOREVER
+        self.left = False
+
+    # -- queries -----------------------------------------------------------------------------------------------------
+
+    @property
+    def view(self) -> View:
+        return self.state.view
+
+    @property
+    def views_installed(self) -> int:
+        return self.state.views
+
+    @property
+    def own(self) -> Alive:
+        """This node's latest statement about itself."""
+        return self.state.own
+
+    @property
+    def is_out(self) -> bool:
+        """Whether this node knows that the others have removed it."""
+        return self._own_membership.is_out
+
+    def hosts(self) -> list[str]:
+        """The nodes that this one, which is alone, has asked to let it in. Safe on any thread."""
+        seeds = list(self._own_membership.seeds) if len(self.state.view) == 1 else []
+        return [name for name in seeds if name not in self.state.gone]
+
+    def suspects(self) -> list[str]:
+        """The neighbours that are silent."""
+        return [neighbour.alive.node_id for neighbour in self._detector if neighbour.is_suspect]
+
+    def silent_for(self, silence_s: float) -> list[Contact]:
+        """The neighbours that were not heard for so long before the last input."""
+        before = self.state.now - silence_s
+        return [neighbour.alive.contact for neighbour in self._detector if neighbour.heard_at < before]
+
+    @property
+    def interval_s(self) -> float:
+        """Between two heartbeats, at the present size of the mesh."""
+        return self._detector.pace.interval_s
+
+    def has_asked_above(self, incarnation: int) -> bool:
+        """Whether this node has asked its driver for a higher incarnation than this."""
+        return self._own_membership.renumbering.has_asked_above(incarnation)
+
+    def refuses(self, contact: Contact) -> str:
+        """Why a node with this contact must not be introduced: "self", "duplicate_name", "superseded"; else ""."""
+        return self.state.refuses(contact)
+
+    def ended_in(self, contact: Contact) -> int:
+        """For a node refused as "superseded": the incarnation in which its name ended; 0 if such a node lives."""
+        return self.state.ended_in(contact)
+
+    def record_of(self, node_id: str) -> bytes | None:
+        """The member's current record, if this node has it."""
+        return self.records.get(node_id)
+
+    def next_deadline(self) -> float | None:
+        """When to call ``handle_timeout``; None after ``leave``."""
+        return None if self.left else self._due
+
+    # -- inputs ------------------------------------------------------------------------------------------------------
+
+    def receive(self, now: float, sender: str, message: MembershipMessage) -> Sequence[MembershipEffect]:
+        """Process a message. ``sender`` is the name that the connection has authenticated."""
+        if sender in self.state.excluded:
+            return ()
+        if type(message) is Heartbeat:
+            neighbour = self._detector.get(sender)
+            if (
+                neighbour is not None
+                and message.number == neighbour.number + 1
+                and message.digest == self.state.view.digest
+                and message.incarnation == neighbour.alive.incarnation
+                and message.rulings == neighbour.rulings
+                and not (neighbour.is_suspect or neighbour.is_accused or now > self._due)
+            ):
+                neighbour.heard_at, neighbour.number = now, message.number
+                if self._due < self._heartbeats.due:  # else the node would wake to find that nobody is silent
+                    self._detector.postpone()
+                    self._due = min(self._heartbeats.due, self._detector.due, self._rest_due)
+                return ()
+        self.begin(now)
+        if not self.left:
+            self._note_life(sender, message)
+            self.HANDLERS[type(message)](self, sender, message)
+        return self._end()
+
+    def handle_timeout(self, now: float) -> Sequence[MembershipEffect]:
+        """Do everything that is due. The first call starts the protocol."""
+        self.begin(now)
+        if self._heartbeats.due == FOREVER and not self.left:
+            self._heartbeats.due = now
+            self._own_membership.start()
+        if not self.left:
+            self._do_due()
+        return self._end()
+
+    def meet(self, now: float, contact: Contact, *, is_in_crowd: bool = False) -> Sequence[MembershipEffect]:
+        """Add a node that was introduced: it can be written to, and its certificate is valid."""
+        self.begin(now)
+        self._rulings.admitted(contact.node_id)
+        if not self.left:
+            self._own_membership.meet(contact, is_in_crowd=is_in_crowd)
+        return self._end()
+
+    def expect(self, now: float, alive: Alive) -> Sequence[MembershipEffect]:
+        """Fetch the record of a newcomer whose request to join is held back: all members will ask for it here."""
+        self.begin(now)
+        if not self.left and self.state.is_news(alive) and self.state.verifies(alive):
+            self.state.meet(alive.contact)
+            self._own_membership.seeds.pop(alive.node_id, None)  # this node admits it, and must not ask it for the same
+            self.records.expect(alive, alive.node_id)
+        return self._end()
+
+    def admit(self, now: float, requests: Mapping[str, MembershipMessage]) -> Sequence[MembershipEffect]:
+        """Process the requests that were held back, by their senders. One proposal has them all."""
+        self.begin(now)
+        for sender, request in requests.items():
+            if not self.left and sender not in self.state.excluded:
+                self.HANDLERS[type(request)](self, sender, request)
+        return self._end()
+
+    def port_probed(self, now: float, node_id: str, outcome: ProbeOutcome) -> Sequence[MembershipEffect]:
+        """Process the outcome of a ``ProbePort``."""
+        self.begin(now)
+        self._detector.port_probed(node_id, outcome)
+        return self._end()
+
+    def disconnected(self, now: float, node_id: str) -> Sequence[MembershipEffect]:
+        """Note that a connection with that node has closed. The node may be gone, so it is asked at once."""
+        self.begin(now)
+        if not self.left:
+            self._detector.connection_closed(node_id)
+        return self._end()
+
+    def heard(self, now: float, node_ids: Iterable[str]) -> Sequence[MembershipEffect]:
+        """Note data-plane traffic from these nodes, which shows that they live."""
+        self.begin(now)
+        if not self.left:
+            for node_id in node_ids:
+                self._detector.heard_on_data_plane(node_id)
+        return self._end()
+
+    def refused(self, now: float, above: int) -> Sequence[MembershipEffect]:
+        """Process a refused introduction: this node's name ended in the incarnation ``above``."""
+        self.begin(now)
+        if not self.left:
+            self._own_membership.renumbering.refused(above)
+        return self._end()
+
+    def ruled(self, now: float, news: tuple[bytes, ...]) -> Sequence[MembershipEffect]:
+        """Send rulings to the other nodes that were made on this machine, or received by another node on it."""
+        self.begin(now)
+        if not self.left:
+            self._rulings.spread(news)
+        return self._end()
+
+    def rulings_of(self, node_id: str) -> int:
+        """The digest of rulings in a neighbour's last heartbeat; 0 if there was none."""
+        return self._rulings.digests.get(node_id, 0)
+
+    def expel(self, node_id: str, certificate: bytes) -> None:
+        """Stop sending to an introduced node that is now revoked. Call it after ``RulingsChanged``."""
+        self._rulings.exclude(node_id, certificate)
+
+    def restate(
+        self,
+        now: float,
+        *,
+        contact: Contact | None = None,
+        record: bytes | None = None,
+        certificate: bytes | None = None,
+    ) -> Sequence[MembershipEffect]:
+        """Change this node's addresses, record, certificate or incarnation."""
+        self.begin(now)
+        own = self.state.own
+        if record is not None:
+            self.records.put_own(record)
+        check(contact is None or contact.incarnation >= own.incarnation, "an incarnation never goes back")
+        self._own_membership.restate(
+            version=own.version + 1,
+            contact=own.contact if contact is None else contact,
+            record_hash=own.record_hash if record is None else record_hash_of(record),
+            certificate=own.certificate if certificate is None else certificate,
+        )
+        return self._end()
+
+    def report(self, loads: tuple[tuple[int, int], ...]) -> None:
+        """Set the load of this node's agents, for the next heartbeats."""
+        self._heartbeats.loads = loads
+
+    def leave(self, now: float) -> Sequence[MembershipEffect]:
+        """Say goodbye to the mesh. No effects follow."""
+        self.begin(now)
+        state = self.state
+        if not self.left:
+            left = signed(Left(state.own.node_id, state.own.incarnation), state.notary)
+            stewards = [name for name in state.view.stewards() if name != state.own.node_id]
+            for turn, steward in enumerate(stewards):
+                state.send(steward, Proposal(turn, (left,)))
+            for neighbour in self._detector:
+                if neighbour.alive.node_id not in stewards:
+                    state.send_to(neighbour.alive.contact, Proposal(LAST_TURN, (left,)))
+            if len(state.view) == 1:  # others may be about to admit this node
+                for contact in self._own_membership.seeds.values():
+                    state.send_to(contact, Proposal(0, (left,)))
+        self.left = True
+        return self._end()
+
+    def start_in(self, view: View) -> None:
+        """For simulations: begin as a member of this view, which must contain this node's own statement."""
+        check(view.members[self.own.node_id] == self.own, "the view is of others")
+        self.state.view = view
+        self._detector.follow()
+        self._due = min(self._due, self._detector.due)
+
+    # -- messages: docs/spec/06-membership.md, section 3 ------------------------------------------------------------
+
+    def _note_life(self, sender: str, message: MembershipMessage) -> None:
+        neighbour: Neighbour | None = self._detector.get(sender)
+        if neighbour is None:
+            return
+        if isinstance(message, Heartbeat | HeartbeatAnswer):
+            if message.incarnation < neighbour.alive.incarnation:
+                neighbour.older_heard_at = self.state.now
+            if message.incarnation != neighbour.alive.incarnation:
+                return
+        elif neighbour.may_be_replaced:
+            return  # else the successor keeps it alive, and is refused for as long
+        self._detector.heard(neighbour)
+        if isinstance(message, Heartbeat) and message.number >= 0:
+            neighbour.count(message.number)
+
+    def on_heartbeat(self, sender: str, message: Heartbeat) -> None:
+        state = self.state
+        if sender in state.gone and sender not in state.view.members:
+            self._merger.tell_removed(sender)
+            return
+        if message.wants_answer:
+            state.send(sender, HeartbeatAnswer(state.own.incarnation, state.view.digest))
+        self.exchange.process_digest(sender, message.digest)
+        if message.number >= 0:
+            self._rulings.process_digest(sender, message.rulings)
+
+    def _on_heartbeat_answer(self, sender: str, message: HeartbeatAnswer) -> None:
+        self.exchange.process_digest(sender, message.digest)
+
+    def _on_hello(self, sender: str, message: Hello) -> None:
+        state, alive = self.state, message.alive
+        if alive.node_id != sender or not state.verifies(alive):
+            return
+        if sender == state.own.node_id:
+            self._merger.handle_duplicate_name(alive)
+            return
+        state.meet(alive.contact)
+        member = state.member(sender)
+        if member is not None and member.order >= alive.order:
+            self._greet(member, message)
+        elif not outlives(alive, state.gone.get(sender)):
+            self._merger.tell_removed(sender)
+        elif message.size > 0:
+            self.exchange.process_digest(sender, message.digest)
+        else:
+            self._proposals.put(alive)
+            self.records.expect(alive, sender)
+
+    def _greet(self, member: Alive, hello: Hello) -> None:
+        """Answer the hello of a member, which may not know this node, or may have another view."""
+        state = self.state
+        if hello.alive.incarnation < member.incarnation:
+            state.send_to(hello.alive.contact, JoinRefusal("superseded", member.incarnation))
+            return
+        is_question = hello.size == 0  # from the sender's timer; any other may be the answer to an answer
+        if hello.digest != state.view.digest and (is_question or self.greetings.allows(member.node_id, state.now)):
+            state.send(member.node_id, Hello(state.own, state.view.digest, len(state.view)))
+        if hello.size > 0:
+            self.exchange.process_digest(member.node_id, hello.digest)
+
+    def _on_proposal(self, sender: str, message: Proposal) -> None:
+        """The sender need not be a member here: a joiner may be a steward before it has received the view."""
+        for statement in message.statements:
+            if isinstance(statement, Left) and self.state.verifies(statement):
+                self._detector.note_goodbye(statement)
+            elif isinstance(statement, Left):
+                self._proposals.withdraw_newcomer(statement)
+            elif isinstance(statement, Alive) and sender in self.state.view.members:
+                self.records.expect(statement, sender)
+        self._steward.take(sender, message.turn, message.statements)
+
+    def _on_suspect_query(self, sender: str, message: SuspectQuery) -> None:
+        state, own = self.state, self.state.own
+        if message.node_id == own.node_id:
+            self._heartbeats.answer_accusation(
+                sender, Refutation(own.node_id, own.incarnation, own.life, message.charge)
+            )
+        elif self._can_refute(message.node_id, message.charge):
+            state.send(sender, Refutation(message.node_id, message.incarnation, message.life, message.charge))
+
+    def _can_refute(self, node_id: str, charge: Charge) -> bool:
+        """Whether this node, as an observer, can refute that charge. If not, it investigates."""
+        neighbour = self._detector.get(node_id)
+        if neighbour is None:
+            return False
+        if charge is Charge.LOSSY:
+            return neighbour.is_sound
+        if not self._detector.has_heard_from(node_id):
+            self._detector.shorten_patience(node_id)
+            return False
+        return True
+
+    def _on_refutation(self, sender: str, message: Refutation) -> None:
+        self._steward.refute(sender, message)
+
+    def _on_view_notice(self, sender: str, message: ViewNotice) -> None:
+        self.exchange.process_notice(sender, message.digest)
+
+    def _on_view_request(self, sender: str, message: ViewRequest) -> None:
+        alive = message.alive
+        if alive is not None and alive.node_id == sender:
+            if self.is_alone(alive, message.digest):
+                self._on_hello(sender, Hello(alive, message.digest, 0))
+                return
+            self.state.meet(alive.contact)
+        body = self.exchange.answer(message)
+        if body is not None:
+            self.state.send(sender, body)
+
+    def is_alone(self, alive: Alive, digest: int) -> bool:
+        """Whether the sender is in no view. If it got ours, it would add itself, and create a view of its own."""
+        member = self.state.member(alive.node_id)
+        return digest == alive.token and (member is None or member.order < alive.order)
+
+    def _on_view_update(self, sender: str, message: ViewUpdate) -> None:
+        state = self.state
+        if message.digest == state.view.digest:
+            return  # an earlier view counts as new: a member that joined last and left leads back to it
+        put, refuted = self._merger.select_alive(message)
+        drop = self._merger.select_departures(sender, message, put)
+        if refuted:
+            state.send(sender, ViewUpdate(0, 0, (), tuple(refuted)))
+        if put or drop:
+            self._install(put, drop, sender, message)
+        else:
+            self.exchange.note_no_news(sender, message.digest)
+
+    def _on_join_refusal(self, sender: str, message: JoinRefusal) -> None:
+        state = self.state
+        name = state.own.node_id
+        kind = IncidentKind.SUPERSEDED if message.code == "superseded" else IncidentKind.DUPLICATE_NAME
+        reason = f"{sender} refuses this node: a running node is called {name} already; choose another name"
+        if kind is IncidentKind.SUPERSEDED:
+            reason = (
+                f"{sender} knows a later start of {name}: was the clock set back, or does another node use the name?"
+            )
+        state.report(kind, source=sender, reason=reason)
+
+    def _on_record_request(self, sender: str, message: RecordRequest) -> None:
+        self.records.on_request(sender, message)
+
+    def _on_records(self, _sender: str, message: Records) -> None:
+        self.records.on_records(message)
+
+    def _on_ruling_news(self, sender: str, message: RulingNews) -> None:
+        self._rulings.received(sender, message)
+
+    HANDLERS: ClassVar[dict[type, Callable[[Membership, str, Any], None]]] = {
+        Heartbeat: on_heartbeat,
+        HeartbeatAnswer: _on_heartbeat_answer,
+        Hello: _on_hello,
+        Proposal: _on_proposal,
+        SuspectQuery: _on_suspect_query,
+        Refutation: _on_refutation,
+        ViewNotice: _on_view_notice,
+        ViewRequest: _on_view_request,
+        ViewUpdate: _on_view_update,
+        JoinRefusal: _on_join_refusal,
+        RecordRequest: _on_record_request,
+        Records: _on_records,
+        RulingNews: _on_ruling_news,
+    }
+
+    # -- before and after every input --------------------------------------------------------------------------------
+
+    def begin(self, now: float) -> None:
+        state = self.state
+        if now < state.now:  # checked first: formatting two floats costs more than most inputs
+            check(False, f"time went back from {state.now} to {now}")
+        state.now = now
+        state.effects = []
+        late_s = now - max(self._due, self.excused_at)  # a delay is excused once, however many messages follow
+        if late_s > self._detector.pace.interval_s and late_s != FOREVER:
+            self.excused_at = now
+            self._detector.ignore_silence(late_s)
+            self._steward.restart()
+            self._heartbeats.due = now
+
+    def _end(self) -> Sequence[MembershipEffect]:
+        self._proposals.flush()
+        self.records.flush()
+        self._rest_due = min(self._proposals.due, self._steward.due, self._own_membership.due, self.records.due)
+        self._due = -FOREVER if self.left else min(self._heartbeats.due, self._detector.due, self._rest_due)
+        return self.state.effects
+
+    def _do_due(self) -> None:
+        now = self.state.now
+        if self._detector.due <= now:
+            self._detector.handle_timeout()
+        if self._rest_due <= now:
+            self._do_rest()
+        if self._heartbeats.due <= now:
+            self._heartbeats.beat()
+
+    def _do_rest(self) -> None:
+        """Do the work that is seldom due."""
+        now = self.state.now
+        if self._proposals.due <= now:
+            self._proposals.handle_timeout()
+        self._proposals.flush()
+        if self._steward.due <= now:
+            put, drop = self._steward.decide()
+            if put or drop:
+                self._install(put, drop, "")
+        if self._own_membership.due <= now:
+            self._own_membership.handle_timeout()
+        if self.records.due <= now:
+            self.records.handle_timeout()
+
+    def _install(self, put: list[Alive], drop: list[Departure], source: str, body: ViewUpdate | None = None) -> None:
+        state, before = self.state, self.state.view
+        led_here = state.install(put, drop, body)
+        self.records.follow(put, drop, source)
+        self._steward.review()
+        for alive in put:
+            self._rulings.admitted(alive.node_id)  # its certificate was verified
+        self._detector.follow()
+        self._proposals.review()
+        self.exchange.announce(led_here, before, source)
+        own = state.member(state.own.node_id)
+        if own is not None:
+            self._own_membership.seen_in_view(own)
+        self._own_membership.many_removed(sum(isinstance(gone, Removal) for gone in drop), len(before))
+
+
+MAX_TOLD: Final = 1024
+
+
+class RateLimit:
+    """Limits how often a node is sent the same information, so that two nodes do not answer each other endlessly."""
+
+    def __init__(self, interval_s: float) -> None:
+        self._interval_s = interval_s
+        self._told: dict[str, float] = {}
+
+    def allows(self, node_id: str, now: float) -> bool:
+        """Whether the node may be sent it now. If so, that counts as done."""
+        if now - self._told.get(node_id, -FOREVER) < self._interval_s:
+            return False
+        if len(self._told) >= MAX_TOLD:
+            self._told.clear()
+        self._told[node_id] = now
+        return True
+
+
+TELL_INTERVAL_S: Final = 1.0
+
+
+class ViewMerger:
+    """Selects what to adopt from another node's view: only new, signed and proved statements. It answers the others."""
+
+    def __init__(self, state: MembershipState, detector: FailureDetector, own_membership: OwnMembership) -> None:
+        self.state = state
+        self._detector = detector
+        self._own_membership = own_membership
+        self._telling = RateLimit(TELL_INTERVAL_S)
+
+    def select_alive(self, body: ViewUpdate) -> tuple[list[Alive], list[Departure]]:
+        """The new statements of life, and the departures that refute other statements."""
+        state = self.state
+        members, gone, own_id = state.view.members, state.gone, state.own.node_id
+        put: list[Alive] = []
+        refuted: list[Departure] = []
+        for alive in body.alive:
+            node_id = alive.node_id
+            known = members.get(node_id)
+            if known is alive or (known is not None and alive.order <= known.order):
+                continue
+            end = gone.get(node_id)
+            if end is not None and not outlives(alive, end):
+                refuted.append(end)
+            elif node_id == own_id and alive.order > state.own.order:
+                self.handle_duplicate_name(alive)
+            elif state.verifies(alive):
+                put.append(alive)
+        return put, refuted
+
+    def select_departures(self, sender: str, body: ViewUpdate, put: list[Alive]) -> list[Departure]:
+        """The new and proved departures. If one is unproved, that node itself is told, and may refute it."""
+        returning = {alive.node_id: alive for alive in put}
+        state = self.state
+        drop: list[Departure] = []
+        for gone in body.gone:
+            node_id = gone.node_id
+            if node_id == state.own.node_id:
+                self._own_membership.removed(gone, sender)
+                continue
+            member = state.member(node_id)
+            if member is None or outlives(member, gone):
+                if member is None and node_id not in state.gone:
+                    self._record_unknown_departure(gone, is_answer=body.digest == 0)
+            elif self._believes(gone):
+                if not self._has_returned(returning, gone):
+                    drop.append(gone)
+            else:
+                state.send(node_id, ViewUpdate(0, 0, (), (gone,)))
+        return drop
+
+    def _record_unknown_departure(self, gone: Departure, *, is_answer: bool) -> None:
+        """Process the departure of a node that is unknown here."""
+        state = self.state
+        if len(state.view) == 1:
+            state.record_unverified(gone)  # a joining node cannot check it, and trusts the member that admits it
+        elif is_answer:
+            state.send(gone.node_id, ViewUpdate(0, 0, (), (gone,)))  # this node has proposed that one: tell it
+
+    @staticmethod
+    def _has_returned(returning: dict[str, Alive], gone: Departure) -> bool:
+        alive = returning.get(gone.node_id)
+        return alive is not None and outlives(alive, gone)
+
+    def _believes(self, gone: Departure) -> bool:
+        """Whether a departure counts. In a near view, where one accuser is enough, this node's own observation wins."""
+        if not self.state.is_proved(gone):
+            return False
+        is_weak = isinstance(gone, Removal) and self.state.view.is_near
+        return not (is_weak and self._detector.has_heard_from(gone.node_id))
+
+    def tell_removed(self, sender: str) -> None:
+        """Tell a node that it was removed."""
+        state = self.state
+        gone = state.gone.get(sender)
+        if gone is not None and self._telling.allows(sender, state.now):
+            state.send(sender, ViewUpdate(0, 0, (), (gone,)))
+
+    def handle_duplicate_name(self, alive: Alive) -> None:
+        """React to another node that uses this node's name."""
+        state = self.state
+        own = state.own
+        if alive.incarnation != own.incarnation:
+            state.send_to(alive.contact, JoinRefusal("duplicate_name", own.incarnation))
+            reason = f"another running node calls itself {own.node_id} too: rename one of them"
+            state.report(IncidentKind.DUPLICATE_NAME, source=own.node_id, reason=reason)

@@ -1,0 +1,254 @@
+"""The messages, statements and effects of the membership protocol.
+
+Statements and messages are sent in the form defined here: as MessagePack arrays of their tag and fields, in this order
+(docs/spec/06-membership.md). A new field goes last and has a default, so that messages of older nodes remain valid. The
+limits in the annotations are checked when a message is decoded (``zmesh/registry/protocol/codec.py``), not when it is
+created.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Annotated, TypeVar
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.records import (
+    MAX_FETCHED,
+    MAX_LOAD,
+    MAX_LOADS,
+    MAX_RULINGS,
+    MAX_STATEMENTS,
+    Accusation,
+    Alive,
+    Charge,
+    Contact,
+    Count,
+    Departure,
+    Left,
+    MemberEventKind,
+    Name,
+    Notary,
+    RulingData,
+    Statement,
+    Unsigned,
+    Word,
+    _Record,
+    _RecordHash,
+)
+
+_S = TypeVar("_S", Alive, Left, Accusation)
+
+
+def signed(statement: _S, notary: Notary) -> _S:
+    """Return the statement with this node's signature."""
+    return replace(statement, signature=notary.sign(statement.payload()))
+
+
+def outlives(alive: Alive, gone: Departure | None) -> bool:
+    """Whether the statement of life is newer than the departure."""
+    if gone is None:
+        return True
+    if isinstance(gone, Left):
+        return alive.incarnation > gone.incarnation
+    return (alive.incarnation, alive.life) > (gone.incarnation, gone.life)
+
+
+# -- messages ----------------------------------------------------------------------------------------------------------
+
+
+class Heartbeat(Struct, array_like=True, frozen=True, tag=32):
+    """A sign of life, with the digest of the sender's view. Numbered, so that the receiver can count lost ones."""
+
+    incarnation: Count
+    number: Annotated[int, Meta(ge=-1, le=(1 << 63) - 1)]  # -1: not counted
+    digest: Unsigned
+    wants_answer: bool = False
+    # (agent id, load) of its busiest agents: docs/design/05-routing.md
+    loads: Annotated[
+        tuple[tuple[Unsigned, Annotated[int, Meta(ge=0, le=MAX_LOAD)]], ...], Meta(max_length=MAX_LOADS)
+    ] = ()
+    rulings: Unsigned = 0  # digest of the rulings that the sender knows; 0 if it knows none
+
+
+class HeartbeatAnswer(Struct, array_like=True, frozen=True, tag=33):
+    """A sign of life, in answer to a heartbeat that asks for one."""
+
+    incarnation: Count
+    digest: Unsigned
+
+
+class Hello(Struct, array_like=True, frozen=True, tag=34):
+    """Introduces the sender and its view to a node that may not have it in its own view."""
+
+    alive: Alive
+    digest: Unsigned
+    size: Count  # members of the view; 0: the sender is alone and wants to join
+
+
+class Proposal(Struct, array_like=True, frozen=True, tag=35):
+    """Asks a steward to put these statements into the next view."""
+
+    turn: Annotated[int, Meta(ge=0, le=8)]  # how many other stewards should act first
+    statements: Annotated[tuple[Statement, ...], Meta(max_length=MAX_STATEMENTS)]
+
+
+class SuspectQuery(Struct, array_like=True, frozen=True, tag=36):
+    """A steward's question to the observers of an accused node, and to the node itself: do you hear it?"""
+
+    node_id: Name
+    incarnation: Count
+    life: Count
+    charge: Charge
+
+
+class Refutation(Struct, array_like=True, frozen=True, tag=37):
+    """Refutes a charge to a steward: the sender hears that node, or is it. An observer that does not, accuses it."""
+
+    node_id: Name
+    incarnation: Count
+    life: Count
+    charge: Charge
+
+
+class ViewNotice(Struct, array_like=True, frozen=True, tag=38):
+    """Announces a new view. A receiver that does not have it requests it."""
+
+    digest: Unsigned
+    size: Count
+
+
+class ViewRequest(Struct, array_like=True, frozen=True, tag=39):
+    """Asks for the difference between the sender's view and the receiver's."""
+
+    digest: Unsigned  # of the sender's view
+    alive: Alive | None = None  # the sender, if the receiver may not know it
+
+
+class ViewUpdate(Struct, array_like=True, frozen=True, tag=40):
+    """The difference between the view ``base`` (0: an empty one) and the view ``digest``."""
+
+    base: Unsigned
+    digest: Unsigned
+    alive: Annotated[tuple[Alive, ...], Meta(max_length=MAX_STATEMENTS)] = ()
+    gone: Annotated[tuple[Departure, ...], Meta(max_length=MAX_STATEMENTS)] = ()
+
+
+class JoinRefusal(Struct, array_like=True, frozen=True, tag=41):
+    """Tells a node that it may not join."""
+
+    code: Word  # "duplicate_name" or "superseded"
+    incarnation: Count  # of the node that has the name
+
+
+class RecordRequest(Struct, array_like=True, frozen=True, tag=42):
+    """Asks for these records. The answer is empty for those that the receiver does not have."""
+
+    # node names, and the hashes that the nodes state
+    wanted: Annotated[tuple[tuple[Name, _RecordHash], ...], Meta(max_length=MAX_FETCHED)]
+
+
+class Records(Struct, array_like=True, frozen=True, tag=43):
+    """Encoded records by node name; empty for those that the sender does not have."""
+
+    records: Annotated[tuple[tuple[Name, _Record], ...], Meta(max_length=MAX_FETCHED)]
+
+
+class RulingNews(Struct, array_like=True, frozen=True, tag=44):
+    """New rulings of the authority. Only for nodes whose heartbeats have a digest of rulings."""
+
+    digest: Unsigned  # of all rulings known to the sender
+    rulings: Annotated[tuple[RulingData, ...], Meta(max_length=MAX_RULINGS)]
+    wants_answer: bool = False  # the sender has sent all its rulings, and asks for those that it lacks
+
+
+MembershipMessage = (
+    Heartbeat
+    | HeartbeatAnswer
+    | Hello
+    | Proposal
+    | SuspectQuery
+    | Refutation
+    | ViewNotice
+    | ViewRequest
+    | ViewUpdate
+    | JoinRefusal
+    | RecordRequest
+    | Records
+    | RulingNews
+)
+
+
+# -- effects, which the driver must carry out in this order ------------------------------------------------------------
+
+
+class SendToNode(Struct, frozen=True):
+    """Send a message to this node, over the existing connection or a new one."""
+
+    to: Contact
+    message: MembershipMessage
+
+
+class SendToAll(Struct, frozen=True):
+    """Send one message to each of these nodes. This is for heartbeats, the most frequent messages."""
+
+    to: tuple[Contact, ...]
+    message: MembershipMessage
+
+
+class ProbeOutcome(enum.Enum):
+    """The result of a bare TCP connection to a node's control port."""
+
+    OPEN = "open"  # accepted: the machine runs, and the process has not ended
+    REFUSED = "refused"  # the machine runs, and no process listens: the node's process has ended
+    SILENT = "silent"
+
+
+class ProbePort(Struct, frozen=True):
+    """Open a bare TCP connection to the node's control port, close it, and call ``port_probed`` with the outcome."""
+
+    to: Contact
+
+
+class NotifyMember(Struct, frozen=True):
+    """Report a member's change to the process."""
+
+    kind: MemberEventKind
+    alive: Alive
+    reason: str = ""
+    has_ended: bool = False  # see ``MemberEvent``
+
+
+class NotifyRecord(Struct, frozen=True):
+    """Report the record that belongs to this statement. It follows the member's own notice."""
+
+    alive: Alive
+    record: bytes
+
+
+class ReportIncident(Struct, frozen=True, kw_only=True):
+    """Report a problem that needs the operator's attention."""
+
+    kind: IncidentKind
+    source: str
+    reason: str
+
+
+class Renumber(Struct, frozen=True):
+    """Request a higher incarnation, because the mesh remembers that this node's name ended in ``above``.
+
+    That is not below the node's own. The driver chooses a higher one, stores it, and then calls ``restate`` with it.
+    """
+
+    above: int
+
+
+class RulingsChanged(Struct, frozen=True):
+    """New rulings have arrived: end the connections with all admitted nodes that are now revoked."""
+
+
+MembershipEffect = (
+    SendToNode | SendToAll | ProbePort | NotifyMember | NotifyRecord | ReportIncident | Renumber | RulingsChanged
+)

@@ -1,0 +1,312 @@
+"""How a node that cannot be dialled chooses the members that relay for it (docs/spec/16-relays.md).
+
+A peer that is silent, although it can be dialled, is asked to dial back. If it cannot, it *complains*, and names the
+relays that it can reach. This node then keeps a line to one that serves each complainer, and to one in reserve.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Collection, Iterable, Sequence
+from typing import Final
+
+from msgspec import Struct
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.records import MAX_RELAYS, Contact, Via
+from zmesh.registry.protocol.handshake import Asking, DialBack
+
+WANTED_LINES: Final = 2  # one in use, and one for the moment at which that relay dies
+MAX_QUESTIONS: Final = 4  # at the same time
+MAX_REMEMBERED: Final = 256  # peers that were asked, and complaints
+ASK_AGAIN: Final = Backoff(1.0, 30.0)  # a peer that is still silent
+ASK_UNSERVED: Final = Backoff(1.0, 2.0)  # a complainer, while this node has no line: it may know a relay by now
+DOWN_S: Final = 1.0  # between two requests to a relay whose line is down: it may have restarted
+FAILED_S: Final = 3.0  # after so long without a line, a relay that answers otherwise is of no use
+IDLE_S: Final = 5.0  # without calls, after which the complainers are asked whether they still need a relay
+STALE_S: Final = 60.0  # without any line, after which a node that is not alone withdraws its relays
+
+
+class Ask(Struct, frozen=True):
+    """Introduce this node with a question. ``answered`` or ``unanswered`` must follow."""
+
+    contact: Contact
+    asking: Asking
+
+
+class Hold(Struct, frozen=True):
+    """Open a line to this relay, in place of any other to it."""
+
+    relay: str
+    offset: int
+
+
+class HangUp(Struct, frozen=True):
+    """Close the line to this relay."""
+
+    relay: str
+
+
+class Reconnect(Struct, frozen=True):
+    """Replace all connections that this node has opened: they may lead through a network that is gone."""
+
+
+class Announce(Struct, frozen=True):
+    """Put these relays into the node's record."""
+
+    via: tuple[Via, ...]
+
+
+class Unreached(Struct, frozen=True):
+    """A peer has no way to this node. ``answer`` is None if it is of a version without relays."""
+
+    node_id: str
+    answer: DialBack | None
+    failure: str = ""  # why there is no line to a relay that it can reach
+    relay: Via | None = None  # that relay
+
+
+RelayEffect = Ask | Hold | HangUp | Reconnect | Announce | Unreached
+
+
+class _Relay(Struct):
+    contact: Contact
+    offset: int
+    since: float  # of ``is_up`` and ``is_busy`` as they are
+    turn: int = 0  # 0: it has had no line yet
+    is_up: bool = False
+    is_busy: bool = False
+    failure: str = ""
+    ask_at: float = 0.0
+
+
+class _Complaint(Struct, frozen=True):
+    contact: Contact
+    answer: DialBack
+    at: float
+
+    @property
+    def relays(self) -> tuple[Contact, ...]:
+        """Those that it can reach, itself first."""
+        return (self.contact, *self.answer.relays) if self.answer.offers_relay else self.answer.relays
+
+
+class RelayChoice:
+    """Decides whom to ask, and which lines to keep. Inputs take the time and return effects, in order."""
+
+    def __init__(self, node_id: str, slowness: float = 1.0) -> None:
+        self._node_id, self._slowness = node_id, slowness
+        self.via: tuple[Via, ...] = ()  # as announced
+        self._relays: dict[str, _Relay] = {}
+        self._complaints: dict[str, _Complaint] = {}
+        self._open: dict[str, Ask] = {}
+        self._asked: dict[str, tuple[float, int]] = {}  # when a peer may be asked again, and how often it was
+        self._turn = 0
+        self._effects: list[RelayEffect] = []
+
+    @property
+    def is_active(self) -> bool:
+        """Whether ``review`` has anything to do."""
+        return bool(self._relays or self._complaints)
+
+    @property
+    def wants_reserve(self) -> bool:
+        return bool(self._relays) and len(self._up()) < WANTED_LINES
+
+    def awaited(self, now: float) -> set[str]:
+        """The relays whose first line may be there in a moment. Safe on any thread."""
+        relays = list(self._relays.items()) if not self.via else []
+        return {node_id for node_id, relay in relays if not relay.turn and now - relay.since < FAILED_S}
+
+    def doubt(self, now: float, contact: Contact) -> list[RelayEffect]:
+        """Process a sign that this peer may not be able to dial this node."""
+        if contact.node_id not in self._up():
+            self._ask(now, contact, Asking.DIAL_BACK)
+        return self._take()
+
+    def follow(self, now: float, relay: Contact) -> list[RelayEffect]:
+        """Use this relay without waiting for a complaint, since one is sure to come."""
+        if not self._relays:
+            self._ask(now, relay, Asking.RELAY)
+        return self._take()
+
+    def answered(self, now: float, contact: Contact, answer: DialBack | None, *, is_direct: bool) -> list[RelayEffect]:
+        """Process the answer to an ``Ask``. ``is_direct``: it did not come through a relay."""
+        node_id, asked = contact.node_id, self._open.pop(contact.node_id, None)
+        if asked is None:
+            return []
+        if answer is None:
+            self._drop(node_id)
+            self._effects.append(Unreached(node_id, None))
+        elif asked.asking is Asking.RELAY:
+            self._offered(now, contact, answer.offset if is_direct else 0)
+        elif answer.trouble:
+            answer = answer if is_direct else DialBack(answer.trouble, answer.relays)
+            if node_id in self._complaints or len(self._complaints) < MAX_REMEMBERED:
+                self._complaints[node_id] = _Complaint(contact, answer, now)
+            if answer.offers_relay and self.wants_reserve:
+                self._ask_to_relay(now, contact)
+        elif answer.trouble is not None:
+            self._complaints.pop(node_id, None)
+        self._serve(now)
+        return self._take()
+
+    def unanswered(self, node_id: str) -> None:
+        self._open.pop(node_id, None)
+
+    def line_changed(self, now: float, node_id: str, *, is_up: bool, is_busy: bool, failure: str) -> list[RelayEffect]:
+        relay, had_line = self._relays.get(node_id), bool(self._up())
+        if relay is None:
+            return []
+        if (is_up, is_busy) != (relay.is_up, relay.is_busy):
+            relay.since = now
+        if is_up and not relay.is_up:
+            self._turn += 1
+            relay.turn = self._turn  # a new contact makes all peers find a new route at once
+            if not had_line:
+                self._effects.append(Reconnect())
+        relay.is_up, relay.is_busy, relay.failure = is_up, is_busy, failure
+        if had_line and not self._up():
+            self._asked.clear()  # any of them may know another relay
+        self._announce()
+        self._serve(now)
+        return self._take()
+
+    def revoked(self, node_id: str) -> list[RelayEffect]:
+        self._complaints.pop(node_id, None)
+        if node_id in self._relays:
+            self._asked.clear()
+        self._drop(node_id)
+        return self._take()
+
+    def start_anew(self, now: float) -> list[RelayEffect]:
+        """Process a change of this node's network or incarnation: its lines and all earlier answers are void."""
+        self._asked.clear()
+        self._open.clear()
+        for node_id, relay in self._relays.items():
+            relay.is_up, relay.is_busy, relay.since = False, False, now
+            self._effects.append(Hold(node_id, relay.offset))
+        return self._take()
+
+    def review(self, now: float, members: Collection[str], candidates: Iterable[Contact]) -> list[RelayEffect]:
+        """Call this each second. ``members`` is empty if this node is alone; ``candidates`` offer to relay."""
+        up = self._up()
+        for node_id, relay in list(self._relays.items()):
+            if not relay.is_up and len(up) >= WANTED_LINES and not self._is_needed(node_id):
+                self._drop(node_id)
+            elif not relay.is_up and relay.ask_at <= now and node_id not in self._open:
+                relay.ask_at = now + DOWN_S * self._slowness
+                self._open[node_id] = ask = Ask(relay.contact, Asking.RELAY)
+                self._effects.append(ask)
+        if self.wants_reserve:
+            # Without a line this node soon has no members, but those that have offered lately may still be there.
+            lately = [each for each in self._complaints.values() if now - each.at < STALE_S * self._slowness]
+            offered = [each.contact for each in lately if each.answer.offers_relay and not up]
+            for contact in itertools.chain(candidates, offered):
+                if contact.node_id not in self._relays and self._ask(now, contact, Asking.DIAL_BACK):
+                    break
+        if members:
+            self._give_up_unused(now, members)
+        self._serve(now)
+        return self._take()
+
+    # -- steps ---------------------------------------------------------------------------------------------------------
+
+    def _take(self) -> list[RelayEffect]:
+        effects, self._effects = self._effects, []
+        return effects
+
+    def _up(self) -> list[str]:
+        return [node_id for node_id, relay in self._relays.items() if relay.is_up]
+
+    def _ask(self, now: float, contact: Contact, asking: Asking) -> bool:
+        key = f"{asking.value} {contact.node_id}"
+        ask_at, times = self._asked.get(key, (now, 0))
+        questions = len(self._open.keys() - self._relays.keys())  # a frozen relay keeps its question open
+        if ask_at > now or contact.node_id in self._open or questions >= MAX_QUESTIONS:
+            return False
+        if len(self._asked) >= MAX_REMEMBERED:
+            del self._asked[next(iter(self._asked))]
+        times = 1 if now > ask_at + ASK_AGAIN.longest_s else times + 1
+        backoff = ASK_UNSERVED if contact.node_id in self._complaints and not self._up() else ASK_AGAIN
+        self._asked[key] = now + backoff.pause_s(times) * self._slowness, times
+        self._open[contact.node_id] = ask = Ask(contact, asking)
+        self._effects.append(ask)
+        return True
+
+    def _ask_to_relay(self, now: float, contact: Contact) -> bool:
+        has_room = len(self._up()) < MAX_RELAYS and contact.node_id not in (self._node_id, *self._relays)
+        return has_room and self._ask(now, contact, Asking.RELAY)
+
+    def _offered(self, now: float, contact: Contact, offset: int) -> None:
+        node_id, relay = contact.node_id, self._relays.get(contact.node_id)
+        if not offset:
+            self._drop(node_id)
+        elif relay is not None and relay.offset == offset:
+            if relay.contact.incarnation != contact.incarnation and not relay.is_up:
+                relay.since = now
+            relay.contact = contact
+        else:
+            down = [name for name, each in self._relays.items() if not each.is_up]
+            if len(self._relays) >= MAX_RELAYS and relay is None:
+                if not down:
+                    return
+                self._drop(down[0])
+            self._relays[node_id] = _Relay(contact, offset, now, ask_at=now + DOWN_S * self._slowness)
+            self._effects.append(Hold(node_id, offset))
+
+    def _drop(self, node_id: str) -> None:
+        if self._relays.pop(node_id, None) is not None:
+            self._effects.append(HangUp(node_id))
+            self._announce()
+
+    def _announce(self) -> None:
+        """Without any line, the last relays stay listed: they are the most likely way once the network is back."""
+        lines = [Via(name, relay.offset, relay.turn) for name, relay in self._relays.items() if relay.is_up]
+        via = tuple(lines or (each for each in self.via if each.relay in self._relays))
+        if via != self.via:
+            self.via = via
+            self._effects.append(Announce(via))
+
+    def _is_served(self, complaint: _Complaint) -> bool:
+        up = self._up()
+        return any(contact.node_id in up for contact in complaint.relays)
+
+    def _is_needed(self, node_id: str) -> bool:
+        unserved = [each for each in self._complaints.values() if not self._is_served(each)]
+        return any(contact.node_id == node_id for each in unserved for contact in each.relays)
+
+    def _serve(self, now: float) -> None:
+        """Find a relay for each recent complaint that has none, or say why there is none."""
+        wait_s = FAILED_S * self._slowness
+        for node_id, complaint in self._complaints.items():
+            if self._is_served(complaint) or now - complaint.at > 3 * wait_s:  # if it still matters, it is renewed
+                continue
+            names = [contact.node_id for contact in complaint.relays]
+            tried = [self._relays[name] for name in names if name in self._relays]
+            if any(now - relay.since < wait_s for relay in tried):
+                continue
+            if any(name in self._open and name not in self._relays for name in names) and now - complaint.at < wait_s:
+                continue
+            if any(self._ask_to_relay(now, contact) for contact in complaint.relays) and now - complaint.at < wait_s:
+                continue
+            if tried:
+                relay = Via(tried[0].contact.node_id, tried[0].offset, 0)
+                self._effects.append(Unreached(node_id, complaint.answer, tried[0].failure, relay))
+            elif not names or now - complaint.at >= wait_s:
+                self._effects.append(Unreached(node_id, complaint.answer))
+
+    def _give_up_unused(self, now: float, members: Collection[str]) -> None:
+        """Callers leave a relay by themselves when they find a direct way. Then nothing keeps it but complaints."""
+        relays: Sequence[_Relay] = list(self._relays.values())
+        wait_s = (IDLE_S if self._up() else STALE_S) * self._slowness
+        if any(relay.is_busy or now - relay.since < wait_s for relay in relays):
+            return
+        for node_id, complaint in list(self._complaints.items()):
+            if node_id not in members and now - complaint.at > wait_s:
+                del self._complaints[node_id]
+            elif relays:
+                self._ask(now, complaint.contact, Asking.DIAL_BACK)
+        if not self._complaints:
+            for relay in relays:
+                self._drop(relay.contact.node_id)

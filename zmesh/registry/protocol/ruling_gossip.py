@@ -1,0 +1,154 @@
+"""How the authority's rulings reach every member, and how revoked members are excluded.
+
+A node forwards new rulings at once, to all neighbours or along the rings, like a view. Each heartbeat has a digest of
+all rulings that its sender knows, so two nodes that were separated detect the difference, and exchange their rulings. A
+node that learns of a member's revocation removes the member from its view, sends nothing to it, and ignores its
+messages. All nodes that know the ruling have the same view again, without any agreement.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Final, Protocol
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.records import Departure, Removal
+from zmesh.registry.protocol.failure_detector import FailureDetector
+from zmesh.registry.protocol.messages import RulingNews, RulingsChanged
+from zmesh.registry.protocol.view import MembershipState
+
+EXCHANGE: Final = Backoff(1.0, 64.0)  # between two exchanges with one neighbour that bring nothing new
+MAX_TOLD: Final = 1024
+
+
+class RulingKeeper(Protocol):
+    """Holds the rulings of this node, and checks the signatures of new ones."""
+
+    @property
+    def digest(self) -> int:
+        """Equal for two nodes with the same rulings; never 0."""
+
+    def data(self) -> tuple[bytes, ...]:
+        """All rulings, in the form in which they are sent."""
+
+    def merge(self, rulings: Iterable[bytes]) -> tuple[bytes, ...]:
+        """Add rulings, and return the new ones. Invalid ones are dropped."""
+
+    def revocation_of(self, certificate: bytes) -> str:
+        """Why the node with this certificate was revoked; "" if it was not."""
+
+
+class NoRulings:
+    """For a node without rulings."""
+
+    digest: Final = 0
+
+    def data(self) -> tuple[bytes, ...]:
+        return ()
+
+    def merge(self, rulings: Iterable[bytes]) -> tuple[bytes, ...]:
+        return ()
+
+    def revocation_of(self, certificate: bytes) -> str:
+        return ""
+
+
+class RulingExchange:
+    """Spreads rulings, and excludes revoked members."""
+
+    def __init__(
+        self,
+        state: MembershipState,
+        detector: FailureDetector,
+        keeper: RulingKeeper,
+        remove: Callable[[list[Departure]], None],
+    ) -> None:
+        """``remove`` installs the view without these members."""
+        self.state = state
+        self._remove = remove
+        self._detector = detector
+        self._keeper = keeper
+        self.digests: dict[str, int] = {}  # by neighbour that supports rulings: its digest
+        # by neighbour: the time of the last exchange, and the pause after it
+        self._exchanged: dict[str, tuple[float, float]] = {}
+        self._has_told_own = False
+
+    @property
+    def digest(self) -> int:
+        """The digest of the rulings known here, for heartbeats."""
+        return self._keeper.digest
+
+    def process_digest(self, sender: str, digest: int) -> None:
+        """Process the digest in a numbered heartbeat; 0 comes from a node of an earlier version."""
+        neighbour = self._detector.get(sender)
+        if neighbour is not None:
+            neighbour.rulings = digest if digest in (0, self._keeper.digest) else -1
+        if not digest:
+            self.digests.pop(sender, None)
+            return
+        if len(self.digests) >= MAX_TOLD and sender not in self.digests:
+            self.digests.clear()
+        self.digests[sender] = digest
+        if digest == self._keeper.digest:
+            self._exchanged.pop(sender, None)
+        elif self._may_exchange(sender):
+            self.state.send(sender, RulingNews(self._keeper.digest, self._keeper.data(), True))
+
+    def _may_exchange(self, sender: str) -> bool:
+        at, wait_s = self._exchanged.get(sender, (-EXCHANGE.longest_s, 0.0))
+        if self.state.now - at < wait_s:
+            return False
+        if len(self._exchanged) >= MAX_TOLD:
+            self._exchanged.clear()
+        self._exchanged[sender] = self.state.now, EXCHANGE.longer(wait_s)
+        return True
+
+    def received(self, sender: str, news: RulingNews) -> None:
+        """Process rulings from a neighbour."""
+        if news.digest:
+            self.digests[sender] = news.digest
+        self.spread(self._keeper.merge(news.rulings), sender)
+        if news.wants_answer and news.digest != self._keeper.digest:
+            self.state.send(sender, RulingNews(self._keeper.digest, self._keeper.data()))
+
+    def spread(self, news: tuple[bytes, ...], source: str = "") -> None:
+        """Forward new rulings, and apply them. Revoked nodes get them too, so that they can tell their users why."""
+        if not news:
+            return
+        for neighbour in self._detector:
+            neighbour.rulings = -1
+        state, own_id = self.state, self.state.own.node_id
+        audience = state.view.relays(own_id) if source else state.view.neighbours(own_id)
+        for node_id in audience:
+            if node_id != source and self.digests.get(node_id):
+                state.send(node_id, RulingNews(self._keeper.digest, news))
+        self._judge_all()
+        state.effects.append(RulingsChanged())
+
+    def _judge_all(self) -> None:
+        state = self.state
+        own_end = self._keeper.revocation_of(state.own.certificate)
+        if own_end and not self._has_told_own:
+            state.report(IncidentKind.REVOKED, source=state.own.node_id, reason=own_end)
+        self._has_told_own = bool(own_end)
+        for node_id, certificate in list(state.excluded.items()):
+            if not self._keeper.revocation_of(certificate):
+                del state.excluded[node_id]
+        known = {**state.lost, **state.view.members}  # another machine may have taken a lost node's name by now
+        for node_id, alive in known.items():
+            if node_id != state.own.node_id and self._keeper.revocation_of(alive.certificate):
+                self.exclude(node_id, alive.certificate)
+        revoked = [alive for node_id, alive in state.view.members.items() if node_id in state.excluded]
+        if revoked:
+            self._remove([Removal(alive.node_id, alive.incarnation, alive.life, ()) for alive in revoked])
+
+    def exclude(self, node_id: str, certificate: bytes) -> None:
+        """Exclude a revoked node that was admitted, whether or not it is a member."""
+        self.state.excluded[node_id] = certificate
+        self.state.lost.pop(node_id, None)
+        self.state.strangers.pop(node_id, None)
+
+    def admitted(self, node_id: str) -> None:
+        """Readmit a node that has shown a certificate without objections."""
+        self.state.excluded.pop(node_id, None)

@@ -1,0 +1,337 @@
+"""This node's own membership: how it joins, stays, and returns.
+
+``OwnMembership`` joins the mesh, refutes this node's removal, and returns after it. ``HeartbeatSender`` sends
+heartbeats to the neighbours. ``Renumbering`` gets a higher incarnation if the mesh remembers a later start than this
+one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import ClassVar, Final
+
+from msgspec.structs import replace
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.records import Alive, Charge, Contact, Departure, Left, Removal
+from zmesh.registry.protocol.failure_detector import FailureDetector
+from zmesh.registry.protocol.messages import Heartbeat, Hello, Refutation, Renumber, SendToAll, outlives, signed
+from zmesh.registry.protocol.view import MembershipState
+from zmesh.registry.protocol.view_change import Proposals
+
+FOREVER: Final = float("inf")
+
+MAX_INCARNATION: Final = 10**15  # ms since the epoch: the year 33,658; so a liar cannot use up all numbers
+MAX_UNPROVED: Final = 4  # unproved departures that this node believes: each costs it its sessions
+
+
+class Renumbering:
+    """Asks for a higher incarnation if the mesh remembers a later start of this node's name that has ended.
+
+    That happens to a node that lost its key directory or restored it from a backup, and whose clock was set back too.
+    Its certificate proves that it owns the name. Knowing the number does not help an impostor: with a node's keys it
+    could use any number. ``ViewSteward`` prevents two running nodes with the same name.
+    """
+
+    def __init__(self, state: MembershipState) -> None:
+        self.state = state
+        self._asked = 0  # the highest incarnation above which one was requested
+        self._unproved = 0
+
+    def process_departure(self, gone: Departure) -> bool:
+        """Process a departure of this node's name. Returns whether it concerns more than a life of this incarnation."""
+        state = self.state
+        least = state.own.incarnation + (0 if isinstance(gone, Left) else 1)
+        if gone.incarnation < least:
+            return False
+        if state.is_proved(gone):
+            self.ask_for_number(gone.incarnation)
+        else:
+            self.refused(gone.incarnation)
+        return True
+
+    def refused(self, above: int) -> None:
+        """Process an unproved statement that this node's name ended in that incarnation.
+
+        It is believed only while this node is alone, and has next to nothing to lose.
+        """
+        if len(self.state.view) == 1 and self._unproved < MAX_UNPROVED:
+            self._unproved += self.ask_for_number(above)
+
+    def has_asked_above(self, incarnation: int) -> bool:
+        """Whether this node has requested an incarnation above this one."""
+        return incarnation <= self._asked
+
+    def ask_for_number(self, above: int) -> bool:
+        """Request a number once, since the driver may need a moment. Returns whether it was requested now."""
+        is_news = max(self._asked + 1, self.state.own.incarnation) <= above <= MAX_INCARNATION
+        if is_news:
+            self._asked = above
+            self.state.effects.append(Renumber(above))
+        return is_news
+
+
+MAX_SEEDS: Final = 16  # nodes that are asked for admission
+# of the members: if so many are removed, the network was partitioned, and others may have removed this node
+CUT_SHARE: Final = 0.2
+STEADY_LEAST_S: Final = 5.0  # of contact with most neighbours: then this node's own line did not cause the removal
+CONTACT_GAP_S: Final = 3.0  # without a message from the others: contact was lost
+FIRST_WAITS_S: Final = (3.0, 5.0)  # of contact, before a node that was cut off returns: its line may fail again at once
+CUT_S: Final = 60.0  # after which a partition is over, or no longer new
+LONGEST_WAIT: Final = 4  # times ``steady_s``, for a node that is removed repeatedly
+
+
+class OwnMembership:
+    """Joins the mesh, refutes this node's removal, returns after it, and looks for lost members."""
+
+    renumbering_type: ClassVar[type[Renumbering]] = Renumbering
+
+    def __init__(self, state: MembershipState, proposals: Proposals, detector: FailureDetector) -> None:
+        self.state = state
+        self._proposals = proposals
+        self._detector = detector
+        self.seeds: dict[str, Contact] = {}  # nodes that are asked for admission
+        self._informer: str = ""  # the node that reported this node's removal
+        self._returns = 0  # recent ones
+        self._returned_at = -FOREVER
+        self._wait_s = 0.0
+        self._contact_at = -FOREVER
+        self._end: Removal | None = None
+        self.renumbering = self.renumbering_type(state)
+        self._return_at = FOREVER
+        self._hello_at = FOREVER
+        self._reunion_at = FOREVER
+        self._restate_at = FOREVER
+        self.due = FOREVER
+
+    @property
+    def is_out(self) -> bool:
+        """Whether this node knows that the others have removed it."""
+        return self._end is not None
+
+    def meet(self, contact: Contact, *, is_in_crowd: bool = False) -> None:
+        """Ask an introduced node for admission or, if this node has a view already, to merge the two views.
+
+        One of a crowd that has turned to this node is not asked: each would make a view of its own, with this node.
+        """
+        state = self.state
+        is_stranger = contact.node_id not in state.view.members
+        if is_stranger:
+            state.meet(contact)  # so that it can be answered before it is a member here
+        if len(state.view) > 1:
+            if is_stranger:
+                state.send_to(contact, Hello(state.own, state.view.digest, len(state.view)))
+            return
+        if is_in_crowd:
+            return
+        if len(self.seeds) < MAX_SEEDS or contact.node_id in self.seeds:
+            self.seeds[contact.node_id] = contact
+        self._hello_at = self.state.now
+        self._settle_due()
+
+    # -- statements of others about this node ------------------------------------------------------------------------
+
+    def removed(self, gone: Departure, informer: str) -> None:
+        """Process another node's report that this one has left or was removed."""
+        state, own = self.state, self.state.own
+        if self.renumbering.process_departure(gone) or isinstance(gone, Left) or gone.incarnation != own.incarnation:
+            return
+        self._note_contact()
+        if gone.life < own.life:
+            state.send(informer, Hello(own, state.view.digest, 0))
+            return
+        if self._end is None or gone.life > self._end.life:
+            self._end = gone
+            self._wait_s = self.return_delay_s(gone)
+            self._return_at = state.now + self._wait_s
+        self._informer = informer
+        self._settle_due()
+
+    def seen_in_view(self, alive: Alive) -> None:
+        """Process this node's own statement in a new view. If it is newer than the removal, this node is back.
+
+        If it is older than the latest statement, which nobody received because this node was alone, propose the latest
+        again.
+        """
+        state = self.state
+        if alive.order < state.own.order and len(state.view) > 1 and not self.is_out:
+            self._proposals.put(state.own)
+        if alive.order >= self.state.own.order and outlives(alive, self._end):
+            self._end = None
+            self._return_at = FOREVER
+            self._settle_due()
+
+    def many_removed(self, removed: int, size: int) -> None:
+        """After many removals at once, plan to state a new life: the others may have removed this node too."""
+        if removed >= max(2, CUT_SHARE * size) and self._restate_at == FOREVER:
+            wait_s = self._detector.pace.accuse_after_s
+            self._restate_at = self.state.now + wait_s * self.state.random.uniform(1.5, 2.5)
+            self._settle_due()
+
+    def restate(self, **changes: object) -> None:
+        """Change this node's own statement, and propose it for the next view."""
+        state, before = self.state, self.state.own.incarnation
+        changed: Alive = replace(state.own, **changes)
+        state.own = signed(changed, state.notary)
+        if state.own.incarnation != before:
+            self._reset()
+        if len(state.view) > 1 and not self.is_out:
+            self._proposals.put(state.own)
+        elif len(state.view) == 1 and self._hello_at < FOREVER:
+            self._hello_at = state.now  # a join that still waits for others then needs no second view for this change
+            self._settle_due()
+
+    def _reset(self) -> None:
+        """Reset the state after a new incarnation: events of the last one are void."""
+        self._end = None
+        self._return_at = FOREVER
+        self._hello_at = self.state.now
+        self._settle_due()
+
+    def return_delay_s(self, gone: Removal) -> float:
+        """How long to wait before returning: long if this node loses messages, or is removed repeatedly.
+
+        A partition that removes many nodes is not this node's fault, however often it happens. A bridge between the
+        sides can cause that.
+        """
+        state = self.state
+        if state.view.is_near:
+            return 0.0
+        if state.now - self._returned_at > state.settings.forget_after_s:
+            self._returns = 0
+        is_lossy = any(accusation.charge is Charge.LOSSY for accusation in gone.accusations)
+        was_steady = state.now - self._detector.steady_since >= STEADY_LEAST_S
+        if not is_lossy and (was_steady or self._returns < len(FIRST_WAITS_S) or self.has_seen_partition):
+            return 0.0 if was_steady and not self._returns else FIRST_WAITS_S[min(self._returns, 1)]
+        steady_s = state.settings.steady_s
+        return Backoff(steady_s, LONGEST_WAIT * steady_s).pause_s(self._returns - len(FIRST_WAITS_S) + 1)
+
+    @property
+    def has_seen_partition(self) -> bool:
+        """Whether many members were removed lately, in one view or, as with a bridge between the sides, in several."""
+        state = self.state
+        ends = [state.gone_at[node_id] for node_id, gone in state.gone.items() if isinstance(gone, Removal)]
+        return sum(state.now - at < CUT_S for at in ends) >= max(2, CUT_SHARE * len(state.view))
+
+    def _note_contact(self) -> None:
+        now = self.state.now
+        if now - self._contact_at > CONTACT_GAP_S and self._end is not None and self._return_at < FOREVER:
+            self._return_at = now + self._wait_s  # contact must last for the whole wait
+        self._contact_at = now
+
+    # -- time --------------------------------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Start looking for other nodes."""
+        self._hello_at = self.state.now
+        self._reunion_at = self.state.now + self.state.settings.reunion_interval_s * self.state.random.random()
+        self._settle_due()
+
+    def handle_timeout(self) -> None:
+        now, settings = self.state.now, self.state.settings
+        if self._restate_at <= now:
+            self._restate_at = FOREVER
+            self.restate(life=self.state.own.life + 1)
+        if self._return_at <= now:
+            self._return()
+        if self._hello_at <= now:
+            self._hello_at = now + settings.hello_interval_s if self._ask_to_get_in() else FOREVER
+        if self._reunion_at <= now:
+            pause = 1.0 if self.state.view.is_near else 0.5  # in a large mesh, news of the contact must spread as well
+            self._reunion_at = now + settings.reunion_interval_s * pause * self.state.random.uniform(0.75, 1.25)
+            self._look_for_lost()
+        self._settle_due()
+
+    def _return(self) -> None:
+        end, self._return_at = self._end, FOREVER
+        if self.state.now - self._contact_at > CONTACT_GAP_S:
+            self._return_at = self.state.now + self._wait_s
+        elif end is not None:
+            self._returns, self._returned_at = self._returns + 1, self.state.now
+            state = self.state
+            state.own = signed(replace(state.own, life=max(end.life, state.own.life) + 1), state.notary)
+            self._hello_at = state.now
+
+    def _ask_to_get_in(self) -> bool:
+        """Send a hello to nodes that may admit this one. Returns whether to repeat it."""
+        state = self.state
+        hello = Hello(state.own, state.view.digest, 0)
+        is_alone = len(state.view) == 1
+        if self._end is not None:
+            state.send(self._informer, hello)
+            state.send(
+                state.random.choice(
+                    [name for name in (*state.view.members, *state.lost) if name != state.own.node_id] or [""]
+                ),
+                hello,
+            )
+        if is_alone:
+            # Drop seeds whose incarnation has ended.
+            self.seeds = {name: contact for name, contact in self.seeds.items() if not state.refuses(contact)}
+            for contact in self.seeds.values():
+                state.send_to(contact, hello)
+        return self._end is not None or (is_alone and bool(self.seeds))
+
+    def _look_for_lost(self) -> None:
+        """Occasionally try one of the removed members. Each node does so rarely, all together often enough."""
+        state = self.state
+        state.forget_gone()
+        chance = 2.0 * len(state.lost) / len(state.view)
+        if state.lost and not self.is_out and state.random.random() < chance:
+            state.send(state.random.choice(list(state.lost)), Hello(state.own, state.view.digest, len(state.view)))
+
+    def _settle_due(self) -> None:
+        if self._end is not None:
+            self._hello_at = min(self._hello_at, self.state.now + self.state.settings.hello_interval_s)
+        self.due = min(self._return_at, self._hello_at, self._reunion_at, self._restate_at)
+
+
+ACCUSED_S: Final = 2.0  # how long an accused node sends heartbeats more often
+ACCUSED_RATE: Final = 4.0
+JITTER: Final = 0.1  # of the interval
+
+
+class HeartbeatSender:
+    """Sends heartbeats to all neighbours: once each interval, and more often while this node is accused."""
+
+    def __init__(
+        self,
+        state: MembershipState,
+        detector: FailureDetector,
+        own_membership: OwnMembership,
+        rulings: Callable[[], int],
+    ) -> None:
+        """``rulings`` returns the digest of the rulings known to this node."""
+        self.state = state
+        self._detector = detector
+        self._own_membership = own_membership
+        self._rulings = rulings
+        self._number = 0
+        self._accused_until = -FOREVER
+        self._refutations: dict[str, Refutation] = {}  # by steward, while this node is accused
+        self.loads: tuple[tuple[int, int], ...] = ()
+        self.due = FOREVER
+
+    def answer_accusation(self, steward: str, refutation: Refutation) -> None:
+        """Answer a steward that asks whether this node lives: refute the charge, and send extra heartbeats."""
+        self._refutations[steward] = refutation
+        self._accused_until = self.state.now + ACCUSED_S
+        self.due = self.state.now
+
+    def beat(self) -> None:
+        state, detector = self.state, self._detector
+        self._number += 1
+        if detector.contacts and not self._own_membership.is_out:
+            heartbeat = Heartbeat(
+                state.own.incarnation, self._number, state.view.digest, loads=self.loads, rulings=self._rulings()
+            )
+            state.effects.append(SendToAll(detector.contacts, heartbeat))
+        for steward, refutation in self._refutations.items():
+            state.send(steward, refutation)
+        detector.after_heartbeat()
+        interval_s = detector.pace.interval_s
+        if self._accused_until > state.now:
+            interval_s /= ACCUSED_RATE
+        else:
+            self._refutations.clear()
+        self.due = state.now + interval_s * (1.0 - JITTER * state.random.random())

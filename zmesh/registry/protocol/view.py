@@ -1,0 +1,746 @@
+"""Views, and how they and the members' records reach every node.
+
+A view is the set of members at one moment. Each of its four rings orders the members by a hash of their names. So all
+nodes with the same view derive the same neighbours, about eight for each node, and no node chooses which others it
+watches. ``MembershipState`` holds one node's knowledge, which all parts of the protocol share. ``RecordStore`` fetches
+the records of members, ``ViewExchange`` spreads new views.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from functools import lru_cache
+from typing import TYPE_CHECKING, Final
+
+from msgspec import Struct, field
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.config import MembershipSettings
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.records import (
+    MAX_RECORD_BYTES,
+    Accusation,
+    Alive,
+    Charge,
+    Contact,
+    Departure,
+    Left,
+    MemberEventKind,
+    Notary,
+    Removal,
+    Statement,
+)
+from zmesh.errors import check
+from zmesh.registry.protocol.messages import (
+    Hello,
+    MembershipEffect,
+    MembershipMessage,
+    NotifyMember,
+    NotifyRecord,
+    RecordRequest,
+    Records,
+    ReportIncident,
+    SendToNode,
+    ViewNotice,
+    ViewRequest,
+    ViewUpdate,
+    outlives,
+)
+
+if TYPE_CHECKING:
+    import random
+
+
+RINGS = 4
+STEWARDS = 3  # asked at the same time
+DIGEST_MASK = (1 << 64) - 1
+
+_Ring = list[tuple[int, str]]
+
+
+@lru_cache(maxsize=65536)
+def places(node_id: str) -> tuple[int, ...]:
+    """A name's place on each ring. Rings are ordered by place, and the first member follows the last."""
+    digest = hashlib.blake2b(node_id.encode(), digest_size=8 * RINGS).digest()
+    return tuple(int.from_bytes(digest[8 * i : 8 * i + 8], "big") for i in range(RINGS))
+
+
+class View:
+    """The members at one moment, by name. Immutable: ``ViewStore.changed`` creates the next one."""
+
+    __slots__ = ("_neighbours", "_registrars", "_relays", "_rings", "digest", "members", "near_size")
+
+    def __init__(self, members: Mapping[str, Alive], rings: tuple[_Ring, ...], digest: int, near_size: int) -> None:
+        self.members = members
+        self.digest = digest
+        self.near_size = near_size
+        self._rings = rings
+        self._neighbours: dict[str, tuple[str, ...]] = {}
+        self._relays: dict[str, tuple[str, ...]] = {}
+        self._registrars: tuple[str, ...] = ()
+
+    def __len__(self) -> int:
+        return len(self.members)
+
+    @property
+    def is_near(self) -> bool:
+        """Whether the view is small enough for every node to watch all others."""
+        return len(self.members) <= self.near_size
+
+    def neighbours(self, node_id: str) -> tuple[str, ...]:
+        """The nodes that watch this one and that it watches, in an order that depends only on the view."""
+        found = self._neighbours.get(node_id)
+        if found is None:
+            found = self._neighbours[node_id] = self._everyone_but(node_id) if self.is_near else self.relays(node_id)
+        return found
+
+    def relays(self, node_id: str) -> tuple[str, ...]:
+        """The nodes next to it on the rings, to which it forwards news. In a wide view these are its neighbours."""
+        found = self._relays.get(node_id)
+        if found is None:
+            found = self._relays[node_id] = self._find_beside(node_id)
+        return found
+
+    def stewards(self, attempt: int = 0) -> tuple[str, ...]:
+        """The nodes that create the next view. Each attempt has others, and so has each view."""
+        return self._drawn(self.digest, attempt)
+
+    def registrars(self) -> tuple[str, ...]:
+        """The stewards that are asked first about statements of life. In a wide view they depend only on the names.
+
+        When many members change their records, each view would otherwise have other stewards, and all who have missed
+        it would connect to these.
+        """
+        if not self._registrars:
+            lot = self.digest if self.is_near else sum(place for place, _ in self._rings[0])
+            self._registrars = self._drawn(lot, 0)
+        return self._registrars
+
+    def _drawn(self, lot: int, attempt: int) -> tuple[str, ...]:
+        ring = self._rings[0]
+        start = bisect_left(ring, ((lot * 0x9E3779B97F4A7C15) & DIGEST_MASK, "")) + STEWARDS * attempt
+        count = min(STEWARDS, len(ring))
+        return tuple(ring[(start + i) % len(ring)][1] for i in range(count))
+
+    def _everyone_but(self, node_id: str) -> tuple[str, ...]:
+        return tuple(name for _, name in self._rings[0] if name != node_id)
+
+    def _find_beside(self, node_id: str) -> tuple[str, ...]:
+        names: dict[str, None] = {}
+        for ring, place in zip(self._rings, places(node_id), strict=True):
+            at = bisect_left(ring, (place, node_id))
+            is_there = at < len(ring) and ring[at][1] == node_id
+            names[ring[(at + is_there) % len(ring)][1]] = None
+            names[ring[at - 1][1]] = None
+        names.pop(node_id, None)
+        return tuple(names)
+
+
+class ViewStore:
+    """Creates views. Equal views are one object while they are cached: simulations of many nodes need that."""
+
+    def __init__(self, near_size: int, remembered: int = 16) -> None:
+        self._near_size = near_size
+        self._remembered = remembered
+        self._views: dict[int, View] = {}
+
+    def changed(self, view: View | None, put: Iterable[Alive], drop: Iterable[str]) -> View:
+        """The view with some members added or replaced, and others dropped."""
+        old = view.members if view is not None else {}
+        put, drop = list(put), list(drop)
+        digest = view.digest if view is not None else 0
+        for node_id in drop:
+            digest -= old[node_id].token
+        for alive in put:
+            previous = old.get(alive.node_id)
+            digest += alive.token - (previous.token if previous is not None else 0)
+        digest &= DIGEST_MASK
+        known = self._views.get(digest)
+        if known is None:
+            known = self._remember(_make(view, put, drop, digest, self._near_size))
+        return known
+
+    def _remember(self, view: View) -> View:
+        while len(self._views) >= self._remembered:
+            del self._views[next(iter(self._views))]
+        self._views[view.digest] = view
+        return view
+
+
+def _make(view: View | None, put: list[Alive], drop: list[str], digest: int, near_size: int) -> View:
+    members = dict(view.members) if view is not None else {}
+    for node_id in drop:
+        del members[node_id]
+    fresh = [alive.node_id for alive in put if alive.node_id not in members]
+    for alive in put:
+        members[alive.node_id] = alive
+    rings = view._rings if view is not None else tuple([] for _ in range(RINGS))
+    if fresh or drop:
+        rings = tuple(_turn(ring, number, fresh, drop) for number, ring in enumerate(rings))
+    return View(members, rings, digest, near_size)
+
+
+def _turn(ring: _Ring, number: int, fresh: list[str], drop: list[str]) -> _Ring:
+    """Return the changed ring. Sorting takes nearly linear time, because only the end of the list is unsorted."""
+    dropped = frozenset(drop)
+    kept = [place for place in ring if place[1] not in dropped] if dropped else list(ring)
+    kept.extend((places(node_id)[number], node_id) for node_id in fresh)
+    kept.sort()
+    return kept
+
+
+MAX_MEMBERS = 16_384  # limits what malicious members can make this node store
+MAX_STRANGERS = 1024  # as ``MAX_EXPECTED``
+HISTORY = 8  # views; a node that missed more of them gets all members
+BATCH_MEMBERS: Final = 1000  # from this view size on, changes wait for up to ``batch_max_s``
+BATCH_LEAST: Final = 0.1  # smaller views wait for a proportional share of that, but at least this one
+BATCH_MEMBERS_OF_MANY: Final = 200  # replaces ``BATCH_MEMBERS`` while many changes wait in a wide view
+RECENT_S: Final = 10.0  # each view within this time makes changes wait longer
+
+
+class MembershipState:
+    """One node's knowledge of the membership, and the present input's effects. All parts of the protocol share it."""
+
+    def __init__(
+        self,
+        own: Alive,
+        settings: MembershipSettings,
+        notary: Notary,
+        store: ViewStore,
+        random: random.Random,
+        revocation_of: Callable[[bytes], str] = lambda certificate: "",
+    ) -> None:
+        """``revocation_of`` returns why a certificate's node was revoked, or "" if it was not."""
+        self.own = own
+        self.settings = settings
+        self.notary = notary
+        self.random = random
+        self.view = store.changed(None, [own], [])
+        self.gone: dict[str, Departure] = {}
+        self.gone_at: dict[str, float] = {}
+        self.unverified: dict[str, None] = {}  # departures that were not checked while this node joined: not forwarded
+        self.lost: dict[str, Alive] = {}  # removed members, which may come back
+        self.strangers: dict[str, Contact] = {}  # introduced nodes that are not members
+        self.excluded: dict[str, bytes] = {}  # certificates of revoked nodes: nothing is sent to these nodes
+        self.installed_at: deque[float] = deque(maxlen=HISTORY)
+        self.views = 0  # installed since the start
+        self.now = float("-inf")
+        self.effects: list[MembershipEffect] = []
+        self.revocation_of = revocation_of
+        self.is_excused: Callable[[str], bool] = lambda node_id: False  # it has no way to this node, so it is silent
+        self._store = store
+        self._history: dict[int, View] = {}
+        self._left_at: dict[int, float] = {}  # when each view in ``_history`` was replaced
+        self._bodies: dict[int, ViewUpdate] = {}
+
+    # -- queries -----------------------------------------------------------------------------------------------------
+
+    def member(self, node_id: str) -> Alive | None:
+        return self.view.members.get(node_id)
+
+    def knows(self, digest: int) -> bool:
+        """Whether that is the present view or one of the last ones."""
+        return digest == self.view.digest or digest in self._history
+
+    def age_of(self, digest: int) -> float:
+        """How long ago that view was replaced; 0 if it is not remembered."""
+        return self.now - self._left_at.get(digest, self.now)
+
+    def is_news(self, alive: Alive) -> bool:
+        """Whether this statement of life would change the view. One of a revoked node never does."""
+        current = self.view.members.get(alive.node_id)
+        is_newer = current is None or alive.order > current.order
+        is_news = is_newer and outlives(alive, self.gone.get(alive.node_id))
+        return is_news and not self.revocation_of(alive.certificate)
+
+    def is_in_force(self, node_id: str, incarnation: int, life: int) -> bool:
+        """Whether the member with that name is in this incarnation and life."""
+        current = self.view.members.get(node_id)
+        return current is not None and current.incarnation == incarnation and current.life == life
+
+    def is_observer(self, accuser: str, node_id: str) -> bool:
+        """Whether ``accuser`` watches the node: only its observers may accuse it."""
+        return accuser in self.view.neighbours(node_id)
+
+    def was_observer(self, accuser: str, node_id: str) -> bool:
+        """Whether ``accuser`` watched the node in one of the last views."""
+        return any(node_id in v.members and accuser in v.neighbours(node_id) for v in self._history.values())
+
+    def refuses(self, contact: Contact) -> str:
+        """See ``Membership.refuses``."""
+        node_id, incarnation = contact.node_id, contact.incarnation
+        if node_id == self.own.node_id:
+            return "self" if incarnation == self.own.incarnation else "duplicate_name"
+        member, gone = self.member(node_id), self.gone.get(node_id)
+        is_over = isinstance(gone, Left) and incarnation == gone.incarnation
+        is_older = incarnation < max(known.incarnation for known in (member, gone, contact) if known is not None)
+        return "superseded" if is_over or is_older else ""
+
+    def ended_in(self, contact: Contact) -> int:
+        """See ``Membership.ended_in``.
+
+        A later start than the ended one may be admitted; a second node beside a running one may not.
+        """
+        gone = self.gone.get(contact.node_id)
+        return gone.incarnation if gone is not None and contact.node_id not in self.view.members else 0
+
+    def verifies(self, statement: Statement, author: Alive | None = None) -> bool:
+        """Check the signature, and that the author is not revoked. ``author`` is needed only if it is not a member."""
+        author = author or (statement if isinstance(statement, Alive) else self._author_of(statement))
+        if author is None or self.excluded.get(author.node_id) == author.certificate:
+            return False
+        return self.notary.verify(author, statement) and not self.revocation_of(author.certificate)
+
+    def quorum(self, node_id: str) -> int:
+        """The minimum number of observers that must accuse the node."""
+        return 1 if self.view.is_near else min(self.settings.quorum, len(self.view.neighbours(node_id)))
+
+    def is_proved(self, gone: Departure) -> bool:
+        """Whether the departure is signed by the node, or by enough of its observers."""
+        if isinstance(gone, Left):
+            return self.verifies(gone)
+        accusers = {a.accuser for a in gone.accusations if self._counts(a, gone)}
+        return len(accusers) >= self.quorum(gone.node_id)
+
+    def batch_wait_s(self, *, are_many: bool = False) -> float:
+        """How long to collect changes for one view: longer with each recent view, and if many are waiting."""
+        recent = sum(1 for at in self.installed_at if at > self.now - RECENT_S * self.settings.slowness)
+        wait: float = self.settings.batch_s * (2.0 if self.view.is_near else 4.0) ** recent
+        members = BATCH_MEMBERS_OF_MANY if are_many and not self.view.is_near else BATCH_MEMBERS
+        return min(wait, self.settings.batch_max_s * min(max(len(self.view) / members, BATCH_LEAST), 1.0))
+
+    def _counts(self, accusation: Accusation, gone: Removal) -> bool:
+        is_about = (accusation.node_id, accusation.incarnation, accusation.life) == (
+            gone.node_id,
+            gone.incarnation,
+            gone.life,
+        )
+        accuser, node_id = accusation.accuser, gone.node_id
+        may_accuse = self.is_observer(accuser, node_id) or self.was_observer(accuser, node_id)
+        return is_about and may_accuse and self.verifies(accusation)
+
+    def _author_of(self, statement: Accusation | Left) -> Alive | None:
+        name = statement.accuser if isinstance(statement, Accusation) else statement.node_id
+        return self.view.members.get(name)
+
+    # -- the difference between views --------------------------------------------------------------------------------
+
+    def body_from(self, digest: int) -> ViewUpdate:
+        """The update for a node with that view."""
+        body = self._bodies.get(digest)
+        if body is None:
+            body = self._bodies[digest] = self._difference(digest)
+        return body
+
+    def _difference(self, digest: int) -> ViewUpdate:
+        old = self._history.get(digest)
+        if old is None:
+            ends = tuple(gone for node_id, gone in self.gone.items() if node_id not in self.unverified)
+            return ViewUpdate(0, self.view.digest, tuple(self.view.members.values()), ends)
+        before, after = old.members, self.view.members
+        put = tuple(alive for node_id, alive in after.items() if before.get(node_id) is not alive)
+        drop = tuple(self.gone[node_id] for node_id in before if node_id not in after and node_id in self.gone)
+        return ViewUpdate(digest, self.view.digest, put, drop)
+
+    def install(self, put: list[Alive], drop: list[Departure], body: ViewUpdate | None = None) -> ViewUpdate:
+        """Switch to the next view, report the changes, and return the update that leads there."""
+        old = self.view
+        self.record_departures(drop)
+        new = self._store.changed(old, put, [gone.node_id for gone in drop])
+        self._tell_changes(old, put, drop)
+        self._remember(old)
+        self._history.pop(new.digest, None)
+        self._left_at.pop(new.digest, None)
+        self.view = new
+        self.views += 1
+        self.installed_at.append(self.now)
+        if body is None or (body.base, body.digest) != (old.digest, new.digest):
+            body = ViewUpdate(old.digest, new.digest, tuple(put), tuple(drop))
+        self._bodies = {old.digest: body}
+        return body
+
+    def _remember(self, old: View) -> None:
+        self._history[old.digest] = old
+        self._left_at[old.digest] = self.now
+        if len(self._history) > HISTORY:
+            oldest = next(iter(self._history))
+            del self._history[oldest], self._left_at[oldest]
+
+    def record_departures(self, ended: Iterable[Departure]) -> None:
+        """Remember these departures, so that an old statement does not bring a node back."""
+        for gone in ended:
+            self.gone[gone.node_id] = gone
+            self.gone_at[gone.node_id] = self.now
+            self.unverified.pop(gone.node_id, None)
+
+    def record_unverified(self, gone: Departure) -> None:
+        """Remember a departure that this node cannot check because it is joining. It is not forwarded to newcomers.
+
+        Otherwise newcomers would forward departures to each other, and never forget them.
+        """
+        self.record_departures([gone])
+        self.unverified[gone.node_id] = None
+
+    def forget_gone(self) -> None:
+        """Forget departures after ``forget_after_s``; earlier if there are too many."""
+        for node_id, at in list(self.gone_at.items()):
+            if self.now - at >= self.settings.forget_after_s or len(self.gone) > MAX_MEMBERS:
+                del self.gone[node_id], self.gone_at[node_id]
+                self.unverified.pop(node_id, None)
+                self.lost.pop(node_id, None)
+
+    def _tell_changes(self, old: View, put: list[Alive], drop: list[Departure]) -> None:
+        for gone in drop:
+            before = old.members[gone.node_id]
+            if gone.node_id in self.excluded:
+                reason = self.revocation_of(before.certificate)
+                self.effects.append(NotifyMember(MemberEventKind.LEFT, before, reason))
+                continue
+            if isinstance(gone, Left):
+                self.effects.append(NotifyMember(MemberEventKind.LEFT, before, "it said goodbye", has_ended=True))
+                continue
+            self.lost[gone.node_id] = before
+            self.strangers.pop(gone.node_id, None)
+            silent_to = len(gone.accusations)
+            reason = f"{silent_to} nodes hear nothing from it" if silent_to > 1 else "nothing is heard from it"
+            has_ended = any(accusation.charge is Charge.ENDED for accusation in gone.accusations)
+            self.effects.append(NotifyMember(MemberEventKind.DIED, before, reason, has_ended=has_ended))
+        for alive in put:
+            self.lost.pop(alive.node_id, None)
+            kind_of_put = self._kind_of(old.members.get(alive.node_id), alive)
+            if kind_of_put is not None and alive.node_id != self.own.node_id:
+                self.effects.append(NotifyMember(kind_of_put, alive))
+
+    def _kind_of(self, before: Alive | None, after: Alive) -> MemberEventKind | None:
+        if before is None:
+            gone = self.gone.get(after.node_id)
+            is_same = gone is not None and gone.incarnation == after.incarnation
+            return MemberEventKind.RECOVERED if is_same else MemberEventKind.JOINED
+        if before.incarnation != after.incarnation:
+            return MemberEventKind.RESTARTED
+        return MemberEventKind.CHANGED if before.version != after.version else None
+
+    # -- effects -----------------------------------------------------------------------------------------------------
+
+    def contact_of(self, node_id: str) -> Contact | None:
+        """A lost member that was met again may have other addresses now."""
+        alive = self.view.members.get(node_id) or (None if node_id in self.strangers else self.lost.get(node_id))
+        return alive.contact if alive is not None else self.strangers.get(node_id)
+
+    def send(self, node_id: str, message: MembershipMessage) -> None:
+        """Send to a node if its contact is known."""
+        contact = self.contact_of(node_id)
+        if contact is not None:
+            self.send_to(contact, message)
+
+    def meet(self, contact: Contact) -> None:
+        """Remember the contact of a node that is not a member, so that it can be answered."""
+        self.strangers.pop(contact.node_id, None)
+        while len(self.strangers) >= MAX_STRANGERS:
+            del self.strangers[next(iter(self.strangers))]
+        self.strangers[contact.node_id] = contact
+
+    def send_to(self, contact: Contact, message: MembershipMessage) -> None:
+        if contact.node_id not in self.excluded:
+            self.effects.append(SendToNode(contact, message))
+
+    def report(self, kind: IncidentKind, *, source: str, reason: str) -> None:
+        self.effects.append(ReportIncident(kind=kind, source=source, reason=reason))
+
+
+# -- records: docs/spec/06-membership.md, section 7 --------------------------------------------------------------------
+
+FOREVER: Final = float("inf")
+HASH_BYTES: Final = 16
+MAX_ASKED: Final = 64  # records requested at once, which limits the memory that they need
+MAX_WAITING: Final = 16  # members that wait here for a record that is on its way; others are told that it is missing
+ANSWER_BYTES: Final = 1024 * 1024  # an answer is sent when it reaches this size; a single record may be larger
+PATIENCE: Final = Backoff(2.0, 32.0)  # for an answer
+PRUNE_SLACK: Final = 64
+MAX_EXPECTED: Final = 1024  # joining nodes whose records are fetched before they are members
+EXPECTED_ATTEMPTS: Final = 2  # to get the record of such a node
+
+
+def record_hash_of(record: bytes) -> bytes:
+    """The hash of a record, as in its node's statement; empty for an empty record."""
+    return hashlib.blake2b(record, digest_size=HASH_BYTES).digest() if record else b""
+
+
+class MissingRecord(Struct):
+    """A record that this node lacks and needs."""
+
+    record_hash: bytes
+    source: str  # the node that reported its hash
+    attempt: int = 0
+    asked: str = ""  # the node that was asked last
+    deadline: float = FOREVER
+    waiting: dict[str, None] = field(default_factory=dict)  # members that have requested it from this node
+
+
+class RecordStore:
+    """Holds the records of members, and fetches missing ones.
+
+    Views contain only hashes. A node that learns a new hash asks the node that sent it, then the record's own node,
+    then neighbours. The hash is signed, so any member may answer, and none needs to be trusted. A member that is itself
+    waiting for the record forwards it on arrival. So a change crosses each link once, like the view that announced it.
+    """
+
+    def __init__(self, state: MembershipState, record: bytes) -> None:
+        self.state = state
+        self.records: dict[str, tuple[bytes, bytes]] = {}  # hash and record, by node
+        self.wants: dict[str, MissingRecord] = {}
+        self._queue: dict[str, None] = {}  # wanted records that have not been requested yet
+        self._asked: dict[str, None] = {}
+        self.expected: dict[str, None] = {}  # nodes that are joining
+        self.due = FOREVER
+        self.put_own(record)
+
+    def get(self, node_id: str) -> bytes | None:
+        """The member's current record, if it is here."""
+        member, found = self.state.member(node_id), self.records.get(node_id)
+        return found[1] if found is not None and member is not None and found[0] == member.record_hash else None
+
+    def put_own(self, record: bytes) -> None:
+        """Set this node's own record. Raises ``InternalError`` if it is too large for the other nodes."""
+        check(len(record) <= MAX_RECORD_BYTES, f"a record of {len(record)} bytes exceeds {MAX_RECORD_BYTES} bytes")
+        if record:
+            self.records[self.state.own.node_id] = (record_hash_of(record), record)
+
+    # -- the view changed --------------------------------------------------------------------------------------------
+
+    def follow(self, put: Iterable[Alive], drop: Iterable[Departure], source: str) -> None:
+        """Process a change of the view, received from ``source`` ("" if this node made it)."""
+        for alive in put:
+            self.expected.pop(alive.node_id, None)
+        for gone in drop:
+            self.wants.pop(gone.node_id, None)
+            self._asked.pop(gone.node_id, None)
+            if isinstance(gone, Left):
+                self.records.pop(gone.node_id, None)
+        for alive in put:
+            self._learn(alive, source)
+        self._prune()
+
+    def expect(self, alive: Alive, source: str) -> None:
+        """Fetch the record of a joining node, reported by ``source``: all members will request it from this node."""
+        node_id = alive.node_id
+        if node_id not in self.state.view.members and node_id not in self.wants and alive.record_hash:
+            while len(self.expected) >= MAX_EXPECTED:
+                self._give_up(next(iter(self.expected)))
+            self.expected[node_id] = None
+            if self.records.get(node_id, (b"",))[0] != alive.record_hash:
+                self.wants[node_id] = MissingRecord(alive.record_hash, source)
+                self._queue[node_id] = None
+
+    def _give_up(self, node_id: str) -> None:
+        for known in (self.expected, self.wants, self._asked, self._queue):
+            known.pop(node_id, None)
+
+    def _learn(self, alive: Alive, source: str) -> None:
+        node_id, want = alive.node_id, self.wants.get(alive.node_id)
+        if want is not None and want.record_hash != alive.record_hash:
+            del self.wants[node_id]
+            self._asked.pop(node_id, None)
+            want = None
+        if node_id == self.state.own.node_id or not alive.record_hash or want is not None:
+            return
+        known = self.records.get(node_id)
+        if known is not None and known[0] == alive.record_hash:
+            self.state.effects.append(NotifyRecord(alive, known[1]))
+            return
+        self.wants[node_id] = MissingRecord(alive.record_hash, source)
+        self._queue[node_id] = None
+
+    def _prune(self) -> None:
+        known = (self.state.view.members, self.state.lost, self.expected)
+        if len(self.records) > sum(map(len, known)) + PRUNE_SLACK:
+            self.records = {name: kept for name, kept in self.records.items() if any(name in some for some in known)}
+
+    # -- asking ------------------------------------------------------------------------------------------------------
+
+    def flush(self) -> None:
+        """Request wanted records, up to ``MAX_ASKED`` at once, with one message to each node that is asked."""
+        if not self._queue:
+            return
+        asked: dict[str, list[tuple[str, bytes]]] = {}
+        while self._queue and len(self._asked) < MAX_ASKED:
+            node_id = next(iter(self._queue))
+            del self._queue[node_id]
+            want = self.wants.get(node_id)
+            if want is None or node_id in self._asked:  # the node has gone, or another hash was requested
+                continue
+            self._asked[node_id] = None
+            want.deadline = self.state.now + PATIENCE.pause_s(want.attempt + 1) * self.state.settings.slowness
+            self.due = min(self.due, want.deadline)
+            want.asked = self.whom_to_ask(node_id, want)
+            asked.setdefault(want.asked, []).append((node_id, want.record_hash))
+        for target, wanted in asked.items():
+            self.state.send(target, RecordRequest(tuple(wanted)))
+
+    def whom_to_ask(self, node_id: str, want: MissingRecord) -> str:
+        state = self.state
+        if want.attempt == 0 and want.source in state.view.members and want.source != state.own.node_id:
+            return want.source
+        # In a wide view a neighbour is asked before the record's own node, to which everybody would have to connect.
+        turn = max(1, want.attempt) if state.view.is_near or want.attempt != 1 else 2
+        return state.random.choice(state.view.neighbours(state.own.node_id)) if turn % 2 == 0 else node_id
+
+    def handle_timeout(self) -> None:
+        """Request overdue records from other nodes."""
+        now = self.state.now
+        for node_id in [node_id for node_id in self._asked if self.wants[node_id].deadline <= now]:
+            self._ask_another(node_id)
+        self._settle_due()
+
+    def _ask_another(self, node_id: str) -> None:
+        del self._asked[node_id]
+        self.wants[node_id].attempt += 1
+        if node_id in self.expected and self.wants[node_id].attempt >= EXPECTED_ATTEMPTS:
+            self._give_up(node_id)
+        else:
+            self._queue[node_id] = None
+
+    def _settle_due(self) -> None:
+        self.due = min((self.wants[node_id].deadline for node_id in self._asked), default=FOREVER)
+
+    # -- messages ----------------------------------------------------------------------------------------------------
+
+    def on_request(self, sender: str, request: RecordRequest) -> None:
+        """Send the requested records that are here now, and those on their way later. Report the others as missing."""
+        answer: list[tuple[str, bytes]] = []
+        size = 0
+        for node_id, record_hash in request.wanted:
+            want = self.wants.get(node_id)
+            found_hash, found = self.records.get(node_id, (b"", b""))
+            if found_hash == record_hash:
+                answer.append((node_id, found))
+                size += len(found)
+            elif want is not None and want.record_hash == record_hash and self.may_wait(sender, want):
+                want.waiting[sender] = None
+            else:
+                answer.append((node_id, b""))
+            if size >= ANSWER_BYTES:
+                self.state.send(sender, Records(tuple(answer)))
+                answer, size = [], 0
+        if answer:
+            self.state.send(sender, Records(tuple(answer)))
+
+    @staticmethod
+    def may_wait(sender: str, want: MissingRecord) -> bool:
+        """Whether the sender may wait for a record that is on its way: two nodes must not wait for each other."""
+        return sender != want.asked and len(want.waiting) < MAX_WAITING
+
+    def on_records(self, message: Records) -> None:
+        """Store the wanted records whose hash is the one that their node signed."""
+        passed_on: dict[str, list[tuple[str, bytes]]] = {}
+        for node_id, record in message.records:
+            want = self.wants.get(node_id)
+            if want is None:
+                continue
+            if self.is_sound(want.record_hash, record):
+                self._take(node_id, want, record)
+                for waiting in want.waiting:
+                    passed_on.setdefault(waiting, []).append((node_id, record))
+            elif node_id in self._asked and want.attempt < 2:
+                self._ask_another(node_id)  # after further denials only the deadline counts, which grows
+        for waiting, records in passed_on.items():  # together they are no larger than the message that brought them
+            self.state.send(waiting, Records(tuple(records)))
+        self._settle_due()
+
+    def is_sound(self, record_hash: bytes, record: bytes) -> bool:
+        """Whether the record has the hash that its node signed."""
+        return record_hash_of(record) == record_hash
+
+    def _take(self, node_id: str, want: MissingRecord, record: bytes) -> None:
+        del self.wants[node_id]
+        self._asked.pop(node_id, None)
+        self.records[node_id] = (want.record_hash, record)
+        member = self.state.member(node_id)
+        if member is not None and node_id not in self.expected:  # otherwise it is reported when the node is a member
+            self.state.effects.append(NotifyRecord(member, record))
+
+
+# -- spreading views ---------------------------------------------------------------------------------------------------
+
+PUSHED: Final = 4  # statements sent without a request; larger changes are announced, and sent once on request
+PULL_PATIENCE_S: Final = 1.0
+LAG_S: Final = 2.0  # a node with an earlier view after this time has missed a change, or returned to that view
+TOLD: Final = 64  # statements sent to such a node; larger changes are announced
+
+
+class ViewExchange:
+    """Spreads new views: pushes small changes, announces large ones, and requests what this node has missed."""
+
+    def __init__(self, state: MembershipState) -> None:
+        self.state = state
+        self._pulled_at = -FOREVER
+        self._pulled: int | None = None  # the digest of the view that was requested
+
+    def announce(self, body: ViewUpdate, before: View, source: str) -> None:
+        """Send the view just installed to the neighbours, including those of the last view.
+
+        The node that made the view sends it to all its neighbours. Other nodes forward it along the rings: where all
+        nodes are neighbours, it would otherwise be sent n times n times.
+        """
+        state, own_id = self.state, self.state.own.node_id
+        audience = [view.relays(own_id) if source else view.neighbours(own_id) for view in (state.view, before)]
+        is_small = len(body.alive) + len(body.gone) <= PUSHED
+        digest, size = state.view.digest, len(state.view)
+        known: ViewUpdate | ViewNotice = body if is_small else ViewNotice(digest, size)
+        unknown = Hello(state.own, digest, size)
+        self._pulled = None
+        for node_id in dict.fromkeys((*audience[0], *audience[1])):
+            if node_id != source and node_id in state.view.members:
+                state.send(node_id, known if node_id in before.members else unknown)
+
+    def process_digest(self, sender: str, digest: int) -> None:
+        """Process the digest of another node's view: request the view, unless it is known or requested already."""
+        state = self.state
+        if state.knows(digest):
+            self._catch_up(sender, digest)
+            return
+        self._pull(sender, digest)
+
+    def process_notice(self, sender: str, digest: int) -> None:
+        """Process an announced view. It may equal an earlier one, if the members that joined since have left."""
+        if not self.state.knows(digest) or self.state.age_of(digest) > LAG_S:
+            self._pull(sender, digest)
+
+    def note_no_news(self, sender: str, digest: int) -> None:
+        """A requested view has nothing new, so its node lags in a view that this one never had. Tell it of this one.
+
+        In a wide view its own neighbours may be unable to: it admits no connection from members that it does not know.
+        """
+        state = self.state
+        if digest == self._pulled and sender in state.view.members:
+            state.send(sender, ViewNotice(state.view.digest, len(state.view)))
+
+    def _catch_up(self, sender: str, digest: int) -> None:
+        """Send the difference to a node that lags: if each knows the other's view, neither requests it."""
+        state = self.state
+        if sender not in state.view.members or state.age_of(digest) <= LAG_S:
+            return
+        body = state.body_from(digest)
+        is_small = len(body.alive) + len(body.gone) <= TOLD
+        state.send(sender, body if is_small else ViewNotice(state.view.digest, len(state.view)))
+
+    def _pull(self, sender: str, digest: int) -> None:
+        state = self.state
+        if state.contact_of(sender) is None:
+            return  # it cannot be asked, so there is no answer to wait for
+        is_alone = len(state.view) == 1  # its request to join gets no other answer than this one
+        patience_s = PULL_PATIENCE_S if self._pulled == digest else 0.0 if is_alone else PULL_PATIENCE_S / 4
+        if self._pulled is not None and state.now - self._pulled_at < patience_s * state.settings.slowness:
+            return
+        self._pulled, self._pulled_at = digest, state.now
+        is_member = sender in state.view.members
+        # A node that is alone has not put its latest statement into its view, and must still be recognised as alone.
+        own_digest = state.own.token if is_alone and not is_member else state.view.digest
+        state.send(sender, ViewRequest(own_digest, None if is_member else state.own))
+
+    def answer(self, pull: ViewRequest) -> ViewUpdate | None:
+        """The update that the sender of the request needs, if any."""
+        return None if pull.digest == self.state.view.digest else self.state.body_from(pull.digest)

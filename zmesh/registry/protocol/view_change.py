@@ -1,0 +1,505 @@
+"""Making the next view: members propose changes, and the stewards of the present view combine them.
+
+``Proposals`` sends this node's proposed changes to the stewards. ``ViewSteward`` does a steward's work: it collects
+statements, asks the other observers and the accused node, waits a moment so that several changes go into one view, and
+decides. Any node may be a steward of a view, by its place on a ring. It need not be trusted, because the evidence is
+sent with its decision. Asking the other observers and the accused node serves as an indirect probe.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Final
+
+from msgspec import Struct, field
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.records import Accusation, Alive, Charge, Departure, Left, Removal, Statement
+from zmesh.registry.protocol.messages import (
+    Hello,
+    JoinRefusal,
+    Proposal,
+    Refutation,
+    SuspectQuery,
+    ViewUpdate,
+    outlives,
+    signed,
+)
+from zmesh.registry.protocol.view import MembershipState
+
+
+class Suspect(Struct):
+    """An accused member, with the evidence for and against it."""
+
+    alive: Alive
+    opened_at: float
+    accusations: dict[str, Accusation] = field(default_factory=dict)  # by accuser, who counts once
+    heard_by: dict[str, None] = field(default_factory=dict)
+    is_refuted: bool = False
+
+    def count(self, charge: Charge) -> int:
+        """The number of accusations with this charge."""
+        return sum(1 for a in self.accusations.values() if a.charge is charge)
+
+    @property
+    def is_lossy(self) -> bool:
+        """Whether at least half of the accusers call it lossy."""
+        return 2 * self.count(Charge.LOSSY) >= len(self.accusations)
+
+
+class NameConflict(Struct):
+    """A newer incarnation claims a member's name. Until ``until``, the member may show that it lives."""
+
+    alive: Alive
+    until: float
+
+
+FOREVER: Final = float("inf")
+LAST_TURN: Final = 4  # of nodes that are informed as a precaution: they act if no steward does
+# of ``ask_wait_s``: how long to wait after all observers have answered that the node has ended
+ENDED_SHARE: Final = 0.15
+SILENT_SHARE: Final = 0.6  # the same after they have answered that it is silent: the accused may still answer
+CROWD: Final = 4  # joins; a larger number waits until no further one arrives, and goes into one view
+NEWCOMER_WAIT_S: Final = 0.01  # to collect joins and goodbyes in a near view; short, as a short program waits for it
+MAX_LIST: Final = 16_384
+COOLING: Final = Backoff(5.0, 80.0)  # how long a refuted accuser is ignored about that node
+MAX_COOLING: Final = 4096
+
+
+class ViewSteward:
+    """Collects the changes for the next view, and decides about them when it is due."""
+
+    def __init__(self, state: MembershipState, can_refute: Callable[[str, Charge], bool]) -> None:
+        """``can_refute`` tells whether this node itself hears a neighbour, which refutes that charge."""
+        self.state = state
+        self._can_refute = can_refute
+        self.alive: dict[str, Alive] = {}
+        self.left: dict[str, Left] = {}
+        self.suspects: dict[str, Suspect] = {}
+        self.conflicts: dict[str, NameConflict] = {}
+        self._cooling: dict[tuple[str, str], tuple[float, float]] = {}
+        self._turn = self._asked_turn = 0
+        self._first_at = FOREVER
+        self._last_join_at = -FOREVER
+        self.due = FOREVER
+
+    # -- statements --------------------------------------------------------------------------------------------------
+
+    def take(self, sender: str, turn: int, statements: tuple[Statement, ...] | list[Statement]) -> None:
+        """Process a proposal. Each statement is checked by itself, whoever forwarded it."""
+        was_empty = not (self.alive or self.left or self.suspects)
+        for statement in statements:
+            if isinstance(statement, Alive):
+                self._take_alive(sender, statement)
+            elif isinstance(statement, Left):
+                self._take_left(statement)
+            else:
+                self._take_accusation(statement)
+        self._asked_turn = turn if was_empty else min(turn, self._asked_turn)
+        is_here = sender in self.state.view.members
+        # the sender has another view, and a view of ours would diverge from it
+        turn = turn if is_here else max(turn, LAST_TURN)
+        self._turn = turn if was_empty else min(turn, self._turn)
+        self._plan()
+
+    def refute(self, sender: str, refutation: Refutation) -> None:
+        """Process a refutation by an observer that hears the accused, or by the accused itself."""
+        conflict = self.conflicts.get(refutation.node_id)
+        if conflict is not None and sender == refutation.node_id:
+            self._judge_conflict(conflict, refutation.incarnation)
+        suspect = self.suspects.get(refutation.node_id)
+        if suspect is None or (suspect.alive.incarnation, suspect.alive.life) != (
+            refutation.incarnation,
+            refutation.life,
+        ):
+            return
+        if sender == refutation.node_id:
+            suspect.is_refuted = True
+        elif self.state.is_observer(sender, refutation.node_id):
+            accusation = suspect.accusations.get(sender)
+            if accusation is None or (accusation.charge is Charge.LOSSY) == (refutation.charge is Charge.LOSSY):
+                suspect.accusations.pop(sender, None)
+                suspect.heard_by[sender] = None
+        self._plan()
+
+    def review(self) -> None:
+        """Continue after a change of the view: keep unfinished work, as far as this node is still a steward.
+
+        A node that is no longer a steward keeps joins and goodbyes, but is the last to act on them.
+        """
+        state = self.state
+        self.alive = {node_id: alive for node_id, alive in self.alive.items() if state.is_news(alive)}
+        self.left = {node_id: left for node_id, left in self.left.items() if self._is_member(left)}
+        self.conflicts = {node_id: conflict for node_id, conflict in self.conflicts.items() if node_id in self.alive}
+        is_steward = state.view.is_near or state.own.node_id in state.view.stewards()
+        self.suspects = {node_id: t for node_id, t in self.suspects.items() if is_steward and self._is_open(t)}
+        is_registrar = bool(self.alive) and state.own.node_id in state.view.registrars()
+        has_work = bool(self.suspects or self.left) or state.view.is_near
+        self._turn = self._asked_turn if is_registrar or (is_steward and has_work) else LAST_TURN
+        self._first_at = state.now if self.alive or self.left else FOREVER
+        self._plan()
+
+    def restart(self) -> None:
+        """Forget accusations after this process did not run for a while: they may be outdated.
+
+        Joins and goodbyes are kept: otherwise a steward that is always late would never admit a node.
+        """
+        self.suspects.clear()
+        for node_id in self.conflicts:
+            self.alive.pop(node_id, None)  # the member may have answered meanwhile; it will be asked again
+        self.conflicts.clear()
+        if not self.alive and not self.left:
+            self._first_at = FOREVER
+        self._plan()
+
+    def _is_open(self, suspect: Suspect) -> bool:
+        alive = suspect.alive
+        return self.state.is_in_force(alive.node_id, alive.incarnation, alive.life)
+
+    def _take_alive(self, sender: str, alive: Alive) -> None:
+        state, known = self.state, self.alive.get(alive.node_id)
+        end = state.gone.get(alive.node_id)
+        if end is not None and not outlives(alive, end):
+            if sender != state.own.node_id:
+                state.send(sender, ViewUpdate(0, 0, (), (end,)))  # the sender does not remember that this node has gone
+            return
+        if not state.is_news(alive) or (known is not None and alive.order <= known.order):
+            return
+        if len(self.alive) >= MAX_LIST or not state.verifies(alive):
+            return
+        if alive.node_id == state.own.node_id and alive.incarnation != state.own.incarnation:
+            self._refuse(alive, state.own.incarnation)  # this node obviously lives
+            return
+        member = state.member(alive.node_id)
+        is_conflict = member is not None and member.incarnation != alive.incarnation and alive.node_id not in self.left
+        if member is not None and is_conflict and alive.node_id not in self.conflicts:
+            self.conflicts[alive.node_id] = NameConflict(alive, state.now + state.settings.ask_wait_s)
+            state.send(alive.node_id, SuspectQuery(alive.node_id, member.incarnation, member.life, Charge.SILENT))
+        self.alive[alive.node_id] = alive
+        self._first_at = min(self._first_at, state.now)
+        if member is None and known is None:
+            self._last_join_at = state.now
+
+    def _judge_conflict(self, conflict: NameConflict, incarnation: int) -> None:
+        """Process an answer from the member whose name is claimed."""
+        node_id = conflict.alive.node_id
+        del self.conflicts[node_id]
+        if incarnation < conflict.alive.incarnation:
+            self.alive.pop(node_id, None)
+            self._refuse(conflict.alive, incarnation)
+
+    def _refuse(self, conflict: Alive, incarnation: int) -> None:
+        self.state.send_to(conflict.contact, JoinRefusal("duplicate_name", incarnation))
+        name = conflict.node_id
+        reason = f"a second node that calls itself {name} was refused: choose another name, or stop that one"
+        self.state.report(IncidentKind.DUPLICATE_NAME, source=name, reason=reason)
+
+    def _take_left(self, left: Left) -> None:
+        member, newcomer = self.state.member(left.node_id), self.alive.get(left.node_id)
+        if newcomer is not None and newcomer.incarnation == left.incarnation and self.state.verifies(left, newcomer):
+            del self.alive[left.node_id]
+            self.conflicts.pop(left.node_id, None)
+            self.state.record_unverified(left)  # another steward may have admitted it already, or be about to
+        is_news = member is not None and member.incarnation == left.incarnation and left.node_id not in self.left
+        if is_news and self.state.verifies(left):
+            self.left[left.node_id] = left
+            self._first_at = min(self._first_at, self.state.now)
+
+    def _take_accusation(self, accusation: Accusation) -> None:
+        state, node_id = self.state, accusation.node_id
+        if node_id == state.own.node_id or not self.may_accuse(accusation):
+            return
+        if not state.verifies(accusation):
+            return
+        suspect = self.suspects.get(node_id)
+        is_new = suspect is None
+        if suspect is None:
+            suspect = self.suspects[node_id] = Suspect(state.view.members[node_id], state.now)
+        suspect.accusations[accusation.accuser] = accusation
+        suspect.heard_by.pop(accusation.accuser, None)
+        if is_new:
+            self._question_observers(suspect, accusation)
+
+    def may_accuse(self, accusation: Accusation) -> bool:
+        """Whether the accuser observes the node, means its present life, and was not refuted about it recently."""
+        state = self.state
+        if not state.is_in_force(accusation.node_id, accusation.incarnation, accusation.life):
+            return False
+        until, _ = self._cooling.get((accusation.accuser, accusation.node_id), (0.0, 0.0))
+        return until <= state.now and state.is_observer(accusation.accuser, accusation.node_id)
+
+    def _question_observers(self, suspect: Suspect, accusation: Accusation) -> None:
+        state, alive = self.state, suspect.alive
+        ask = SuspectQuery(alive.node_id, alive.incarnation, alive.life, accusation.charge)
+        for observer in state.view.neighbours(alive.node_id):
+            if observer == state.own.node_id:
+                if self._can_refute(alive.node_id, accusation.charge):
+                    suspect.heard_by[observer] = None
+            elif observer != accusation.accuser:
+                state.send(observer, ask)
+        state.send(alive.node_id, ask)
+
+    # -- when to decide ----------------------------------------------------------------------------------------------
+
+    def _plan(self) -> None:
+        self.due = min(self._changes_due(), self.silent_due(), self._lossy_due())
+        if self.due < FOREVER:
+            self.due += self._turn * self.state.settings.takeover_s
+
+    def _changes_due(self) -> float:
+        if not self.alive and not self.left:
+            return FOREVER
+        settings, view = self.state.settings, self.state.view
+        are_many = len(self.alive) > CROWD
+        is_urgent = view.is_near and (self.left or not self.alive.keys() <= view.members.keys())
+        due = self._first_at + (NEWCOMER_WAIT_S if is_urgent else self.state.batch_wait_s(are_many=are_many))
+        if are_many:
+            due = max(due, self._last_join_at + settings.crowd_quiet_s)
+        due = min(due, self._first_at + settings.batch_max_s)
+        if len(self.alive) == len(self.conflicts) and self.conflicts and not self.left:
+            due = max(due, min(conflict.until for conflict in self.conflicts.values()))
+        return due
+
+    def silent_due(self) -> float:
+        suspects = [suspect for suspect in self.suspects.values() if not suspect.is_lossy]
+        if not suspects:
+            return FOREVER
+        settings = self.state.settings
+        due = max(self._settled_at(suspect) for suspect in suspects)
+        if len(suspects) > 1:  # if two fall silent there may be more, which should go into the same view
+            due = max(due, suspects[-1].opened_at + settings.ask_wait_s)
+        return min(due, suspects[0].opened_at + settings.hold_s)
+
+    def _settled_at(self, suspect: Suspect) -> float:
+        settings = self.state.settings
+        if suspect.is_refuted:
+            return suspect.opened_at
+        observers = self.state.view.neighbours(suspect.alive.node_id)
+        missing = sum(1 for o in observers if o not in suspect.accusations and o not in suspect.heard_by)
+        if missing:
+            return suspect.opened_at + settings.ask_wait_s
+        has_ended = suspect.count(Charge.ENDED) >= self.state.quorum(suspect.alive.node_id)
+        return suspect.opened_at + settings.ask_wait_s * (ENDED_SHARE if has_ended else SILENT_SHARE)
+
+    def _lossy_due(self) -> float:
+        opened = [suspect.opened_at for suspect in self.suspects.values() if suspect.is_lossy]
+        hold_s = self.state.settings.lossy_hold_s
+        return min(max(opened) + hold_s, min(opened) + 2 * hold_s) if opened else FOREVER
+
+    # -- the decision ------------------------------------------------------------------------------------------------
+
+    def decide(self) -> tuple[list[Alive], list[Departure]]:
+        """The changes that are due: statements for the next view, and departures."""
+        state = self.state
+        is_lossy_due = self._lossy_due() <= state.now
+        decided = {node_id: t for node_id, t in self.suspects.items() if is_lossy_due or not t.is_lossy}
+        dropped: dict[str, Departure] = {
+            node_id: self._removal(t) for node_id, t in decided.items() if self._is_convicted(t)
+        }
+        dropped.update({left.node_id: left for left in self.left.values() if self._is_member(left)})
+        now = state.now
+        waiting = {node_id for node_id, conflict in self.conflicts.items() if conflict.until > now}
+        put = [
+            a for a in self.alive.values() if state.is_news(a) and a.node_id not in dropped and a.node_id not in waiting
+        ]
+        if put and self._has_changed_alone():
+            put.append(state.own)  # the record of its earlier statement is gone, and a newcomer would wait for it
+        self._cool_down(decided, dropped)
+        self.alive = {node_id: a for node_id, a in self.alive.items() if node_id in waiting}
+        self.conflicts = {node_id: r for node_id, r in self.conflicts.items() if node_id in waiting}
+        self.left.clear()
+        self.suspects = {node_id: t for node_id, t in self.suspects.items() if node_id not in decided}
+        self._first_at = now if self.alive else FOREVER
+        self._plan()
+        return put, list(dropped.values())
+
+    def _has_changed_alone(self) -> bool:
+        """Whether this node has a later version than its view shows: it proposes none while it is alone."""
+        state, own = self.state, self.state.own
+        is_alone = len(state.view) == 1 and state.is_in_force(own.node_id, own.incarnation, own.life)
+        return is_alone and own.node_id not in self.alive and state.is_news(own)
+
+    def needed(self, suspect: Suspect, accusers: int) -> int:
+        """The required number of accusers: a majority of the observers that answered, and at least the quorum."""
+        answered = accusers + len(suspect.heard_by)
+        most = math.ceil(answered * self.state.settings.agreement)
+        return max(self.state.quorum(suspect.alive.node_id), most)
+
+    def _is_convicted(self, suspect: Suspect) -> bool:
+        if suspect.is_lossy:
+            lossy = suspect.count(Charge.LOSSY)
+            return lossy >= self.needed(suspect, lossy)
+        accusers = len(suspect.accusations)  # an observer that finds it lossy does not hear it either
+        return not suspect.is_refuted and accusers >= self.needed(suspect, accusers)
+
+    def _removal(self, suspect: Suspect) -> Removal:
+        alive = suspect.alive
+        return Removal(alive.node_id, alive.incarnation, alive.life, tuple(suspect.accusations.values()))
+
+    def _is_member(self, left: Left) -> bool:
+        member = self.state.member(left.node_id)
+        return member is not None and member.incarnation == left.incarnation
+
+    def _cool_down(self, decided: dict[str, Suspect], dropped: dict[str, Departure]) -> None:
+        """Ignore lone accusers of nodes that others hear for a while, so that liars cannot keep stewards busy."""
+        now = self.state.now
+        for node_id, suspect in decided.items():
+            quorum = self.state.quorum(node_id)
+            if node_id in dropped or len(suspect.accusations) >= quorum or not (suspect.heard_by or suspect.is_refuted):
+                continue
+            for accuser in suspect.accusations:
+                _, last_s = self._cooling.get((accuser, node_id), (0.0, 0.0))
+                cooling_s = COOLING.longer(last_s)
+                if len(self._cooling) < MAX_COOLING:
+                    self._cooling[(accuser, node_id)] = (now + cooling_s, cooling_s)
+
+
+MAX_ATTEMPTS: Final = 1000
+MAX_OPEN: Final = 16_384
+
+_Key = tuple[str, str]
+
+
+class _OpenProposal(Struct):
+    statement: Statement
+    attempt: int
+    retry_at: float
+    asked: tuple[str, ...] = ()  # the stewards that got it last
+
+
+class Proposals:
+    """This node's proposals for the next view. Each is sent to stewards until a view contains it."""
+
+    def __init__(self, state: MembershipState, steward: ViewSteward) -> None:
+        self.state = state
+        self._steward = steward
+        self._open: dict[_Key, _OpenProposal] = {}
+        self._outgoing: dict[tuple[str, int], list[Statement]] = {}  # by steward and turn; sent by ``flush``
+        self.due = FOREVER
+
+    def accuse(self, alive: Alive, charge: Charge) -> None:
+        state = self.state
+        own_id = state.own.node_id
+        accusation = Accusation(own_id, alive.node_id, alive.incarnation, alive.life, charge)
+        self._add(("accusation", alive.node_id), signed(accusation, state.notary))
+
+    def withdraw_newcomer(self, left: Left) -> None:
+        """Tell the stewards to which a joining node was proposed that it has left again."""
+        entry = self._open.get(("alive", left.node_id))
+        if entry is None or not isinstance(entry.statement, Alive) or not self.state.verifies(left, entry.statement):
+            return
+        del self._open["alive", left.node_id]
+        self.state.record_unverified(left)
+        for turn, steward in enumerate(self._stewards(entry)):
+            self._outgoing.setdefault((steward, turn), []).append(left)
+
+    def withdraw(self, node_id: str) -> None:
+        """Tell the stewards to which a neighbour was accused that it was heard."""
+        entry = self._open.pop(("accusation", node_id), None)
+        if entry is None or not isinstance(entry.statement, Accusation):
+            return
+        state, said = self.state, entry.statement
+        refutation = Refutation(said.node_id, said.incarnation, said.life, said.charge)
+        for steward in self._stewards(entry):
+            if steward == state.own.node_id:
+                self._steward.refute(steward, refutation)
+            else:
+                state.send(steward, refutation)
+
+    def put(self, alive: Alive) -> None:
+        """Propose a statement of life, of this node or of a joining one."""
+        known = self._open.get(("alive", alive.node_id))
+        if known is None or not isinstance(known.statement, Alive) or alive.order > known.statement.order:
+            self._add(("alive", alive.node_id), alive)
+
+    def review(self) -> None:
+        """Process a change of the view: forget the proposals that it contains, and send the rest to its stewards."""
+        for key, entry in list(self._open.items()):
+            if self._is_done(entry.statement):
+                del self._open[key]
+                if isinstance(entry.statement, Alive):
+                    self.welcome(entry.statement.node_id)
+            else:
+                entry.attempt = 0
+                if not self._is_registered(entry):
+                    self._send(entry)
+
+    def _is_registered(self, entry: _OpenProposal) -> bool:
+        """Whether the registrars of the present view have the statement already."""
+        view = self.state.view
+        return isinstance(entry.statement, Alive) and not view.is_near and entry.asked == view.registrars()
+
+    def welcome(self, node_id: str) -> None:
+        """Tell a new member that it is one. Before that, it accepts no connections from the other members."""
+        state = self.state
+        if node_id != state.own.node_id:
+            state.send(node_id, Hello(state.own, state.view.digest, len(state.view)))
+
+    def handle_timeout(self) -> None:
+        """Send proposals to the next stewards if the last ones have not acted."""
+        now = self.state.now
+        for key, entry in list(self._open.items()):
+            if self._is_done(entry.statement):
+                del self._open[key]
+            elif entry.retry_at <= now:
+                entry.attempt = (entry.attempt + 1) % MAX_ATTEMPTS
+                self._send(entry)
+        self._settle_due()
+
+    def flush(self) -> None:
+        """Send the proposals collected during the present input, one message for each steward."""
+        if not self._outgoing:
+            return
+        outgoing, self._outgoing = self._outgoing, {}
+        for (steward, turn), statements in outgoing.items():
+            if steward == self.state.own.node_id:
+                self._steward.take(steward, turn, statements)
+            else:
+                self.state.send(steward, Proposal(turn, tuple(statements)))
+
+    def _add(self, key: _Key, statement: Statement) -> None:
+        if len(self._open) < MAX_OPEN:
+            entry = self._open[key] = _OpenProposal(statement, 0, FOREVER)
+            self._send(entry)
+
+    def _send(self, entry: _OpenProposal) -> None:
+        entry.asked = tuple(self._stewards(entry))
+        for turn, steward in enumerate(entry.asked):
+            judges_itself = self.state.view.is_near and isinstance(entry.statement, Accusation)
+            self._outgoing.setdefault((steward, 0 if judges_itself else turn), []).append(entry.statement)
+        entry.retry_at = self.state.now + self._patience_s(entry.statement)
+        self.due = min(self.due, entry.retry_at)
+
+    def _stewards(self, entry: _OpenProposal) -> list[str]:
+        view, statement = self.state.view, entry.statement
+        if view.is_near and isinstance(statement, Accusation):
+            return [name for name in view.members if name != statement.node_id]
+        if isinstance(statement, Alive) and not view.is_near:
+            stewards = view.stewards(entry.attempt - 1) if entry.attempt else view.registrars()
+        else:
+            stewards = view.stewards(entry.attempt)
+        return [name for name in stewards if ("accusation", name) not in self._open]
+
+    def _patience_s(self, statement: Statement) -> float:
+        settings = self.state.settings
+        if isinstance(statement, Accusation):
+            hold_s = settings.hold_s if statement.charge is not Charge.LOSSY else 2 * settings.lossy_hold_s
+        else:
+            hold_s = settings.batch_max_s + settings.takeover_s * 2
+        return hold_s + settings.proposal_retry_s
+
+    def _is_done(self, statement: Statement) -> bool:
+        state = self.state
+        if isinstance(statement, Alive):
+            return not state.is_news(statement)
+        if isinstance(statement, Left):
+            member = state.member(statement.node_id)
+            return member is None or member.incarnation != statement.incarnation
+        if not state.is_observer(statement.accuser, statement.node_id):
+            return True  # in this view, other nodes observe it
+        return not state.is_in_force(statement.node_id, statement.incarnation, statement.life)
+
+    def _settle_due(self) -> None:
+        self.due = min((entry.retry_at for entry in self._open.values()), default=FOREVER)

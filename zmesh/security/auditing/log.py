@@ -1,0 +1,684 @@
+"""The audit log of a machine: who did what in the mesh, to whom or to what, and by which rule.
+
+    HOME/MESH/audit/000000000001.jsonl   entries from number 1 on, one JSON object a line
+    HOME/MESH/audit/lock                 locked while a process writes
+    HOME/MESH/audit/beginning            who has accepted that this log begins, if one before it was damaged
+    HOME/MESH/ended-audit/N/             the files of such earlier logs, as they were found
+
+All nodes and commands of a home directory write to one log. The hash of each entry covers the entry before it, so a
+changed or missing entry breaks the chain. Other nodes countersign the end of the log now and then
+(``zmesh/monitoring``), so that nobody can recompute the chain, or cut off its end, without being noticed.
+``audit_check.py`` checks all of that.
+"""
+
+from __future__ import annotations
+
+import base64
+import enum
+import hashlib
+import logging
+import os
+import pwd
+import re
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from typing import Final
+
+import msgspec
+from msgspec import Raw, Struct
+from msgspec.structs import replace
+from nacl.exceptions import CryptoError
+from nacl.secret import SecretBox
+
+from zmesh.base.model import now_ms
+from zmesh.base.process.portability import full_sync
+from zmesh.base.sqlite.encryption import StorageKey, find_key
+from zmesh.base.sqlite.reserve import with_shared_reserve
+from zmesh.errors import JournalError, KeystoreError
+from zmesh.security.crypto.keys import FileLock, explained, make_directory, read_private, sync_directory, write_private
+from zmesh.security.propagation import Unreached
+
+logger = logging.getLogger("zmesh.audit")
+
+DIRECTORY: Final = "audit"  # in the directory of the mesh
+ENDED: Final = "ended-audit"  # beside it
+BEGINNING: Final = "beginning"
+MAX_ENDED_LOGS: Final = 16  # they are evidence, so only a person removes one
+SEGMENT_BYTES: Final = 4 * 1024 * 1024  # the size of one file
+# the size of all files, some 200,000 entries; beyond it, the oldest file is deleted
+LIMIT_BYTES: Final = 64 * 1024 * 1024
+MAX_TEXT: Final = 1000  # characters of a field, limited because names and reasons may come from strangers
+HASH_BYTES: Final = 32
+FORMAT: Final = 1
+LOCK_TIMEOUT_S: Final = 10.0
+
+
+class AuditEvent(enum.StrEnum):
+    """The kinds of events in the audit log."""
+
+    CONNECTION_REFUSED = "connection.refused"
+    MEMBER_JOINED = "member.joined"
+    MEMBER_RESTARTED = "member.restarted"
+    MEMBER_LEFT = "member.left"
+    MEMBER_LOST = "member.lost"  # the node fell silent
+    MEMBER_RETURNED = "member.returned"  # the node was heard again
+    MEMBER_REVOKED = "member.revoked"
+    MEMBER_REINSTATED = "member.reinstated"
+    ROLES_CHANGED = "member.roles_changed"
+    AUTHORITY_GIVEN = "authority.given"
+    AUTHORITY_TAKEN = "authority.taken"
+    INVITATION_MADE = "invitation.made"
+    INVITATION_USED = "invitation.used"  # a machine was admitted
+    INVITATION_WITHDRAWN = "invitation.withdrawn"
+    CERTIFICATE_ISSUED = "certificate.issued"  # by the authority on this machine
+    CERTIFICATE_RENEWED = "certificate.renewed"  # a node has a new certificate
+    POLICY_APPLIED = "policy.applied"
+    POLICY_REFUSED = "policy.refused"
+    REQUEST_REFUSED = "request.refused"  # by the policy: a message, a key, a lock ...
+    MAINTENANCE_BEGUN = "maintenance.begun"
+    MAINTENANCE_ENDED = "maintenance.ended"
+    NODE_DRAINED = "node.drained"
+    DEAD_LETTERS_REPLAYED = "dead_letters.replayed"
+    DEAD_LETTERS_PURGED = "dead_letters.purged"
+    BACKUP_MADE = "backup.made"
+    BACKUP_RESTORED = "backup.restored"
+    COMMAND = "command"  # an administrative command on the files of this machine, such as restoring a backup
+    INCIDENT = "incident"  # anything else that the node reports
+    NODE_STARTED = "node.started"
+    NODE_STOPPED = "node.stopped"
+    # Events of the log itself:
+    COUNTERSIGNED = "log.countersigned"  # another node has signed the end of this log
+    WITNESSED = "log.witnessed"  # this node has signed the end of another node's log
+    REWOUND = "log.rewound"  # another node's log does not continue from an entry that was countersigned
+    TRIMMED = "log.trimmed"  # ``target`` is the last entry that was removed, because the log had reached its limit
+    REPAIRED = "log.repaired"  # a process had died while it was writing
+    LOST = "log.lost"  # ``count`` entries could not be written
+    ACCEPTED = "log.accepted"  # an administrator has ended a damaged log, of this machine or of another
+
+    @property
+    def is_signature(self) -> bool:
+        """Whether the event is only a countersignature, which most readers of the log do not need."""
+        return self in (AuditEvent.COUNTERSIGNED, AuditEvent.WITNESSED)
+
+
+class AuditEntry(Struct, frozen=True, omit_defaults=True, kw_only=True):
+    """An entry of the audit log. No field contains the payload of a message, or a secret."""
+
+    number: int = 0  # its position in the log, from 1 on
+    at_ms: int  # ms since the epoch, by this machine's clock
+    event: AuditEvent  # what happened
+    node: str = ""  # the node that wrote the entry; "" for a command that works on this machine's files
+    who: str = ""  # who acted: a node, or "user NAME" of this machine
+    key: str = ""  # the fingerprint of the key by which ``who`` is known
+    target: str = ""  # whom or what the event concerns
+    outcome: str = ""  # "allowed", "refused", "failed", or "" if there was nothing to decide
+    rule: str = ""  # the rule that decided
+    detail: str = ""  # an explanation
+    count: int = 1  # the number of equal events that the entry stands for
+    proof: bytes = b""  # the signature, for a countersignature
+
+
+class AuditHeader(Struct, frozen=True, forbid_unknown_fields=True):
+    """The first line of each file."""
+
+    format: int
+    log: str  # identifies the log: 32 random hexadecimal digits
+    first: int  # the number of the first entry in this file
+    previous: str  # the hash of the entry before it
+
+
+class AuditLine(Struct, frozen=True, forbid_unknown_fields=True):
+    """All other lines. The hash covers the hash of the line before, and the exact bytes of ``entry``."""
+
+    hash: str
+    entry: Raw
+
+
+encode_json = msgspec.json.Encoder().encode
+decode_header = msgspec.json.Decoder(AuditHeader).decode
+decode_line = msgspec.json.Decoder(AuditLine).decode
+decode_entry = msgspec.json.Decoder(AuditEntry).decode
+
+
+def chain_hash(previous: str, entry: bytes | Raw) -> str:
+    """The hash of an entry, which includes the hash of the entry before."""
+    return hashlib.blake2b(bytes.fromhex(previous) + bytes(entry), digest_size=HASH_BYTES).hexdigest()
+
+
+def first_hash(log: str) -> str:
+    """The hash that the first entry includes, since there is no entry before it."""
+    return hashlib.blake2b(b"zmesh audit log 1\0" + log.encode(), digest_size=HASH_BYTES).hexdigest()
+
+
+def acting_user() -> str:
+    """The user who runs this process, in the form of ``AuditEntry.who``."""
+    try:
+        return f"user {pwd.getpwuid(os.getuid()).pw_name}"
+    except KeyError:
+        return f"user {os.getuid()}"
+
+
+class LogEnd(Struct, frozen=True):
+    """The last entry of a log, which other nodes countersign."""
+
+    log: str  # identifies the log
+    number: int  # of the entry
+    hash: str  # of the entry, which covers all before it
+
+
+class _Tail(Struct):
+    path: Path
+    size: int
+    end: LogEnd
+    inode: int = 0  # a log that has begun anew has a file of the same name
+
+
+class AuditFiles:
+    """Appends to the files of a log, and reads them. Blocks on the disk. Several processes may append at once."""
+
+    def __init__(self, mesh_directory: Path, *, limit_bytes: int = LIMIT_BYTES) -> None:
+        """Does not touch the disk."""
+        self.directory = mesh_directory / DIRECTORY  # where the files are
+        self._limit_bytes = limit_bytes
+        self._segment_bytes = min(SEGMENT_BYTES, limit_bytes // 4)
+        self._tail: _Tail | None = None
+
+    # -- appending -----------------------------------------------------------------------------------------------------
+
+    def append(self, entries: Sequence[AuditEntry], *, may_use_reserve: bool = False) -> LogEnd:
+        """Write all entries or none. Returns the new end of the log, once they are on the disk.
+
+        Raises ``KeystoreError``.
+        """
+        # the mesh was removed: do not create its directory again, with nothing but a log
+        if not self.directory.parent.is_dir():
+            raise KeystoreError(
+                f"the directory {self.directory.parent} is gone: restore it from a backup, or start anew"
+            )
+        make_directory(self.directory)
+        with self.locked(), explained("write the audit log in", self.directory):
+            if may_use_reserve:  # not for the entries of a node, which can wait, and would use it up
+                return with_shared_reserve(self.directory, lambda: self._append(entries))
+            return self._append(entries)
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Keep other processes from writing. Raises ``KeystoreError``."""
+        lock = FileLock(self.directory / "lock")
+        lock.acquire(LOCK_TIMEOUT_S)
+        try:
+            yield
+        finally:
+            lock.release()
+
+    def _append(self, entries: Sequence[AuditEntry]) -> LogEnd:
+        tail, repairs = self._find_tail()
+        if tail.size >= self._segment_bytes:
+            doomed = self._doomed()
+            tail = self._begin(tail.end)
+            if doomed:
+                repairs = [*repairs, _trimmed(int(self.segments()[len(doomed)].stem) - 1)]
+        else:
+            doomed = []
+        end, lines = tail.end, []
+        for entry in (*repairs, *entries):
+            data = encode_json(replace(_shortened(entry), number=end.number + 1))
+            end = LogEnd(end.log, end.number + 1, chain_hash(end.hash, data))
+            lines.append(encode_json(AuditLine(end.hash, Raw(data))))
+        self._write(tail, lines)
+        tail.end, self._tail = end, tail
+        for path in doomed:
+            path.unlink()
+        return end
+
+    def segments(self) -> list[Path]:
+        """The files, the oldest first."""
+        return sorted(self.directory.glob("*.jsonl")) if self.directory.is_dir() else []
+
+    def _doomed(self) -> list[Path]:
+        """The oldest files, which must be deleted before a new one is started."""
+        segments = self.segments()
+        spare = sum(path.stat().st_size for path in segments) + self._segment_bytes - self._limit_bytes
+        doomed = []
+        for path in segments[:-1]:
+            if spare <= 0:
+                break
+            spare -= path.stat().st_size
+            doomed.append(path)
+        return doomed
+
+    def _find_tail(self) -> tuple[_Tail, list[AuditEntry]]:
+        """The end of the log, which another process may have moved, and entries about damage that was repaired."""
+        repairs: list[AuditEntry] = []
+        while segments := self.segments():
+            path = segments[-1]
+            tail, status = self._tail, path.stat()
+            if tail is not None and (tail.path, tail.size, tail.inode) == (path, status.st_size, status.st_ino):
+                return tail, repairs
+            data = path.read_bytes()
+            whole = data[: data.rfind(b"\n") + 1]
+            if len(whole) < len(data):
+                os.truncate(path, len(whole))
+                repairs.append(_repaired(path, len(data) - len(whole)))
+            if whole:
+                return _Tail(path, len(whole), _read_end(path, self.box().open(whole.splitlines()))), repairs
+            path.unlink()  # not even its first line was written
+        log = os.urandom(16).hex()
+        return self._begin(LogEnd(log, 0, first_hash(log))), repairs
+
+    def _begin(self, end: LogEnd) -> _Tail:
+        """Start a new file."""
+        path = self.directory / f"{end.number + 1:012}.jsonl"
+        tail = _Tail(path, 0, end)
+        self._write(tail, [encode_json(AuditHeader(FORMAT, end.log, end.number + 1, end.hash))])
+        sync_directory(self.directory)
+        return tail
+
+    def _write(self, tail: _Tail, lines: Sequence[bytes]) -> None:
+        data = b"".join(line + b"\n" for line in self.box().seal(lines))
+        descriptor = os.open(tail.path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            left = memoryview(data)
+            while left:
+                left = left[os.write(descriptor, left) :]
+            full_sync(descriptor)
+            tail.inode = os.fstat(descriptor).st_ino
+        except OSError:
+            os.ftruncate(descriptor, tail.size)  # a full disk may have taken a part of the data
+            raise
+        finally:
+            os.close(descriptor)
+        tail.size += len(data)
+
+    def begin_anew(self, log: str, entry: AuditEntry) -> Path:
+        """Move the files away as they are, and begin the log ``log``. Returns their place. Raises ``KeystoreError``.
+
+        ``entry`` becomes the first entry, with the place and a digest of the old files. Its proof is kept for as long
+        as the log lasts.
+        """
+        box, before = self.box(), self.ended()
+        if len(before) >= MAX_ENDED_LOGS:
+            raise KeystoreError(f"{before[0].parent} has {len(before)} earlier logs: move some away, and try again")
+        place = self.directory.with_name(ENDED) / str(max((int(each.name) for each in before), default=0) + 1)
+        make_directory(self.directory)
+        with self.locked(), explained("begin a new audit log in", self.directory):
+            old, digest = self.segments(), hashlib.sha256()
+            for path in old:
+                digest.update(path.read_bytes())
+            detail = f"{entry.detail}; its files are in {ENDED}/{place.name}, SHA-256 {digest.hexdigest()}"
+            data = encode_json(replace(_shortened(replace(entry, detail=detail)), number=1))
+            header = AuditHeader(FORMAT, log, 1, first_hash(log))
+            lines = [encode_json(header), encode_json(AuditLine(chain_hash(header.previous, data), Raw(data)))]
+            new = self.directory / ".first", self.directory / f".{BEGINNING}"  # first, since the disk may be full
+            write_private(new[0], b"".join(line + b"\n" for line in box.seal(lines)))
+            write_private(new[1], box.seal([encode_json({"proof": entry.proof})])[0] + b"\n")
+            make_directory(place)
+            for path in (*old, *self.directory.glob(BEGINNING)):
+                path.rename(place / path.name)
+            sync_directory(place)
+            new[1].rename(self.directory / BEGINNING)
+            new[0].rename(self.directory / f"{1:012}.jsonl")
+            sync_directory(self.directory)
+        return place
+
+    def ended(self) -> list[Path]:
+        """The directories of the logs before this one, the oldest first."""
+        found = self.directory.with_name(ENDED).glob("*")
+        return sorted((each for each in found if re.fullmatch(r"[0-9]+", each.name)), key=lambda each: int(each.name))
+
+    # -- reading -------------------------------------------------------------------------------------------------------
+
+    def beginning(self) -> bytes:
+        """The proof that ``begin_anew`` has kept, or b"". Raises ``KeystoreError``."""
+        data = read_private(self.directory / BEGINNING)
+        with suppress(msgspec.MsgspecError, KeyError, UnicodeDecodeError):
+            if data:
+                return msgspec.json.decode(self.box().open([data.strip()])[0], type=dict[str, bytes])["proof"]
+        return b""
+
+    def log_id(self) -> str:
+        """As in ``AuditHeader``; "" if no file says it. Raises ``KeystoreError``."""
+        for path in reversed(self.segments()):
+            with suppress(OSError, msgspec.MsgspecError, UnicodeDecodeError), path.open("rb") as file:
+                log = decode_header(self.box().open([file.readline(MAX_TEXT).strip()])[0]).log
+                if re.fullmatch(r"[0-9a-f]{32}", log):
+                    return log
+        return ""
+
+    def earlier_entries(self) -> Iterator[AuditEntry]:
+        """The entries of the logs before this one, which were damaged. Raises ``KeystoreError``."""
+        for place in self.ended():
+            for path in sorted(place.glob("*.jsonl")):
+                yield from (_read_entry(line, 0, path) for line in self._lines(path))
+
+    def entries(self, after: int = 0) -> Iterator[AuditEntry]:
+        """All entries above this number, oldest first. Does not check them. Raises ``KeystoreError``.
+
+        A line that cannot be read is replaced by an entry that says so.
+        """
+        segments = self.segments()
+        begins = [int(path.stem) for path in segments]
+        for place, path in enumerate(segments):
+            if place + 1 < len(segments) and begins[place + 1] <= after + 1:
+                continue
+            for number, line in enumerate(self._lines(path), begins[place]):
+                if number > after:
+                    yield _read_entry(line, number, path)
+
+    def last(self, count: int) -> list[AuditEntry]:
+        """The newest entries, oldest first, without countersignatures. Raises ``KeystoreError``."""
+        found: list[AuditEntry] = []
+        for path in reversed(self.segments()):
+            lines = self._lines(path)
+            for number in reversed(range(len(lines))):
+                if len(found) == count:
+                    return found[::-1]
+                entry = _read_entry(lines[number], int(path.stem) + number, path)
+                if not entry.event.is_signature:
+                    found.append(entry)
+        return found[::-1]
+
+    def follow(self) -> Iterator[AuditEntry | None]:
+        """Yield new entries as they are written, and None while there are none, so that the caller can wait."""
+        path = next(reversed(self.segments()), None)
+        number, offset = 0, 0
+        if path is not None:
+            number, offset = int(path.stem) + len(self._lines(path)), path.stat().st_size
+        log = self.log_id()
+        while True:
+            if (present := self.log_id()) not in ("", log):
+                log, path, offset = present, None, 0
+            begun = [segment for segment in self.segments() if path is None or segment > path]
+            data = b"" if path is None else _read_from(path, offset)
+            whole = data[: data.rfind(b"\n") + 1]
+            for line in self.box().open(whole.splitlines()[0 if offset else 1 :]):
+                yield _read_entry(line, number, path or self.directory)
+                number += 1
+            offset += len(whole)
+            if not whole and begun:
+                path, number, offset = begun[0], int(begun[0].stem), 0
+            elif not whole:
+                yield None
+
+    def _lines(self, path: Path) -> list[bytes]:
+        """All complete lines after the first one."""
+        with explained("read", path):
+            try:
+                data = path.read_bytes()
+            except FileNotFoundError:  # it was the oldest, and has just been removed
+                return []
+        return self.box().open(data[: data.rfind(b"\n") + 1].splitlines()[1:])
+
+    def box(self) -> LineBox:
+        """The encryption of lines, if ``zmesh encrypt`` has switched it on. Raises ``KeystoreError``."""
+        try:
+            key = find_key(self.directory)
+        except JournalError as error:
+            raise KeystoreError(str(error)) from None
+        return LineBox(key)
+
+    def encrypt(self) -> None:
+        """Encrypt the existing entries. Raises ``KeystoreError``."""
+        box = self.box()
+        earlier = [path for place in self.ended() for path in sorted(place.iterdir())]
+        for path in (*self.segments(), *self.directory.glob(BEGINNING), *earlier):
+            with self.locked(), explained("encrypt", path):
+                found = path.read_bytes().splitlines()
+                lines = [opened or line for opened, line in zip(box.open(found), found, strict=True)]  # keep damage
+                write_private(path, b"".join(line + b"\n" for line in box.seal(lines)))
+
+
+class LineBox:
+    """Encrypts and decrypts lines, each by itself. Without a key, it leaves them unchanged."""
+
+    def __init__(self, key: StorageKey | None) -> None:
+        self._box = SecretBox(key.derive("audit")) if key is not None else None
+
+    def seal(self, lines: Sequence[bytes]) -> Sequence[bytes]:
+        """Encrypt lines."""
+        box = self._box
+        return lines if box is None else [base64.b64encode(box.encrypt(line)) for line in lines]
+
+    def open(self, lines: Sequence[bytes]) -> list[bytes]:
+        """Decrypt lines. A line that was changed becomes empty."""
+        return [line if line[:1] == b"{" else self._open(line) for line in lines]
+
+    def _open(self, line: bytes) -> bytes:
+        if self._box is None:
+            return line
+        try:
+            return self._box.decrypt(base64.b64decode(line, validate=True))
+        except (ValueError, CryptoError):
+            return b""
+
+
+def _read_from(path: Path, offset: int) -> bytes:
+    with explained("read", path), path.open("rb") as file:
+        file.seek(offset)
+        return file.read()
+
+
+def _shortened(entry: AuditEntry) -> AuditEntry:
+    """Also escapes what is not UTF-8, as the name of a file may be."""
+    changed = {}
+    for name in ("who", "target", "rule", "detail"):
+        value = getattr(entry, name)
+        text = value.encode(errors="backslashreplace").decode()
+        if text != value or len(text) > MAX_TEXT:
+            changed[name] = text if len(text) <= MAX_TEXT else text[: MAX_TEXT - 3] + "..."
+    return replace(entry, **changed) if changed else entry
+
+
+def _trimmed(last: int) -> AuditEntry:
+    detail = f"entries up to {last} were removed, to keep the log to its size"
+    return AuditEntry(at_ms=now_ms(), event=AuditEvent.TRIMMED, target=str(last), detail=detail)
+
+
+def _repaired(path: Path, size: int) -> AuditEntry:
+    detail = f"{size} bytes of an entry that was not written to its end were removed from {path.name}"
+    return AuditEntry(at_ms=now_ms(), event=AuditEvent.REPAIRED, detail=detail)
+
+
+def _read_end(path: Path, found: Sequence[bytes]) -> LogEnd:
+    """The end of a file's complete lines. A damaged line does not end the log: ``zmesh audit verify`` reports it."""
+    first, *lines = found
+    try:
+        header = decode_header(first)
+    except msgspec.MsgspecError:
+        raise KeystoreError(
+            f"the audit log {path} is damaged in its first line: find out why, and then begin a new log with "
+            "'zmesh audit accept'"
+        ) from None
+    number = header.first + len(lines) - 1
+    for line in reversed(lines):
+        try:
+            return LogEnd(header.log, number, decode_line(line).hash)
+        except msgspec.MsgspecError:
+            continue
+    return LogEnd(header.log, number, header.previous)
+
+
+def _read_entry(line: bytes, number: int, path: Path) -> AuditEntry:
+    try:
+        return decode_entry(decode_line(line).entry)
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        detail = f"entry {number} in {path.name} cannot be read: `zmesh audit verify` checks the whole log"
+        return AuditEntry(number=number, at_ms=0, event=AuditEvent.INCIDENT, outcome="failed", detail=detail)
+
+
+# -- writing on a thread -----------------------------------------------------------------------------------------------
+
+MAX_PENDING: Final = 10_000  # entries that wait for the disk, some 5 MB; further ones are only counted
+RETRY_S: Final = 1.0
+BURST_S: Final = 0.02  # entries that follow each other this closely wait so long for more: a new view has thousands
+
+
+class AuditLog:
+    """Writes entries on a thread, many with one fsync. Any thread may call ``note``, which never blocks."""
+
+    def __init__(self, files: AuditFiles, on_trouble: Callable[[str], None]) -> None:
+        """``on_trouble`` is called on that thread: with the reason if writing fails, and "" when it works again."""
+        self.files = files
+        self._on_trouble = on_trouble
+        self._queue: SimpleQueue[AuditEntry | Callable[[LogEnd], None] | None] = SimpleQueue()
+        self._pending: deque[AuditEntry] = deque()
+        self._lost = 0
+        self._collected_at = 0.0
+        self._trouble = ""
+        self._end: LogEnd | None = None
+        self._thread: threading.Thread | None = None
+
+    def start(self) -> None:
+        """Start to write, beginning with the entries that were noted before."""
+        self._thread = threading.Thread(target=self._run, name="zmesh-audit", daemon=True)
+        self._thread.start()
+
+    def note(self, entry: AuditEntry) -> None:
+        """Write an entry soon."""
+        self._queue.put(entry)
+
+    def call_with_end(self, receive: Callable[[LogEnd], None]) -> None:
+        """Call ``receive`` on the thread with the end of the log, once all entries noted before are on the disk.
+
+        It must not raise.
+        """
+        self._queue.put(receive)
+
+    def close(self) -> None:
+        """Write the remaining entries, if the disk allows it. Does nothing if ``start`` was not called."""
+        thread, self._thread = self._thread, None
+        if thread is not None:
+            self._queue.put(None)
+            thread.join()
+
+    def _run(self) -> None:
+        is_ending = False
+        receivers: list[Callable[[LogEnd], None]] = []
+        while not is_ending:
+            is_ending = self._collect(receivers)
+            self._write(is_end_wanted=bool(receivers))
+            while receivers and not self._pending and self._end is not None:
+                receivers.pop(0)(self._end)
+        if self._pending or self._lost:
+            logger.error("%d entries of the audit log are lost: %s", len(self._pending) + self._lost, self._trouble)
+
+    def _collect(self, receivers: list[Callable[[LogEnd], None]]) -> bool:
+        """Take all items from the queue, and wait if there is nothing to write. Returns whether to stop."""
+        try:
+            item = self._queue.get(timeout=RETRY_S if self._pending else None)
+            if isinstance(item, AuditEntry) and time.monotonic() < self._collected_at + BURST_S:
+                time.sleep(BURST_S)
+            self._collected_at = time.monotonic()
+            while True:
+                if item is None:
+                    return True
+                if not isinstance(item, AuditEntry):
+                    receivers.append(item)
+                elif len(self._pending) < MAX_PENDING:
+                    self._pending.append(item)
+                else:
+                    self._lost += 1
+                item = self._queue.get_nowait()
+        except Empty:
+            return False
+
+    def _write(self, *, is_end_wanted: bool) -> None:
+        entries = list(self._pending)
+        if self._lost:
+            detail = f"{self._lost} entries were lost, as the log could not be written: {self._trouble}"
+            lost = AuditEntry(at_ms=now_ms(), event=AuditEvent.LOST, count=self._lost, detail=detail)
+            entries.append(lost)
+        try:
+            if entries or is_end_wanted or self._end is None:  # another process may have moved the end
+                self._end = self.files.append(entries)
+        except KeystoreError as error:
+            self._tell(str(error))
+            return
+        except Exception as error:  # noqa: BLE001  # reported, and tried again: the thread must not end in silence
+            self._tell(f"{error!r}, which is a bug in zmesh: please report it")
+            return
+        self._pending.clear()
+        self._lost = 0
+        self._tell("")
+
+    def _tell(self, trouble: str) -> None:
+        if trouble != self._trouble:
+            self._trouble = trouble
+            self._on_trouble(trouble)
+
+
+def note_on_files(path: Path, event: AuditEvent, target: str = "", count: int = 1) -> None:
+    """Write an entry about a change to a file of a stopped node, if that file is in a home directory. Blocks."""
+    mesh_directory = path.absolute().parent.parent.parent
+    if count and (mesh_directory / "mesh.msgpack").exists():
+        node = path.parent.name.replace("+", "/")
+        act = AuditEntry(
+            at_ms=now_ms(), event=event, who=acting_user(), node=node, target=target, outcome="done", count=count
+        )
+        note_at_once(mesh_directory, [act])
+
+
+def note_at_once(mesh_directory: Path, entries: Iterable[AuditEntry]) -> None:
+    """Write entries of a command, or about changes of the authority's records. Blocks.
+
+    If this fails, nothing is undone, but an error is logged.
+    """
+    try:
+        AuditFiles(mesh_directory).append(list(entries), may_use_reserve=True)
+    except KeystoreError as error:
+        logger.error("an act of administration is missing in the audit log: %s", error)  # its text has all details
+
+
+# -- queries -----------------------------------------------------------------------------------------------------------
+
+
+class AuditQuery(Struct, frozen=True):
+    """Selects entries of an audit log."""
+
+    words: tuple[str, ...] = ()  # all must occur, as whole words: a node, a key, an event, a reason
+    since_ms: int = 0  # not before, in ms since the epoch
+    until_ms: int = (1 << 63) - 1  # not after
+    refused: bool = False  # only refusals and failures
+    is_complete: bool = False  # include countersignatures, which are otherwise left out unless ``words`` has "log"
+
+    def has(self, entry: AuditEntry) -> bool:
+        """Whether the entry matches the query."""
+        if self.refused and entry.outcome not in ("refused", "failed"):
+            return False
+        if entry.event.is_signature and not (self.is_complete or "log" in self.words):
+            return False
+        if not self.since_ms <= entry.at_ms <= self.until_ms:
+            return False
+        fields = (entry.event, entry.node, entry.who, entry.key, entry.target, entry.outcome, entry.rule, entry.detail)
+        text = "\n".join(fields).casefold() if self.words else ""
+        return all(_has_word(text, word.casefold()) for word in self.words)
+
+    def find(self, entries: Iterable[AuditEntry]) -> Iterator[AuditEntry]:
+        """Yield the entries that match. An entry that names an invitation follows the entry about its creation."""
+        invitations: dict[str, AuditEntry] = {}
+        for entry in entries:
+            if self.has(entry):
+                if (invitation := invitations.pop(entry.rule, None)) is not None:
+                    yield invitation
+                yield entry
+            elif entry.event is AuditEvent.INVITATION_MADE:
+                invitations[entry.target] = entry
+
+
+def _has_word(text: str, word: str) -> bool:
+    """Match whole words only, since "b" may be a node's name."""
+    return word in text and re.search(rf"(?<![^\W_]){re.escape(word)}(?![^\W_])", text) is not None
+
+
+class AuditFindings(Struct, frozen=True):
+    """The result of a search in the audit log of one machine."""
+
+    node_id: str  # the node that has searched
+    entries: tuple[AuditEntry, ...] = ()  # the oldest first
+    trouble: str = ""  # why some or all entries are missing
+    unreached: Unreached | None = None  # if the log was not searched, or the answer is not complete

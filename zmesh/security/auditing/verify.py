@@ -1,0 +1,268 @@
+"""Checks an audit log: finds changed entries, missing entries, and an end that was cut off.
+
+The hash of each entry covers the entry before it. That is not enough, because somebody who can write the files can
+compute all hashes anew. So other nodes sign the end of the log now and then. Their signatures are entries of the log,
+and the signers remember them too. A recomputed chain does not match the signatures, and a truncated one is shorter than
+what the signers remember.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+from nacl.signing import SigningKey
+
+from zmesh.errors import ProtocolViolation, UsageError
+from zmesh.security.auditing.log import (
+    FORMAT,
+    AuditEntry,
+    AuditEvent,
+    AuditFiles,
+    AuditHeader,
+    LineBox,
+    LogEnd,
+    chain_hash,
+    decode_entry,
+    decode_header,
+    decode_line,
+    first_hash,
+)
+from zmesh.security.auditing.reset import SignedBeginning, beginning_of
+from zmesh.security.crypto.certificates import Identity, is_genuine, prove
+from zmesh.security.crypto.keys import explained
+from zmesh.security.protocol.chains import CLOCK_GRACE_MS, CertificateRefused
+
+# part of what is signed, so that a signature for another purpose is not valid
+CONTEXT: Final = b"zmesh audit checkpoint 1\0"
+MAX_PROOF_BYTES: Final = 4096
+
+
+class Checkpoint(Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
+    """The statement of a witness that the log of another node had this end at this time."""
+
+    mesh_id: str
+    node: str  # the node whose log it is
+    log: str  # as in ``AuditHeader``
+    number: int  # the number of the last entry
+    hash: str
+    witness: str  # the node that states it
+    at_ms: int  # by the clock of the witness
+
+
+class _SignedCheckpoint(Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
+    body: bytes
+    signature: bytes
+    certificate: bytes  # the witness's chain
+
+
+_decode_signed = msgspec.msgpack.Decoder(_SignedCheckpoint).decode
+_decode_checkpoint = msgspec.msgpack.Decoder(Checkpoint).decode
+
+
+def countersign(identity: Identity, node: str, end: LogEnd, now_ms: int) -> bytes:
+    """Sign the statement that the log of ``node`` has this end."""
+    checkpoint = Checkpoint(identity.mesh_id, node, end.log, end.number, end.hash, identity.node_id, now_ms)
+    body = msgspec.msgpack.encode(checkpoint)
+    signature = SigningKey(identity.signing_seed).sign(CONTEXT + body).signature
+    return msgspec.msgpack.encode(_SignedCheckpoint(body, signature, identity.certificate))
+
+
+def read_checkpoint(proof: bytes, mesh_id: str, authority_public: bytes) -> Checkpoint:
+    """Decode a checkpoint, and check that a member of this mesh has signed it. Raises ``ProtocolViolation``.
+
+    Its certificate may have expired since, because old signatures must stay valid.
+    """
+    if len(proof) > MAX_PROOF_BYTES:
+        raise ProtocolViolation("malformed_checkpoint", f"{len(proof)} bytes, {MAX_PROOF_BYTES} at most are allowed")
+    try:
+        signed = _decode_signed(proof)
+        checkpoint = _decode_checkpoint(signed.body)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise ProtocolViolation("malformed_checkpoint", str(error)) from None
+    try:
+        _, verified, _ = prove(signed.certificate, mesh_id, authority_public)
+    except CertificateRefused as refusal:
+        raise ProtocolViolation("forged_checkpoint", f"its signer cannot prove who it is: {refusal}") from None
+    if (checkpoint.mesh_id, checkpoint.witness) != (mesh_id, verified.name):
+        raise ProtocolViolation("forged_checkpoint", f"{verified.name} has signed for {checkpoint.witness}")
+    if not verified.not_before_ms - CLOCK_GRACE_MS <= checkpoint.at_ms <= verified.not_after_ms:
+        raise ProtocolViolation("forged_checkpoint", f"{verified.name} had no valid certificate then")
+    if not is_genuine(verified.signing_public, CONTEXT + signed.body, signed.signature):
+        raise ProtocolViolation("forged_checkpoint", f"the signature of {verified.name} is false")
+    return checkpoint
+
+
+class AuditProblem(Struct, frozen=True):
+    """The first problem in a log."""
+
+    number: int  # the entry at which it was found
+    file: str  # the file with that entry
+    text: str  # what is wrong
+
+
+class AuditVerdict(Struct, frozen=True):
+    """The result of a check. All entries before the problem are sound."""
+
+    first: int  # the first entry that is there; 0 in an empty log
+    last: int  # the last entry that is there
+    signed: int  # the last entry that a signature of another node covers; 0 for none
+    signers: tuple[str, ...]  # the nodes that have signed up to there
+    problem: AuditProblem | None = None  # None if all is sound
+    # nodes that have sent the signatures that they remember; without any, a cut-off end is not noticed
+    asked: tuple[str, ...] = ()
+    beginning: str = ""  # if a damaged log came before this one: who has accepted that, when and why
+
+
+def check_log(
+    files: AuditFiles, mesh_id: str, authority_public: bytes, remembered: Iterable[Checkpoint] = ()
+) -> AuditVerdict:
+    """Read and check a whole log. ``remembered`` has the signatures that other nodes remember.
+
+    Blocks. Raises ``KeystoreError`` if files cannot be read.
+    """
+    check = _Check(mesh_id, authority_public)
+    remembered = sorted(remembered, key=lambda checkpoint: checkpoint.number)
+    try:
+        if files.segments():
+            with files.locked(), explained("read", files.directory):  # otherwise an entry may be half written
+                found = {path: path.read_bytes() for path in files.segments()}
+            for path, data in found.items():
+                check.read(path, data, files.box())
+        check.compare(remembered)
+    except _ProblemFound as found:
+        check.problem = found.problem
+    last, signed = check.end.number if check.end else 0, beginning_of(files, mesh_id, authority_public)
+    beginning = str(signed.beginning) if signed is not None else ""
+    return AuditVerdict(check.first, last, check.signed, tuple(check.signers), check.problem, beginning=beginning)
+
+
+def end_log(files: AuditFiles, signed: SignedBeginning, problem: AuditProblem | None, now_ms: int) -> None:
+    """Begin the log anew, because of that problem. Blocks. Raises ``UsageError`` without one, ``KeystoreError``."""
+    if problem is None:
+        raise UsageError(f"the audit log of {signed.beginning.machine} is sound: only a damaged one can be ended")
+    files.begin_anew(signed.beginning.log, signed.entry(now_ms, f"in the log before, {problem.text}"))
+
+
+class _ProblemFound(Exception):
+    def __init__(self, number: int, path: Path | None, text: str) -> None:
+        self.problem = AuditProblem(number, path.name if path is not None else "", text)
+        super().__init__(text)
+
+
+def _missing(first: int, last: int) -> str:
+    return f"entry {first} is missing" if first == last else f"entries {first} to {last} are missing"
+
+
+class _Check:
+    def __init__(self, mesh_id: str, authority_public: bytes) -> None:
+        self._mesh_id = mesh_id
+        self._authority_public = authority_public
+        self._hashes: dict[int, str] = {}
+        self._removed = 0  # the last entry that the log states to have removed
+        self.end: LogEnd | None = None
+        self.first = 0
+        self.signed = 0
+        self.signers: dict[str, None] = {}
+        self.problem: AuditProblem | None = None
+
+    def read(self, path: Path, data: bytes, box: LineBox) -> None:
+        lines = data.split(b"\n")
+        torn = lines.pop()
+        if not lines:
+            raise _ProblemFound(self._next, path, "the file has no whole line")
+        lines = box.open(lines)
+        self._read_header(path, lines[0])
+        for line in lines[1:]:
+            self._read_line(path, line)
+        if torn:
+            raise _ProblemFound(self._next, path, f"entry {self._next} was not written to its end, or was cut")
+
+    @property
+    def _next(self) -> int:
+        return self.end.number + 1 if self.end is not None else 1
+
+    def _read_header(self, path: Path, line: bytes) -> None:
+        try:
+            header = decode_header(line)
+        except (msgspec.MsgspecError, UnicodeDecodeError):
+            raise _ProblemFound(self._next, path, "the first line of the file was changed or is damaged") from None
+        if header.format != FORMAT:
+            raise _ProblemFound(
+                header.first, path, f"it has format {header.format}, of a newer zmesh: upgrade this one"
+            )
+        if self.end is None:
+            self._begin(path, header)
+        elif header.first > self._next:
+            missing = _missing(self._next, header.first - 1)
+            raise _ProblemFound(self._next, path, f"{missing}: a file was removed, or its end cut off")
+        elif (header.log, header.first, header.previous) != (self.end.log, self._next, self.end.hash):
+            raise _ProblemFound(header.first, path, f"the file does not go on from entry {self.end.number}")
+
+    def _begin(self, path: Path, header: AuditHeader) -> None:
+        if header.first == 1 and header.previous != first_hash(header.log):
+            raise _ProblemFound(1, path, "the first line of the file was changed")
+        self.first = header.first
+        self.end = LogEnd(header.log, header.first - 1, header.previous)
+
+    def _read_line(self, path: Path, line: bytes) -> None:
+        end, number = self.end, self._next
+        if end is None:
+            return
+        try:
+            stored = decode_line(line)
+            hashed = chain_hash(end.hash, stored.entry)
+            entry = decode_entry(stored.entry)
+        except (msgspec.MsgspecError, UnicodeDecodeError):
+            raise _ProblemFound(number, path, f"entry {number} was changed or is damaged: it cannot be read") from None
+        if hashed != stored.hash:
+            if entry.number > number:
+                raise _ProblemFound(number, path, _missing(number, entry.number - 1))
+            raise _ProblemFound(number, path, f"entry {number} was changed, or the one before it")
+        if entry.number != number:
+            raise _ProblemFound(number, path, f"entry {number} has the number {entry.number}")
+        self.end = LogEnd(end.log, number, stored.hash)
+        self._hashes[number] = stored.hash
+        if entry.event is AuditEvent.COUNTERSIGNED:
+            self._read_signature(path, entry)
+        elif entry.event is AuditEvent.TRIMMED and entry.target.isdecimal():
+            self._removed = max(self._removed, int(entry.target))
+
+    def _read_signature(self, path: Path, entry: AuditEntry) -> None:
+        try:
+            checkpoint = read_checkpoint(entry.proof, self._mesh_id, self._authority_public)
+        except ProtocolViolation as violation:
+            text = f"the countersignature in entry {entry.number} is false: {violation}"
+            raise _ProblemFound(entry.number, path, text) from None
+        self._compare(checkpoint, path)
+        self.signed = max(self.signed, checkpoint.number)
+        self.signers[checkpoint.witness] = None
+
+    def _compare(self, checkpoint: Checkpoint, path: Path | None) -> None:
+        """Compare the log with a countersignature. Raises ``_ProblemFound`` if they do not match."""
+        end, number = self.end, checkpoint.number
+        who = f"{checkpoint.witness} has countersigned"
+        if end is None or checkpoint.log != end.log:
+            raise _ProblemFound(1, path, f"the log was replaced: {who} another one, up to entry {number}")
+        if number > end.number:
+            raise _ProblemFound(
+                end.number + 1, path, f"the end is cut off after entry {end.number}: {who} entry {number}"
+            )
+        known = self._hashes.get(number)
+        if known is not None and known != checkpoint.hash:
+            first = min(self.signed + 1, number)
+            which = f"entry {number}" if first == number else f"one of the entries {first} to {number}"
+            raise _ProblemFound(first, path, f"{which} was changed: {who} what was there before")
+
+    def compare(self, remembered: Iterable[Checkpoint]) -> None:
+        """Compare the whole log with the signatures that other nodes remember, and check its beginning."""
+        if self.first > self._removed + 1:
+            text = f"entries 1 to {self.first - 1} are missing, and the log does not say that it has removed them"
+            raise _ProblemFound(1, None, text)
+        for checkpoint in remembered:
+            self._compare(checkpoint, None)
+            self.signed = max(self.signed, checkpoint.number)
+            self.signers[checkpoint.witness] = None

@@ -1,0 +1,472 @@
+"""Administration of a mesh: revocations, roles, invitations, shares in the authority, and policies.
+
+Each decision is signed on this machine, and stored beside its keys. The nodes that run here send it to all others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import astuple, replace
+
+from zmesh.base.config import nearest
+from zmesh.errors import KeystoreError, ProtocolViolation, UsageError
+from zmesh.security.ca.authority import NODE_LIFE_MS, PREFIX, SHARE_LIFE_MS, Authority, check_roles, parse_join_string
+from zmesh.security.ca.inventory import (
+    Inventory,
+    InvitationStatus,
+    named_roles,
+    names_of,
+    role_warnings,
+    users_by_label,
+)
+from zmesh.security.crypto.certificates import VerifiedCertificate, prove, show_time
+from zmesh.security.crypto.keys import parse_fingerprint, show_fingerprint
+from zmesh.security.inventory_file import LABEL_DIGITS, InventoryRecords
+from zmesh.security.policy.dry_run import join_texts, split_text, texts_of
+from zmesh.security.policy.parser import MAX_PROBLEMS, PolicyError, PolicyProblem, read_policy
+from zmesh.security.policy.rules import Policy
+from zmesh.security.policy.signed import PolicyOrder, sign_policy
+from zmesh.security.propagation import Reach
+from zmesh.security.protocol.amendments import Amendment, AmendmentKind, amendment_in
+from zmesh.security.protocol.chains import CertificateRefused
+from zmesh.security.protocol.rulings import FINGERPRINT_BYTES, CertifiedKeys, KeyNames, Ruling, Standing
+from zmesh.security.rulings_file import Rulings, encode_ruling, signed_part
+
+MAX_NAMED: Final = 10  # in one error's text
+FOUNDING_ONLY: Final = (
+    "only the founding key can do that: run it on the machine that founded the mesh, or on one where "
+    "`zmesh authority restore` has put the recovery code"
+)
+
+
+class UnknownNode(UsageError):
+    """No machine of this name is known on this one. Others may know it."""
+
+
+class Outcome(Struct, frozen=True):
+    """The result of a decision."""
+
+    rulings: tuple[Ruling, ...]  # the new rulings; the one about the given node comes first
+    must_join_again: tuple[str, ...] = ()  # members that only had a certificate by a share that is taken back
+    withdrawn: tuple[InvitationStatus, ...] = ()  # the invitations that this has ended
+    warnings: tuple[str, ...] = ()  # what else the administrator should know
+    reach: Reach = Reach()  # where it has taken effect; only a running node finds that out
+
+    def concerns(self, machine: str) -> bool:
+        """Whether the decision is incomplete until that machine has it."""
+        first, amendment = self.rulings[0], amendment_in(self.rulings[0])
+        if amendment is not None:
+            return amendment.kind is AmendmentKind.ROLES or machine == self.withdrawn[0].by
+        return first.standing is not Standing.MEMBER or machine != first.name  # it may not even be told
+
+    def ignored(self) -> str:
+        """What nodes of earlier versions do in place of following the decision; "" if they follow it."""
+        amendment = amendment_in(self.rulings[0])
+        if amendment is None:
+            return ""
+        is_roles = amendment.kind is AmendmentKind.ROLES
+        return "goes by the roles in the certificate that it is shown" if is_roles else "still accepts the invitation"
+
+
+class _Member(Struct, frozen=True):
+    """A present member, with the certificate that it shows."""
+
+    verified: VerifiedCertificate
+    chain: CertifiedKeys
+
+    @property
+    def machine(self) -> KeyNames:
+        """The keys of its machine, which signs for the names below its own."""
+        return self.chain.public_keys[1 if "/" in self.verified.name else 0]
+
+
+class Administration:
+    """Makes rulings in the name of an authority. Blocks on the disk. Raises ``UsageError`` and ``KeystoreError``."""
+
+    def __init__(
+        self, authority: Authority, rulings: Rulings, own: Sequence[str], inventory: Inventory | None = None
+    ) -> None:
+        """``own`` has the names of this machine's nodes. The first one is the machine's own."""
+        self._authority = authority
+        self._rulings = rulings
+        self._own = own
+        self._inventory = inventory
+
+    # -- revoking nodes ------------------------------------------------------------------------------------------------
+
+    def revoke(self, who: str, certificates: Mapping[str, bytes], now_ms: int) -> Outcome:
+        """Revoke a machine, by its name or by the fingerprint of its key.
+
+        ``certificates`` are those of the present members, by name. The invitations that the machine knows are
+        withdrawn, because whoever has it could join with them again under new keys.
+        """
+        members = self._read(certificates)
+        name, keys = self._find(who, members, now_ms)
+        if name.partition("/")[0] in [own.partition("/")[0] for own in self._own]:
+            raise UsageError(
+                f"{name} is this machine: revoke it on another one that holds the authority (`zmesh authority list`)"
+            )
+        known = self._rulings.ruling_on(_key_names(keys))
+        if known is not None and known.standing is Standing.REVOKED and (back := self._reinstated(name)) is not None:
+            keys, known = back.subject, back  # another machine of this name
+        names = _key_names(keys)
+        if known is not None and known.standing is Standing.REVOKED:
+            raise UsageError(f"{name or who} is revoked already: `zmesh reinstate {name or who}` takes that back")
+        if known is not None and known.standing is Standing.AUTHORITY and self._authority.share is not None:
+            raise UsageError(f"{name} holds the authority itself, and {FOUNDING_ONLY}")
+        confirmed = self._confirm(names)
+        ruling = self._rule(keys, Standing.REVOKED, name, now_ms)
+        outcome = Outcome((ruling, *confirmed), self._orphans(names, members))
+        try:
+            return self._withdraw_known_to(keys, outcome, now_ms)
+        except KeystoreError as error:
+            warning = f"its invitations were not looked at, so check 'zmesh invite --list': {error}"
+            return replace(outcome, warnings=(warning,))
+
+    def reinstate(self, who: str, now_ms: int) -> Outcome:
+        """Take back a revocation, by the name or fingerprint that ``revoked`` lists."""
+        digest = parse_fingerprint(who)
+        found = [each for each in self.revoked() if who in (each.name, key_label(each)) or digest == each.subject]
+        if not found:
+            there = ", ".join(each.name or key_label(each) for each in self.revoked()[:MAX_NAMED]) or "nobody"
+            raise UsageError(f"{who!r} is not revoked (revoked: {there})")
+        if len(found) > 1:  # a stolen machine, for example, and the one that got its name
+            each_one = ", ".join(f"`zmesh reinstate {key_label(each)}` ({show_time(each.at_ms)})" for each in found)
+            raise UsageError(f"{len(found)} machines called {who} were revoked: say which one may return: {each_one}")
+        return Outcome((self._rule(found[0].subject, Standing.MEMBER, found[0].name, now_ms),))
+
+    def _reinstated(self, name: str) -> Ruling | None:
+        members = (each for each in self._rulings.in_force() if each.standing is Standing.MEMBER)
+        return next((each for each in members if name and each.name == name), None)
+
+    def revoked(self) -> list[Ruling]:
+        """The revocations in force."""
+        return revocations(self._rulings)
+
+    # -- invitations ---------------------------------------------------------------------------------------------------
+
+    def withdraw(self, which: str, now_ms: int) -> Outcome:
+        """Withdraw an invitation of any holder of the authority, by its id or its join string."""
+        label = parse_join_string(which).label if PREFIX in which else which.strip().lower()
+        listed = self._invitations(self._records(now_ms), now_ms)
+        found = next((each for each in listed if each.id == label), None)
+        if found is None:
+            there = ", ".join([each.id for each in listed if each.is_open][-MAX_NAMED:]) or "none"
+            shown = label[: 2 * LABEL_DIGITS]  # it may be a part of a secret
+            raise UnknownNode(f"no invitation {shown!r} is known here (open ones: {there})")
+        return self._withdraw([found], Outcome(()), now_ms)
+
+    def _withdraw(self, invitations: Sequence[InvitationStatus], outcome: Outcome, now_ms: int) -> Outcome:
+        rulings = [self._amend(Amendment.withdrawing(each.id), f"invitation/{each.id}", now_ms) for each in invitations]
+        for each in invitations:
+            self._authority.end_invitation(each.id, now_ms)
+        withdrawn = tuple(replace(each, is_withdrawn=True, is_open=False) for each in invitations)
+        return replace(outcome, rulings=(*outcome.rulings, *rulings), withdrawn=withdrawn)
+
+    def _withdraw_known_to(self, keys: bytes, outcome: Outcome, now_ms: int) -> Outcome:
+        """Withdraw the invitations that a machine has used, or may have used, unless they admit nobody anyway."""
+        records = self._records(now_ms)
+        entries = [each for each in records.machines if keys in astuple(names_of(each, self._rulings))]
+        used = {label for entry in entries for label in entry.invitations}
+        known = [
+            each
+            for each in self._invitations(records, now_ms)
+            if each.left and now_ms <= each.expires_ms and not self._rulings.is_withdrawn(each.id)
+            if each.id in used or (each.has_unknown_users and not used)
+        ]
+        others = [each.name for each in holders(self._rulings) if each.name not in self._own]
+        if others and not used:
+            warning = (
+                f"it is not known here which invitation it has used. If {' or '.join(others)} has made that one for "
+                "several machines and runs an earlier version, it admits others until it expires"
+            )
+            outcome = replace(outcome, warnings=(warning,))
+        return self._withdraw(known, outcome, now_ms)
+
+    def _records(self, now_ms: int) -> InventoryRecords:
+        return self._inventory._records(now_ms) if self._inventory is not None else InventoryRecords()
+
+    def _invitations(self, records: InventoryRecords, now_ms: int) -> list[InvitationStatus]:
+        if self._inventory is None:
+            return []
+        users = users_by_label(records)
+        return [self._inventory._status_of(each, users.get(each.label, []), now_ms) for each in records.invitations]
+
+    # -- roles ---------------------------------------------------------------------------------------------------------
+
+    def set_roles(self, who: str, roles: Sequence[str], certificates: Mapping[str, bytes], now_ms: int) -> Outcome:
+        """Replace the roles of a machine, by its name or fingerprint, whatever certificate it shows from now on."""
+        check_roles(roles)
+        name, keys = self._find(who, self._read(certificates), now_ms)
+        if not name or len(keys) == FINGERPRINT_BYTES:
+            raise UnknownNode(f"no machine with the key {who} is known here: 'zmesh machines' lists them")
+        known = self._rulings.ruling_on(_key_names(keys))
+        if known is not None and known.standing is Standing.REVOKED:
+            raise UsageError(f"{name} is revoked, and has no roles: `zmesh reinstate {name}` lets it in again")
+        if known is not None and known.standing is Standing.AUTHORITY and self._authority.share is not None:
+            raise UsageError(f"{name} holds the authority itself, and {FOUNDING_ONLY}")
+        records = self._records(now_ms)
+        used = {label for entry in records.machines if entry.holder == keys for label in entry.invitations}
+        warnings = [
+            f"{name} knows the invitation {each.id}, with which it can join again under new keys, and get "
+            f"{' and '.join(each.roles) or 'no role'}: 'zmesh invite --withdraw {each.id}' prevents that"
+            for each in self._invitations(records, now_ms)
+            if each.is_open and each.id in used and set(each.roles) != set(roles)
+        ]
+        ruling = self._amend(Amendment(AmendmentKind.ROLES, keys, tuple(roles)), f"{name}/roles", now_ms)
+        return Outcome((ruling,), warnings=(*role_warnings(roles, named_roles(self._rulings)), *warnings))
+
+    def _amend(self, amendment: Amendment, name: str, now_ms: int) -> Ruling:
+        """Its number is a time, so that of two holders that were apart, the one that has decided later prevails."""
+        content = msgspec.msgpack.encode(amendment)
+        return self._rule(amendment.subject, Standing.MEMBER, name, now_ms, content, least_number=now_ms)
+
+    # -- sharing the authority -----------------------------------------------------------------------------------------
+
+    def give_authority(self, name: str, certificates: Mapping[str, bytes], now_ms: int) -> Outcome:
+        """Give a member a share in the authority, so that it can certify, invite and revoke others too."""
+        if self._authority.share is not None:
+            raise UsageError(FOUNDING_ONLY)
+        members = self._read(certificates)
+        member = members.get(name)
+        if member is None:
+            raise UnknownNode(f"no node is called {name!r} ({_list_names(members)})")
+        if "/" in name:
+            raise UsageError(f"{name} is a further node of its machine: give it to {name.partition('/')[0]}")
+        if name in self._own:
+            raise UsageError(f"{name} is this machine, which has the founding key: it needs no share")
+        verified = member.verified
+        roles = self._rulings.role_changes().given.get(member.machine.holder)
+        certificate = self._authority.give_share(
+            name, verified.curve_public, verified.signing_public, now_ms, verified.roles if roles is None else roles
+        )
+        protected = self._protect_own(members, now_ms)
+        if roles is not None:  # from now on, only the founding key's word on them counts
+            protected.append(
+                self._amend(Amendment(AmendmentKind.ROLES, member.machine.holder, roles), f"{name}/roles", now_ms)
+            )
+        ruling = self._rule(member.machine.holder, Standing.AUTHORITY, name, now_ms, certificate)
+        return Outcome((ruling, *protected))
+
+    def _protect_own(self, members: Mapping[str, _Member], now_ms: int) -> list[Ruling]:
+        """Rule that this machine's nodes hold the authority, so that no holder of a share can revoke them."""
+        own = [members[name] for name in self._own if name in members and "/" not in name]
+        return [
+            self._rule(member.machine.holder, Standing.AUTHORITY, member.verified.name, now_ms)
+            for member in own
+            if self._rulings.ruling_on(member.machine) is None
+        ]
+
+    def take_authority(self, name: str, certificates: Mapping[str, bytes], now_ms: int) -> Outcome:
+        """Take back a member's share in the authority. It stays a member."""
+        if self._authority.share is not None:
+            raise UsageError(FOUNDING_ONLY)
+        if name in self._own:
+            raise UsageError(f"{name} is this machine, which has the founding key: that cannot be taken back")
+        found = next((each for each in holders(self._rulings) if each.name == name), None)
+        if found is None:
+            there = ", ".join(each.name for each in holders(self._rulings)) or "nobody but this machine"
+            raise UsageError(f"{name!r} has no share in the authority (who has one: {there})")
+        members = self._read(certificates)
+        names = _key_names(found.subject)
+        confirmed = self._confirm(names)
+        ruling = self._rule(found.subject, Standing.MEMBER, name, now_ms)
+        return Outcome((ruling, *confirmed), self._orphans(names, members))
+
+    def _confirm(self, signer: KeyNames) -> list[Ruling]:
+        """Sign the rulings of this holder of a share again, since its own signatures are void without the share."""
+        if self._authority.share is not None:
+            return []
+        policy = self._rulings.policy
+        if policy is not None and policy.signer is not None and _is_same(policy.signer, signer):
+            self._sign_policy(replace(policy.order, number=policy.order.number + 1))
+        theirs = [each for each in self._rulings.signed() if each.signer is not None and _is_same(each.signer, signer)]
+        in_force = self._rulings.in_force()
+        return [self._sign(each.ruling) for each in theirs if each.ruling in in_force and self._counts(each.ruling)]
+
+    def _counts(self, ruling: Ruling) -> bool:
+        """False for roles that a share has given to a holder of the authority."""
+        amendment = amendment_in(ruling)
+        known = self._rulings.ruling_on(_key_names(amendment.about)) if amendment is not None else None
+        return known is None or known.standing is not Standing.AUTHORITY
+
+    def _orphans(self, names: KeyNames, members: Mapping[str, _Member]) -> tuple[str, ...]:
+        """The members whose only certificate depends on this holder of a share."""
+        certified = self._authority.certified()
+        let_in = [
+            (name, member)
+            for name, member in members.items()
+            if member.chain.is_by_share and _is_same(member.chain.public_keys[-1], names) and "/" not in name
+        ]
+        return tuple(
+            name for name, member in let_in if name not in certified or certified[name].holder != member.machine.holder
+        )
+
+    # -- policies ------------------------------------------------------------------------------------------------------
+
+    def put_policy(self, text: bytes, present: Collection[str], now_ms: int, *, is_observed: bool) -> PolicyOrder:
+        """Put a policy in force, or none if the text is empty. ``present`` has the names of the nodes that are up.
+
+        With ``is_observed``, the policy in force stays, and this one is observed beside it, or none if the text is
+        empty. Raises ``PolicyError``.
+
+        The number of a new policy is a time, so that a machine that was offline cannot make a later policy with a lower
+        number. Observing adds only 1, so that it never brings back a policy that another machine has replaced.
+        """
+        text = split_text(text)[0]  # earlier versions show the observed policy as a part of the file
+        if text:
+            self._check_nodes(read_policy(text), present)
+        known = self._rulings.policy
+        number = known.order.number + 1 if known is not None else 1
+        if not is_observed:
+            number = max(now_ms, number)
+        elif in_force := texts_of(known.order)[0] if known is not None else b"":
+            text, is_observed = join_texts(in_force, text) if text else in_force, False
+        by = self._own[0] if self._own else ""
+        order = PolicyOrder(self._authority.mesh_id, number, text, is_observed and bool(text), by, now_ms)
+        return self._sign_policy(order)
+
+    def _check_nodes(self, policy: Policy, present: Collection[str]) -> None:
+        """Raise ``PolicyError`` if the policy names a machine that never joined.
+
+        Machines choose their names when they join, so another one could take that name to get its rights.
+        """
+        if self._authority.share is not None:
+            return  # it does not know all machines that other holders have admitted
+        known = self._authority.names() | self._rulings.members().keys() | set(present)
+        unknown = [(party, node) for party in policy.parties.values() for node in party.nodes if node not in known]
+        problems = [
+            PolicyProblem(
+                party.line,
+                f"[{party.name}] names the machine {node!r}, which never joined{nearest(node, known)} (let it join "
+                "first: until then, any machine that joins could take that name)",
+            )
+            for party, node in unknown[:MAX_PROBLEMS]
+        ]
+        if problems:
+            raise PolicyError("policy.toml", problems)
+
+    def _sign_policy(self, order: PolicyOrder) -> PolicyOrder:
+        self._store(sign_policy(order, self._authority.sign_ruling))
+        return order
+
+    # -- rulings -------------------------------------------------------------------------------------------------------
+
+    def _rule(
+        self, keys: bytes, standing: Standing, name: str, now_ms: int, certificate: bytes = b"", least_number: int = 1
+    ) -> Ruling:
+        return self._sign(
+            Ruling(
+                mesh_id=self._authority.mesh_id,
+                subject=keys,
+                number=max(least_number, self._rulings.next_number(keys)),
+                standing=standing,
+                name=name,
+                by=self._own[0] if self._own else "",
+                at_ms=now_ms,
+                until_ms=now_ms + SHARE_LIFE_MS + NODE_LIFE_MS,
+                certificate=certificate,
+            )
+        )
+
+    def _sign(self, ruling: Ruling) -> Ruling:
+        self._store(encode_ruling(ruling, *self._authority.sign_ruling(signed_part(ruling))))
+        return ruling
+
+    def _store(self, signed: bytes) -> None:
+        if not self._rulings.merge([signed], _refused):
+            raise UsageError("this machine's share in the authority was taken back, so other nodes would refuse this")
+        try:
+            self._rulings.store()
+        except KeystoreError as error:
+            raise KeystoreError(f"this was not done, because it cannot be stored: {error}") from None
+
+    # -- finding a machine ---------------------------------------------------------------------------------------------
+
+    def _read(self, certificates: Mapping[str, bytes]) -> dict[str, _Member]:
+        found = {}
+        for name, data in {**self._rulings.members(), **certificates}.items():
+            try:
+                _, verified, chain = prove(data, self._authority.mesh_id, self._authority.public)
+            except CertificateRefused:
+                continue
+            found[name] = _Member(verified, chain)
+        return found
+
+    def _find(self, who: str, members: Mapping[str, _Member], now_ms: int) -> tuple[str, bytes]:
+        """The name and keys of the machine with this name or fingerprint."""
+        certified = self._authority.certified()
+        digest = parse_fingerprint(who)
+        if who not in members and who not in certified and digest is not None:
+            return self._find_key(digest, members, now_ms)
+        if "/" in who:
+            machine = who.partition("/")[0]
+            raise UsageError(
+                f"{who} is a further node of the machine {machine}, which can start more: revoke {machine}"
+            )
+        there, issued = members.get(who), certified.get(who)
+        if there is not None and issued is not None and issued.holder != there.machine.holder:
+            raise UsageError(
+                f"two machines have been called {who}: say which by its fingerprint. The one heard "
+                f"of last has {there.verified.fingerprint}"
+            )
+        if there is not None:
+            return who, there.machine.holder
+        if issued is not None:
+            return who, issued.holder
+        listed = self._records(now_ms).machines  # another holder may have admitted it
+        if named := [each for each in listed if each.name == who]:
+            return who, max(named, key=lambda each: each.issued_ms).holder
+        names = {*certified, *members, *(each.name for each in listed)}
+        raise UnknownNode(f"no node is called {who!r} ({_list_names(names)})")
+
+    def _find_key(self, digest: bytes, members: Mapping[str, _Member], now_ms: int) -> tuple[str, bytes]:
+        for name, member in members.items():
+            if digest in [keys.fingerprint for keys in member.chain.public_keys[: 2 if "/" in name else 1]]:
+                return name.partition("/")[0], member.machine.holder
+        for ruling in self._rulings.in_force():
+            if key_label(ruling) == show_fingerprint(digest):  # as ``reinstate`` names it
+                return ruling.name, ruling.subject
+        with suppress(KeystoreError):  # a damaged inventory must not prevent a revocation
+            for entry in self._records(now_ms).machines:
+                if names_of(entry, self._rulings).fingerprint == digest:
+                    return entry.name, entry.holder
+        return "", digest  # an unknown key
+
+
+def revocations(rulings: Rulings) -> list[Ruling]:
+    """The revocations in force, the oldest first."""
+    return [ruling for ruling in rulings.in_force() if ruling.standing is Standing.REVOKED]
+
+
+def holders(rulings: Rulings) -> list[Ruling]:
+    """The rulings by which nodes hold the authority, beside the founding key."""
+    return [ruling for ruling in rulings.in_force() if ruling.standing is Standing.AUTHORITY]
+
+
+def key_label(ruling: Ruling) -> str:
+    """The fingerprint of a ruling's keys, which is shown if they have no name."""
+    return show_fingerprint(ruling.subject[:10])
+
+
+def _refused(violation: ProtocolViolation) -> None:
+    raise violation
+
+
+def _key_names(keys: bytes) -> KeyNames:
+    return KeyNames(keys, keys)
+
+
+def _is_same(one: KeyNames, other: KeyNames) -> bool:
+    return one.holder == other.holder or one.fingerprint == other.fingerprint
+
+
+def _list_names(names: Iterable[str]) -> str:
+    there = sorted(name for name in names if "/" not in name)
+    more = f" and {len(there) - MAX_NAMED} more" if len(there) > MAX_NAMED else ""
+    return f"there are: {', '.join(there[:MAX_NAMED]) or 'none'}{more}"

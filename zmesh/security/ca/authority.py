@@ -1,0 +1,813 @@
+"""Was in certificates."""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import hashlib
+import hmac
+import logging
+import os
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import cached_property
+from itertools import chain, count
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+from nacl.exceptions import CryptoError
+from nacl.public import PrivateKey, PublicKey, SealedBox
+from nacl.signing import SigningKey
+
+from zmesh.errors import InvitationError, KeystoreError, UsageError
+from zmesh.security.auditing.log import AuditEntry, AuditEvent, acting_user, note_at_once
+from zmesh.security.crypto.certificates import (
+    VerifiedCertificate,
+    check_key,
+    decode_chain,
+    encode_chain,
+    prove,
+    show_time,
+    sign,
+)
+from zmesh.security.crypto.keys import (
+    AuthorityFile,
+    FileLock,
+    HoldsSecrets,
+    MeshFile,
+    NodeKeys,
+    StoredRecord,
+    curve_public_of,
+    holder_of,
+    key_names,
+    load,
+    mesh_id_of,
+    save,
+    show_fingerprint,
+    z85_decode,
+    z85_encode,
+)
+from zmesh.security.crypto.tls_certificates import WebAuthority
+from zmesh.security.inventory_file import (
+    LOCK_TIMEOUT_S,
+    REMEMBER_MS,
+    InventoryFile,
+    InventoryRecords,
+    InvitationEntry,
+    MachineEntry,
+    combined,
+    label_of,
+)
+from zmesh.security.protocol.chains import (
+    AUTHORITY,
+    AUTHORITY_ROLE,
+    KEY_BYTES,
+    MAX_ROLE_LENGTH,
+    MAX_ROLES,
+    NAME_PATTERN,
+    Certificate,
+    CertificateRefused,
+    check_period,
+    show_span,
+)
+from zmesh.security.protocol.rulings import KeyNames
+
+logger = logging.getLogger("zmesh")
+
+
+# -- invitations and enrolment -----------------------------------------------------------------------------------------
+#
+# The joining machine proves with an HMAC that it knows the invitation's secret. The HMAC covers its name and keys, so a
+# listener can neither learn the secret nor redeem the invitation with other keys. The answer is encrypted for the
+# joiner's CURVE key, and only accepted if it has a certificate of the authority that the join string names.
+
+PREFIX = "zmesh1."
+MAX_JOIN_STRING = 4096  # characters: sixteen long addresses fit
+MAX_ADDRESSES = 16
+INVITATION_ID_BYTES = 16
+SECRET_BYTES = 32
+CHECKSUM_BYTES = 4  # finds strings that were mistyped or cut; it does not protect against attackers
+MAX_ANSWER_BYTES = 8192
+_PROOF_CONTEXT = "zmesh enrol 1"
+_ANOTHER = "ask for a new one with `zmesh invite` on the machine that founded the mesh"
+
+
+class Invitation(HoldsSecrets, Struct, frozen=True, kw_only=True):
+    """The content of a join string."""
+
+    addresses: tuple[str, ...]  # "tcp://HOST:PORT" of nodes that can enrol, best first
+    gate_public: bytes  # Z85: the server key of the introduction port
+    authority_public: bytes  # Ed25519, 32 bytes
+    mesh: str  # the mesh's name
+    mesh_id: str  # 32 hexadecimal digits
+    invitation_id: bytes  # 16 bytes
+    secret: bytes  # 32 bytes
+    expires_ms: int  # by the authority's clock
+
+    @property
+    def label(self) -> str:
+        """Its id in lists and in the audit log, which is no secret."""
+        return label_of(self.invitation_id)
+
+
+class EnrolRequest(Struct, frozen=True):
+    """The request of a joining machine: its name and keys, and the proof that it has the invitation.
+
+    It has no secret.
+    """
+
+    invitation_id: bytes  # 16 bytes
+    name: str  # the name that the machine asks for
+    curve_public: bytes  # Z85
+    signing_public: bytes  # 32 bytes
+    proof: bytes  # 32 bytes
+
+
+class EnrolAnswer(Struct, frozen=True):
+    """The authority's answer. Only the joiner's CURVE secret key decrypts ``sealed``."""
+
+    sealed: bytes  # the certificate and the gate's secret
+
+
+class Enrolment(HoldsSecrets, Struct, frozen=True, kw_only=True):
+    """A verified answer and the joiner's keys, for ``Keystore.save_enrolled``."""
+
+    name: str  # chosen by the authority: the requested one, with a number if another machine has it
+    mesh: str  # the mesh's name
+    authority_public: bytes  # Ed25519, 32 bytes
+    gate_secret: bytes  # Z85
+    keys: NodeKeys  # the joiner's own
+    certificate: bytes  # the encoded chain
+
+    rulings: tuple[bytes, ...] = ()  # all rulings of the authority so far
+
+
+class _JoinBody(HoldsSecrets, msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
+    addresses: tuple[str, ...]
+    gate_public: bytes  # raw
+    authority_public: bytes
+    mesh: str
+    invitation_id: bytes
+    secret: bytes
+    expires_ms: int
+
+
+class _AnswerBody(HoldsSecrets, msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
+    certificate: bytes
+    gate_secret: bytes  # raw
+
+
+def make_join_string(invitation: Invitation) -> str:
+    """Encode an invitation as one word, to be copied to the other machine."""
+    body = msgspec.msgpack.encode(
+        _JoinBody(
+            invitation.addresses,
+            z85_decode(invitation.gate_public),
+            invitation.authority_public,
+            invitation.mesh,
+            invitation.invitation_id,
+            invitation.secret,
+            invitation.expires_ms,
+        )
+    )
+    return PREFIX + base64.urlsafe_b64encode(body + _checksum(body)).rstrip(b"=").decode()
+
+
+def parse_join_string(text: str) -> Invitation:
+    """Decode a join string. Raises ``InvitationError``, whose text never quotes the string.
+
+    The string may be in quotes, broken into lines as in mails, or preceded by the command that it was printed with. The
+    expiry of the invitation is not checked here: the authority checks it by its own clock.
+    """
+    _, prefix, rest = text.partition(PREFIX)
+    if not prefix:
+        raise InvitationError(f"a join string starts with {PREFIX!r}; this one does not: copy the whole line again")
+    text = prefix + re.sub("[^A-Za-z0-9_-]", "", re.sub("[\u2013\u2014]", "--", rest))  # word processors join hyphens
+    if len(text) > MAX_JOIN_STRING:
+        raise InvitationError(f"the join string has more than {MAX_JOIN_STRING} characters: copy only the one line")
+    try:
+        body = _decode_join_body(text.removeprefix(PREFIX))
+        return _invitation(body)
+    except (ValueError, msgspec.DecodeError):
+        # ``from None``: the cause's text or locals could quote the secret.
+        raise InvitationError("the join string is damaged or incomplete: copy the whole line again") from None
+
+
+def make_request(invitation: Invitation, name: str, keys: NodeKeys) -> EnrolRequest:
+    """The request of a machine that wants to join as ``name``."""
+    proof = proof_for(invitation.secret, invitation.invitation_id, name, keys.curve_public, keys.signing_public)
+    return EnrolRequest(invitation.invitation_id, name, keys.curve_public, keys.signing_public, proof)
+
+
+def proof_for(secret: bytes, invitation_id: bytes, name: str, curve_public: bytes, signing_public: bytes) -> bytes:
+    """The HMAC-SHA256 over the rest of the request, with the invitation's secret as the key."""
+    fields = (_PROOF_CONTEXT, invitation_id, name, z85_decode(curve_public), signing_public)
+    return hmac.digest(secret, msgspec.msgpack.encode(fields), "sha256")
+
+
+def seal_answer(certificate: bytes, gate_secret: bytes, curve_public: bytes) -> EnrolAnswer:
+    """Encrypt the authority's answer for the owner of ``curve_public``. Keys are Z85.
+
+    Raises ``InvitationError`` for the few numbers that are not X25519 public keys.
+    """
+    body = msgspec.msgpack.encode(_AnswerBody(certificate, z85_decode(gate_secret)))
+    try:
+        return EnrolAnswer(SealedBox(PublicKey(z85_decode(curve_public))).encrypt(body))
+    except CryptoError:
+        raise InvitationError("the enrolment request has no proper CURVE key") from None
+
+
+def open_answer(invitation: Invitation, keys: NodeKeys, answer: EnrolAnswer, now_ms: int | None) -> Enrolment:
+    """Decrypt an answer and verify it against the keys in the join string. Raises ``InvitationError``.
+
+    With ``now_ms`` None the certificate's dates are not checked.
+    """
+    body = _unseal(answer, keys)
+    try:
+        gate_secret = z85_encode(body.gate_secret)
+        gate_public = curve_public_of(gate_secret)
+    except ValueError:
+        raise InvitationError(f"the answer to the invitation cannot be read: {_ANOTHER}") from None
+    if gate_public != invitation.gate_public:
+        raise InvitationError(f"the answer came from another mesh than the join string names: {_ANOTHER}")
+    try:
+        leaf, verified, _ = prove(body.certificate, invitation.mesh_id, invitation.authority_public)
+        if now_ms is not None:
+            check_period(leaf, now_ms)
+        check_key(verified, keys.curve_public)
+    except CertificateRefused as refusal:
+        raise InvitationError(f"the certificate in the answer to the invitation is not valid: {refusal}") from None
+    if verified.signing_public != keys.signing_public:
+        raise InvitationError(f"the certificate in the answer is for another signing key: {_ANOTHER}")
+    return Enrolment(
+        name=verified.name,
+        mesh=invitation.mesh,
+        authority_public=invitation.authority_public,
+        gate_secret=gate_secret,
+        keys=keys,
+        certificate=body.certificate,
+    )
+
+
+def _unseal(answer: EnrolAnswer, keys: NodeKeys) -> _AnswerBody:
+    if len(answer.sealed) > MAX_ANSWER_BYTES:
+        raise InvitationError(f"the answer to the invitation has more than {MAX_ANSWER_BYTES} bytes: {_ANOTHER}")
+    try:
+        opened = SealedBox(PrivateKey(z85_decode(keys.curve_secret))).decrypt(answer.sealed)
+        return msgspec.msgpack.decode(opened, type=_AnswerBody)
+    except (CryptoError, msgspec.DecodeError, UnicodeDecodeError):
+        raise InvitationError(f"the answer to the invitation cannot be read: {_ANOTHER}") from None
+
+
+def _decode_join_body(encoded: str) -> _JoinBody:
+    try:
+        data = base64.b64decode(encoded + "=" * (-len(encoded) % 4), altchars=b"-_", validate=True)
+    except binascii.Error as error:
+        raise ValueError("not base64") from error
+    body, checksum = data[:-CHECKSUM_BYTES], data[-CHECKSUM_BYTES:]
+    if not hmac.compare_digest(checksum, _checksum(body)):
+        raise ValueError("checksum")
+    return msgspec.msgpack.decode(body, type=_JoinBody)
+
+
+def _invitation(body: _JoinBody) -> Invitation:
+    if len(body.addresses) > MAX_ADDRESSES or len(body.authority_public) != 32 or len(body.gate_public) != 32:
+        raise ValueError("sizes")
+    if not NAME_PATTERN.fullmatch(body.mesh) or "/" in body.mesh:
+        raise ValueError("mesh name")  # it may become the name of a directory
+    if len(body.invitation_id) != INVITATION_ID_BYTES or len(body.secret) != SECRET_BYTES:
+        raise ValueError("sizes")
+    return Invitation(
+        addresses=body.addresses,
+        gate_public=z85_encode(body.gate_public),
+        authority_public=body.authority_public,
+        mesh=body.mesh,
+        mesh_id=mesh_id_of(body.authority_public),
+        invitation_id=body.invitation_id,
+        secret=body.secret,
+        expires_ms=body.expires_ms,
+    )
+
+
+def _checksum(body: bytes) -> bytes:
+    return hashlib.blake2b(body).digest()[:CHECKSUM_BYTES]
+
+
+# -- the authority -----------------------------------------------------------------------------------------------------
+
+DAY_MS = 86_400_000
+
+
+class IssuedCertificate(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
+    """The keys for which a name was last certified. The name belongs to them."""
+
+    serial: int  # the certificate's number
+    holder: bytes  # ``holder_of`` those keys
+    not_after_ms: int  # when the certificate expires, in milliseconds since 1970
+
+
+FREED: Final = IssuedCertificate(0, b"", 0)  # marks a name that the next machine that asks for it may have
+
+
+class IssuedInvitation(HoldsSecrets, msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """An invitation. It can be redeemed while ``used_by`` is empty, and by ``further`` machines after that."""
+
+    secret: bytes
+    expires_ms: int
+    used_by: bytes = b""  # the holder that redeemed it last
+    roles: tuple[str, ...] = ()  # for that holder's certificate
+    further: int = 0
+
+    def entry(self, invitation_id: bytes) -> InvitationEntry:
+        """The invitation without its secret."""
+        left = self.further + (not self.used_by)
+        return InvitationEntry(label_of(invitation_id), self.expires_ms, self.roles, left, bool(self.used_by))
+
+
+class AuthorityRecords(StoredRecord, dict=True):
+    """``HOME/MESH/authority/ledger.msgpack``: the certificates and invitations that the authority has issued."""
+
+    file_kind = "ledger"
+
+    next_serial: int = 1
+    certificates: dict[str, IssuedCertificate] = msgspec.field(default_factory=dict)  # by name
+    invitations: dict[bytes, IssuedInvitation] = msgspec.field(default_factory=dict)  # by invitation id
+    strong_group: bytes = b""  # the id of the strong store's group, once its founder is chosen
+    strong_founder: str = ""
+
+    @cached_property
+    def new_fingerprints(self) -> dict[str, bytes]:
+        """The fingerprints of the keys that were certified since the file was read, by name. They are not stored."""
+        return {}
+
+    @cached_property
+    def news(self) -> list[InventoryRecords]:
+        """What has happened since the file was read, for the inventory. Earlier versions refuse a ledger with more."""
+        return []
+
+    def entries(self) -> InventoryRecords:
+        """The names and the invitations, as entries of the inventory."""
+        used: dict[bytes, tuple[str, ...]] = {}
+        for invitation_id, invitation in self.invitations.items():
+            used[invitation.used_by] = (*used.get(invitation.used_by, ()), label_of(invitation_id))
+        machines = [
+            MachineEntry(name, issued.holder, 0, issued.not_after_ms, invitations=used.get(issued.holder, ()))
+            for name, issued in self.certified().items()
+        ]
+        return InventoryRecords(tuple(machines), tuple(each.entry(name) for name, each in self.invitations.items()))
+
+    def may_have(self, name: str, holder: bytes) -> bool:
+        """Whether the name is free, or belongs to ``holder``."""
+        return self.certificates.get(name, FREED).holder in (b"", holder)
+
+    def certified(self) -> dict[str, IssuedCertificate]:
+        """The keys for which each name was last certified."""
+        return {name: issued for name, issued in self.certificates.items() if issued != FREED}
+
+    def record(self, name: str, keys: KeyNames, not_after_ms: int) -> int:
+        """Record a new certificate. Returns its serial."""
+        serial, self.next_serial = self.next_serial, self.next_serial + 1
+        self.certificates[name] = IssuedCertificate(serial, keys.holder, not_after_ms)
+        self.new_fingerprints[name] = keys.fingerprint
+        return serial
+
+    def forget_invitations(self, now_ms: int) -> None:
+        """Drop invitations that expired long ago, so that the file stays small.
+
+        Names are never dropped. Otherwise a clock that is years ahead for an hour would free them all.
+        """
+        self.invitations = {k: v for k, v in self.invitations.items() if v.expires_ms + REMEMBER_MS > now_ms}
+
+
+class AuthorityStore:
+    """The file with the authority's records. Blocks on the disk; several threads and processes may use it.
+
+    `zmesh invite` changes it in one process while the node redeems invitations in another. So every change is a
+    transaction under a file lock: read, change, write, and only then answer.
+    """
+
+    def __init__(self, directory: Path, lock_timeout_s: float = LOCK_TIMEOUT_S) -> None:
+        self._path = directory / "ledger.msgpack"
+        self._lock_path = directory / "ledger.lock"
+        self._lock_timeout_s = lock_timeout_s
+        self.inventory = InventoryFile(directory.parent)
+
+    def read(self) -> AuthorityRecords:
+        """The records as they are now. Raises ``KeystoreError``."""
+        return load(self._path, AuthorityRecords) or AuthorityRecords()
+
+    @contextmanager
+    def transaction(self, now_ms: int) -> Iterator[AuthorityRecords]:
+        """The records, to read and change. They are saved at the end of the block, unless it raises an error.
+
+        Raises ``KeystoreError``.
+        """
+        lock = FileLock(self._lock_path)
+        lock.acquire(self._lock_timeout_s)
+        try:
+            content = self.read()
+            content.forget_invitations(now_ms)
+            before = _Issued.of(content)
+            entries = content.entries()  # the ledger is about to forget a freed name, or an invitation's last user
+            yield content
+            save(self._path, content)
+            if content.news:
+                self._add_to_inventory(combined((entries, *content.news), now_ms), now_ms)
+            note_at_once(self._path.parent.parent, before.news(content, now_ms))
+        finally:
+            lock.release()
+
+    def _add_to_inventory(self, news: InventoryRecords, now_ms: int) -> None:
+        try:
+            self.inventory.add(news, now_ms)
+        except KeystoreError as error:  # ``revoke`` then withdraws every invitation with unknown users
+            logger.error("a certificate or an invitation is missing in the inventory: %s", error)
+
+    def stamp(self) -> tuple[int, int]:
+        """A value that changes with the records."""
+        with suppress(OSError):
+            status = self._path.stat()
+            return status.st_ino, status.st_mtime_ns
+        return 0, 0
+
+
+class _Issued(Struct, frozen=True):
+    """The state of the authority's records before a transaction, by which its changes are found for the audit log."""
+
+    names: frozenset[str]  # certified names
+    used_by: dict[bytes, bytes]  # by invitation: the holder that used it last
+
+    @classmethod
+    def of(cls, records: AuthorityRecords) -> _Issued:
+        used_by = {name: invitation.used_by for name, invitation in records.invitations.items()}
+        return cls(frozenset(records.certified()), used_by)
+
+    def news(self, records: AuthorityRecords, now_ms: int) -> Iterator[AuditEntry]:
+        """The audit entries for all changes since then."""
+        let_in = {}  # by holder: the invitation that it has used
+        for invitation_id, invitation in records.invitations.items():
+            label = f"invitation {label_of(invitation_id)}"
+            if invitation_id not in self.used_by:
+                until = show_time(invitation.expires_ms)
+                machines = f"{invitation.further + 1} machines" if invitation.further else "one machine"
+                roles = f" with the role {' and '.join(invitation.roles)}" if invitation.roles else ""
+                detail = f"for {machines}{roles}, until {until}"
+                freed = ", ".join(sorted(self.names - records.certified().keys()))
+                detail += f"; other keys may have the name {freed}" if freed else ""
+                yield _act(AuditEvent.INVITATION_MADE, now_ms, acting_user(), label, detail=detail)
+            elif invitation.used_by != self.used_by[invitation_id]:
+                let_in[invitation.used_by] = label
+        for name, fingerprint in records.new_fingerprints.items():
+            issued, key = records.certificates[name], show_fingerprint(fingerprint)
+            if label := let_in.get(issued.holder, ""):
+                yield _act(AuditEvent.INVITATION_USED, now_ms, name, label, key=key, rule=label)
+            detail = f"serial {issued.serial}"
+            yield _act(AuditEvent.CERTIFICATE_ISSUED, now_ms, name, "", key=key, rule=label, detail=detail)
+
+
+def _act(
+    event: AuditEvent, now_ms: int, who: str, target: str, *, key: str = "", rule: str = "", detail: str = ""
+) -> AuditEntry:
+    return AuditEntry(
+        at_ms=now_ms, event=event, who=who, key=key, target=target, outcome="allowed", rule=rule, detail=detail
+    )
+
+
+NODE_LIFE_MS = 365 * DAY_MS
+SHARE_LIFE_MS = 5 * NODE_LIFE_MS  # how long the mesh works without the founding key
+MAX_INVITATIONS = 1000  # stored at a time
+MAX_VALID_MS = 30 * DAY_MS  # of an invitation, since anyone who finds it can join
+MAX_MACHINES = 1000  # for one invitation
+MAX_NAMES_TRIED = 1000
+GROUP_ID_BYTES = 16
+MAX_NAME_LENGTH = 63
+_AGAIN = "make a new one with `zmesh invite`"
+
+
+class NameTaken(KeystoreError):
+    """The name belongs to another machine."""
+
+
+class Share(HoldsSecrets, Struct, frozen=True):
+    """A node's share in the authority: its signing key, and the founding key's certificate for it."""
+
+    name: str
+    signing_seed: bytes
+    certificate: bytes
+
+
+class Authority(HoldsSecrets):
+    """Issues certificates and invitations. Each invitation is for a number of machines.
+
+    An authority has the founding key or a share. With a share, the certificate that grants it accompanies everything
+    that the authority signs. A name belongs to the keys for which it was first certified, so no invitation can take a
+    member's name. Every call blocks on the disk for some milliseconds, and raises ``KeystoreError`` if the disk fails.
+    Several threads and processes may use an authority.
+    """
+
+    def __init__(self, directory: Path, mesh: MeshFile, key: AuthorityFile | Share) -> None:
+        self._mesh = mesh
+        self._signing_seed = key.signing_seed
+        self._store = AuthorityStore(directory)
+        self.share = key if isinstance(key, Share) else None  # this machine's share; None if it has the founding key
+        self.public = mesh.authority_public  # Ed25519, 32 bytes
+        self.mesh_id = mesh_id_of(self.public)  # 32 hexadecimal digits
+
+    def __repr__(self) -> str:
+        return f"Authority(mesh={self._mesh.name!r}, mesh_id={self.mesh_id!r})"
+
+    def issue(self, name: str, curve_public: bytes, signing_public: bytes, now_ms: int) -> bytes:
+        """Issue a certificate that is valid for a year. Returns its encoded chain. ``curve_public`` is Z85.
+
+        Raises ``NameTaken`` (a ``KeystoreError``) if the name belongs to other keys, and ``KeystoreError`` for a name
+        with a slash, which only a node may certify.
+        """
+        _check_name(name)
+        with self._store.transaction(now_ms) as records:
+            if not records.may_have(name, holder_of(curve_public, signing_public)):
+                raise NameTaken(f"the name {name!r} belongs to another machine of the mesh: choose another with --name")
+            return self._sign(records, name, curve_public, signing_public, now_ms, is_first=True)
+
+    def web_authority(self) -> WebAuthority:
+        """The authority that certifies gateways for browsers. Raises ``KeystoreError`` without the founding key."""
+        if self.share is not None:
+            raise KeystoreError(
+                f"certificates for browsers come from the machine that founded the mesh {self._mesh.name!r}: run "
+                "'zmesh certificate' there"
+            )
+        return WebAuthority(self._signing_seed, self._mesh.name, self.mesh_id)
+
+    def renew(
+        self,
+        verified: VerifiedCertificate,
+        now_ms: int,
+        *,
+        is_revoked: Callable[[bytes], bool],
+        roles: Sequence[str] | None = None,
+    ) -> bytes:
+        """Issue a new chain for a member that has proved that it has the keys of this valid certificate.
+
+        ``is_revoked(holder)`` returns whether keys were revoked, because other keys may have their name. ``roles``
+        replace those of the certificate. Raises ``NameTaken`` if the name belongs to other keys, since two holders of
+        the authority have certified it.
+        """
+        name, holder = verified.name, holder_of(verified.curve_public, verified.signing_public)
+        roles = tuple(role for role in (verified.roles if roles is None else roles) if role != AUTHORITY_ROLE)
+        with self._store.transaction(now_ms) as records:
+            if not records.may_have(name, holder) and not is_revoked(records.certificates[name].holder):
+                raise NameTaken(f"the name {name!r} belongs to another machine of the mesh")
+            return self._sign(
+                records, name, verified.curve_public, verified.signing_public, now_ms, NODE_LIFE_MS, roles
+            )
+
+    def names(self) -> set[str]:
+        """The names that this machine has certified, for itself and others."""
+        return set(self.certified())
+
+    def certified(self) -> dict[str, IssuedCertificate]:
+        """The keys for which this machine has last certified each name."""
+        return self._store.read().certified()
+
+    def stamp(self) -> tuple[int, int]:
+        """A value that changes whenever this machine issues a certificate or an invitation."""
+        return self._store.stamp()
+
+    def inventory_records(self) -> InventoryRecords:
+        """The entries that this machine has stored in its inventory."""
+        return self._store.inventory.read()
+
+    def end_invitation(self, label: str, now_ms: int) -> None:
+        """Let an invitation of this machine expire now, so that its nodes of earlier versions refuse it too."""
+        with self._store.transaction(now_ms) as records:
+            for invitation_id, invitation in records.invitations.items():
+                if label_of(invitation_id) == label:
+                    invitation.expires_ms = min(invitation.expires_ms, now_ms - 1)
+
+    def sign_ruling(self, signed_part: bytes) -> tuple[bytes, bytes]:
+        """Sign a ruling. Returns the signature, and the certificate that goes with it."""
+        signature = SigningKey(self._signing_seed).sign(signed_part).signature
+        return signature, self.share.certificate if self.share is not None else b""
+
+    def give_share(
+        self, name: str, curve_public: bytes, signing_public: bytes, now_ms: int, roles: Sequence[str] = ()
+    ) -> bytes:
+        """Issue a certificate that gives a node a share in the authority, for five years. Needs the founding key.
+
+        ``roles`` are the node's present roles, which it keeps.
+        """
+        kept = [role for role in roles if role != AUTHORITY_ROLE]
+        if len(kept) == MAX_ROLES:
+            raise UsageError(f"{name} has {MAX_ROLES} roles, and {AUTHORITY_ROLE!r} would be one too many")
+        with self._store.transaction(now_ms) as records:
+            if not records.may_have(name, holder_of(curve_public, signing_public)):
+                raise NameTaken(f"the name {name!r} belongs to another machine of the mesh")
+            given = (AUTHORITY_ROLE, *kept)
+            return self._sign(records, name, curve_public, signing_public, now_ms, SHARE_LIFE_MS, given)
+
+    def create_invitation(
+        self,
+        now_ms: int,
+        valid_ms: int,
+        addresses: Sequence[str],
+        *,
+        free_name: str | None = None,
+        roles: Sequence[str] = (),
+        machines: int = 1,
+    ) -> str:
+        """Create a join string, with which ``machines`` new machines can join within ``valid_ms``. Keep it secret.
+
+        ``addresses`` ("tcp://HOST:PORT", at most 16, best first) are those of this machine's nodes. ``free_name`` is
+        the name of a machine that has lost its keys: the next one that joins may have it. The new machines get
+        ``roles``; a policy says what each role may do. Raises ``UsageError``.
+        """
+        _check_terms(valid_ms, addresses)
+        check_roles(roles)
+        if not 1 <= machines <= MAX_MACHINES:
+            raise UsageError(f"an invitation is for 1 to {MAX_MACHINES} machines, not {machines}")
+        invitation = Invitation(
+            addresses=tuple(addresses),
+            gate_public=curve_public_of(self._mesh.gate_secret),
+            authority_public=self.public,
+            mesh=self._mesh.name,
+            mesh_id=self.mesh_id,
+            invitation_id=os.urandom(INVITATION_ID_BYTES),
+            secret=os.urandom(SECRET_BYTES),
+            expires_ms=now_ms + valid_ms,
+        )
+        join_string = make_join_string(invitation)
+        if len(join_string) > MAX_JOIN_STRING:
+            raise UsageError("the addresses are too long for one invitation: give fewer")
+        with self._store.transaction(now_ms) as records:
+            if len(records.invitations) >= MAX_INVITATIONS:
+                raise UsageError(f"there are {MAX_INVITATIONS} invitations already: wait until some have expired")
+            if free_name is not None:
+                if free_name not in records.certificates and self.share is None:  # a share does not know all names
+                    known = ", ".join(sorted(records.certified())) or "none"
+                    raise UsageError(f"no machine of the mesh is called {free_name!r}: the names are {known}")
+                records.certificates[free_name] = FREED
+            issued = records.invitations[invitation.invitation_id] = IssuedInvitation(
+                invitation.secret, invitation.expires_ms, roles=tuple(roles), further=machines - 1
+            )
+            entry = replace(issued.entry(invitation.invitation_id), machines=machines, made_ms=now_ms)
+            records.news.append(InventoryRecords(invitations=(entry,)))
+        return join_string
+
+    def enrol(
+        self,
+        request: EnrolRequest,
+        now_ms: int,
+        is_taken: Callable[[str, bytes], bool] = lambda name, holder: False,
+        is_withdrawn: Callable[[str], bool] = lambda label: False,
+    ) -> EnrolAnswer:
+        """Redeem an invitation, and return the answer for the joining machine. Raises ``InvitationError``.
+
+        The invitation is marked as used on the disk before this returns. Only the same machine may ask again, in case
+        the answer was lost. The caller must check that the connection was authenticated with ``request.curve_public``.
+        ``is_taken(name, holder)`` returns whether the name was certified elsewhere, for other keys, and
+        ``is_withdrawn(label)`` whether rulings forbid the invitation.
+        """
+        holder = _check_request(request)
+        with self._store.transaction(now_ms) as records:
+            invitation = records.invitations.get(request.invitation_id)
+            if invitation is None:
+                raise InvitationError(f"the invitation is unknown here, or expired long ago: {_AGAIN}")
+            check_proof(request, invitation)
+            if is_withdrawn(label := label_of(request.invitation_id)):
+                raise InvitationError(f"the invitation was withdrawn: {_AGAIN}")
+            check_unused(invitation, holder)
+            check_unexpired(invitation, now_ms)
+            invitation.further -= invitation.used_by not in (b"", holder)
+            invitation.used_by = holder
+            name = _free_name(records, request.name, holder, is_taken)
+            certificate = self._sign(
+                records,
+                name,
+                request.curve_public,
+                request.signing_public,
+                now_ms,
+                roles=invitation.roles,
+                is_first=True,
+            )
+            user = MachineEntry(name, holder, invitations=(label,))
+            records.news.append(InventoryRecords((user,), (invitation.entry(request.invitation_id),)))
+            return seal_answer(certificate, self._mesh.gate_secret, request.curve_public)
+
+    def strong_founder(self, node_id: str, now_ms: int) -> tuple[bytes, str]:
+        """The id of the Raft group of the mesh's strong store, and the node of this machine that founds it.
+
+        The first node that asks becomes the founder, so that two nodes cannot found two groups.
+        """
+        with self._store.transaction(now_ms) as records:
+            if not records.strong_founder:
+                records.strong_group, records.strong_founder = os.urandom(GROUP_ID_BYTES), node_id
+            return records.strong_group, records.strong_founder
+
+    def _sign(
+        self,
+        records: AuthorityRecords,
+        name: str,
+        curve_public: bytes,
+        signing_public: bytes,
+        now_ms: int,
+        life_ms: int = NODE_LIFE_MS,
+        roles: tuple[str, ...] = (),
+        *,
+        is_first: bool = False,
+    ) -> bytes:
+        above = decode_chain(self.share.certificate) if self.share is not None else []
+        not_before_ms, not_after_ms = now_ms, now_ms + life_ms
+        if above:
+            given = above[0].certificate
+            not_before_ms, not_after_ms = max(now_ms, given.not_before_ms), min(not_after_ms, given.not_after_ms)
+        keys = key_names(curve_public, signing_public)
+        # A machine that only renews its certificate here was admitted earlier, perhaps by another holder.
+        admitted_ms = now_ms if is_first and records.certificates.get(name, FREED).holder != keys.holder else 0
+        certificate = Certificate(
+            mesh_id=self.mesh_id,
+            name=name,
+            serial=records.record(name, keys, not_after_ms),
+            curve_key=z85_decode(curve_public),
+            signing_key=signing_public,
+            issuer=self.share.name if self.share is not None else AUTHORITY,
+            not_before_ms=not_before_ms,
+            not_after_ms=not_after_ms,
+            roles=roles,
+        )
+        signed = encode_chain([sign(certificate, self._signing_seed), *above])
+        entry = MachineEntry(name, keys.holder, not_before_ms, not_after_ms, signed, admitted_ms)
+        records.news.append(InventoryRecords((entry,)))
+        return signed
+
+
+def numbered(name: str, first: int = 2) -> Iterator[str]:
+    """``name``, ``name-2``, ``name-3`` and so on up to ``MAX_NAMES_TRIED`` names, cut so that each is legal."""
+    others = (f"-{number}" for number in count(first))
+    for suffix, _ in zip(chain([""], others), range(MAX_NAMES_TRIED), strict=False):
+        yield name[: MAX_NAME_LENGTH - len(suffix)] + suffix
+
+
+def _check_name(name: str) -> None:
+    if not NAME_PATTERN.fullmatch(name) or "/" in name:
+        raise KeystoreError(f"the mesh authority cannot certify the name {name!r}: use letters, digits, '.', '_', '-'")
+
+
+def _check_terms(valid_ms: int, addresses: Sequence[str]) -> None:
+    if not 0 < valid_ms <= MAX_VALID_MS:
+        raise UsageError(f"an invitation must be valid for some time, and for {MAX_VALID_MS // DAY_MS} days at most")
+    if not 1 <= len(addresses) <= MAX_ADDRESSES:
+        raise UsageError(
+            f"an invitation needs 1 to {MAX_ADDRESSES} addresses at which this machine can be reached, "
+            f"not {len(addresses)}: start zmesh-node first"
+        )
+
+
+def check_roles(roles: Sequence[str]) -> None:
+    if isinstance(roles, str):
+        raise UsageError(f"the roles are a list of names, as in ['guest'], not {roles!r:.80}")
+    if len(roles) > MAX_ROLES or len(set(roles)) < len(roles):
+        raise UsageError(f"a machine has at most {MAX_ROLES} roles, each once")
+    for role in roles:
+        if role == AUTHORITY_ROLE:
+            raise UsageError(f"the role {role!r} is given with 'zmesh authority', to a machine that has joined")
+        if not NAME_PATTERN.fullmatch(role) or len(role) > MAX_ROLE_LENGTH:
+            raise UsageError(f"{role!r} cannot be a role: use letters, digits, '.', '_', '-', such as guest")
+
+
+def _check_request(request: EnrolRequest) -> bytes:
+    if not NAME_PATTERN.fullmatch(request.name) or "/" in request.name:
+        raise InvitationError("the name that the machine asks for is not a node name: choose another with --name")
+    if len(request.signing_public) != KEY_BYTES:
+        raise InvitationError("the enrolment request has a signing key of the wrong size")
+    try:
+        return holder_of(request.curve_public, request.signing_public)
+    except ValueError:
+        raise InvitationError("the enrolment request has no proper CURVE key") from None
+
+
+def check_proof(request: EnrolRequest, invitation: IssuedInvitation) -> None:
+    expected = proof_for(
+        invitation.secret, request.invitation_id, request.name, request.curve_public, request.signing_public
+    )
+    if not hmac.compare_digest(expected, request.proof):
+        raise InvitationError(f"the machine could not prove that it holds the invitation: {_AGAIN}")
+
+
+def check_unused(invitation: IssuedInvitation, holder: bytes) -> None:
+    if invitation.used_by not in (b"", holder) and not invitation.further:
+        raise InvitationError(f"the invitation was used already by another machine: {_AGAIN}")
+
+
+def check_unexpired(invitation: IssuedInvitation, now_ms: int) -> None:
+    if now_ms > invitation.expires_ms:
+        raise InvitationError(f"the invitation expired {show_span(now_ms - invitation.expires_ms)} ago: {_AGAIN}")
+
+
+def _free_name(records: AuthorityRecords, wanted: str, holder: bytes, is_taken: Callable[[str, bytes], bool]) -> str:
+    for name in numbered(wanted):
+        if records.certificates.get(name) == FREED or (records.may_have(name, holder) and not is_taken(name, holder)):
+            return name
+    raise InvitationError(f"the name {wanted!r} and every numbered form of it are taken: choose another with --name")

@@ -1,0 +1,327 @@
+"""The inventory: every machine that was ever admitted, and the invitations, as far as one machine knows them.
+
+It combines the file of the inventory with the authority's ledger, the certificates of known members, and the rulings.
+So a directory of an earlier version, which lacks that file, shows what it has.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from zmesh.base.config import nearest
+from zmesh.errors import KeystoreError, ProtocolViolation
+from zmesh.security.ca.authority import Authority, AuthorityStore
+from zmesh.security.crypto.certificates import is_genuine, prove
+from zmesh.security.crypto.keys import show_fingerprint
+from zmesh.security.inventory_file import InventoryFile, InventoryRecords, InvitationEntry, MachineEntry, combined
+from zmesh.security.policy.dry_run import texts_of
+from zmesh.security.policy.parser import PolicyError, read_policy
+from zmesh.security.propagation import Reach, Unreached, some_of
+from zmesh.security.protocol.amendments import RoleChanges
+from zmesh.security.protocol.chains import AUTHORITY_ROLE, CertificateRefused
+from zmesh.security.protocol.rulings import FINGERPRINT_BYTES, KeyNames, Standing
+from zmesh.security.rulings_file import Rulings, machine_certificate, signer_of
+
+# part of what is signed, so that a signature for another purpose is not valid here
+CONTEXT: Final = b"zmesh inventory 1\0"
+FOUNDER: Final = "the machine that founded the mesh"  # no ruling names it until it has given a share
+PAGE_BYTES: Final = 12_000  # with a signature and a certificate, a page is one record
+
+
+class Machine(Struct, frozen=True, kw_only=True):
+    """A machine that was admitted to the mesh. Times are in ms since the epoch; 0 and "" mean that it is not known."""
+
+    name: str  # "" if only a revoked fingerprint is known
+    fingerprint: str = ""  # of its key; it tells two machines of one name apart
+    roles: tuple[str, ...] | None = None  # those that count now; None if they are not known
+    version: str = ""  # of zmesh, at the last contact
+    last_contact_ms: int = 0  # with this machine, or with a holder of the authority
+    expires_ms: int = 0  # the end of its certificate
+    admitted_ms: int = 0  # when it got its first certificate
+    certified_by: str = ""  # the holder of a share that has signed its certificate; "" for the founding key
+    invitations: tuple[str, ...] = ()  # the ids of those that it has used
+    is_revoked: bool = False  # it was revoked, or let in by a share that was taken back
+    is_there: bool = False  # one of its nodes is running, and in contact
+    has_authority: bool = False  # it can invite and revoke
+    home: str = ""  # the holder of the authority of which this is only a further name, if any
+    warnings: tuple[str, ...] = ()  # about roles that the policy does not name
+
+
+class InvitationStatus(Struct, frozen=True, kw_only=True):
+    """An invitation, without its secret. It is listed until a week after its end."""
+
+    id: str  # as in the audit log
+    by: str  # the machine that has made it, and alone accepts it
+    made_ms: int  # in ms since the epoch; 0 if an earlier version has made it
+    expires_ms: int  # its end
+    roles: tuple[str, ...]  # that machines get by it
+    left: int  # how many further machines it is for
+    used_by: tuple[str, ...]  # the machines that have joined with it
+    has_unknown_users: bool  # further machines may have: earlier versions remember only the last one
+    is_withdrawn: bool  # by a command, by revoking a machine that knew it, or with the share of its maker
+    is_open: bool  # a machine can join with it now
+
+
+class InventoryListing(Struct, frozen=True):
+    """The result of ``AgentNetwork.inventory``."""
+
+    machines: tuple[Machine, ...]  # sorted by name
+    invitations: tuple[InvitationStatus, ...]  # the oldest first
+    reach: Reach = Reach()  # the other holders of the authority that were asked: each knows whom it has admitted
+
+    def expected(self, now_ms: int) -> list[Machine]:
+        """The machines that can take part: they are not revoked, and their certificates have not expired."""
+        return [each for each in self.machines if not each.is_revoked and not 0 < each.expires_ms < now_ms]
+
+
+class _SignedPage(Struct, frozen=True, array_like=True):
+    body: bytes
+    signature: bytes
+    certificate: bytes  # of the signer; empty for the founding key
+
+
+class Inventory:
+    """The inventory on one machine. Its methods block on the disk, and raise ``KeystoreError``."""
+
+    def __init__(
+        self, directory: Path, rulings: Rulings, own: Callable[[], Mapping[str, bytes]], *, is_founding: bool
+    ) -> None:
+        self.rulings = rulings  # those of this machine, as they were when this object was made
+        self._read_own = own
+        self._file = InventoryFile(directory)
+        self._ledger = AuthorityStore(directory / "authority")
+        self._is_founding = is_founding
+
+    @cached_property
+    def own(self) -> Mapping[str, bytes]:
+        """The names of this machine with their certificates, its first name first."""
+        return self._read_own()
+
+    @cached_property
+    def _former_holders(self) -> set[str]:
+        """Machines whose invitations are void, if they have made any."""
+        rulings = self.rulings.in_force()
+        holders = {each.name for each in rulings if each.standing is Standing.AUTHORITY}
+        return {each.name for each in rulings if each.name} - holders - set(self.own if self._is_founding else ())
+
+    def _records(self, now_ms: int) -> InventoryRecords:
+        """All that this machine knows."""
+        first = next(iter(self.own), "")
+        issued = self._ledger.read().entries()
+        invitations = tuple(replace(each, by=first) for each in issued.invitations)
+        met = self._entries_of(self.rulings.members())
+        own = [replace(each, home=first) if each.name != first else each for each in self._entries_of(self.own)]
+        return combined((self._file.read(), InventoryRecords((*issued.machines, *met, *own), invitations)), now_ms)
+
+    def note_contacts(self, heard: Iterable[tuple[str, bytes, str, int]], now_ms: int, slack_ms: int = 0) -> None:
+        """Store that nodes were heard. Each has its name, its certificate, its software and the time.
+
+        See ``InventoryFile.add`` for ``slack_ms``.
+        """
+        entries = [
+            replace(entry, software=software, contact_ms=at_ms)
+            for name, certificate, software, at_ms in heard
+            for entry in self._entries_of({name: certificate})
+        ]
+        self._file.add(InventoryRecords(tuple(entries)), now_ms, slack_ms)
+
+    def _entries_of(self, certificates: Mapping[str, bytes]) -> Iterator[MachineEntry]:
+        for member in certificates.items():
+            with suppress(CertificateRefused):
+                name, chain = machine_certificate(member)
+                leaf, _, keys = prove(chain, *self.rulings.mesh)
+                if leaf.name == name:
+                    yield MachineEntry(name, keys.public_keys[0].holder, leaf.not_before_ms, leaf.not_after_ms, chain)
+
+    # -- for people ----------------------------------------------------------------------------------------------------
+
+    def listing(self, now_ms: int, *, warns: bool = True) -> InventoryListing:
+        """The machines and the invitations. Warnings take the time to read the policy."""
+        records, changes = self._records(now_ms), self.rulings.role_changes()
+        machines = [self._machine(entry, changes) for entry in records.machines]
+        if warns and any(each.roles for each in machines):
+            named = named_roles(self.rulings)
+            machines = [
+                each if each.is_revoked else replace(each, warnings=role_warnings(each.roles or (), named))
+                for each in machines
+            ]
+        machines += self._only_revoked(records, machines)
+        users = users_by_label(records)
+        invitations = tuple(self._status_of(each, users.get(each.label, []), now_ms) for each in records.invitations)
+        return InventoryListing(tuple(sorted(machines, key=lambda each: each.name)), invitations)
+
+    def alone(self, now_ms: int, why: str) -> InventoryListing:
+        """The listing of a machine that cannot ask the other holders of the authority, for this reason."""
+        listing = self.listing(now_ms)
+        holders = [
+            each.name
+            for each in listing.expected(now_ms)
+            if each.has_authority and not each.home and each.name not in self.own
+        ]
+        if not (holders or self._is_founding):
+            holders = [FOUNDER]
+        return replace(listing, reach=Reach((), tuple(Unreached(name, "not_asked", why) for name in holders)))
+
+    def untold(self, concerns: Callable[[str], bool], now_ms: int, why: str) -> Reach:
+        """The reach of a decision that was only stored on this machine, for this reason."""
+        names: dict[str, None] = {}
+        with suppress(KeystoreError):  # the decision is made, whatever else is damaged
+            names = dict.fromkeys(self.rulings.members())
+            names = dict.fromkeys(each.name for each in self.listing(now_ms, warns=False).expected(now_ms))
+        others = [name for name in names if name not in self.own and concerns(name)]
+        return Reach(tuple(self.own)[:1], tuple(Unreached(name, "not_asked", why) for name in others))
+
+    def warnings_of(self, roles: Sequence[str]) -> tuple[str, ...]:
+        """A sentence for each of these roles that the policy does not name."""
+        return role_warnings(roles, named_roles(self.rulings)) if roles else ()
+
+    def _machine(self, entry: MachineEntry, changes: RoleChanges) -> Machine:
+        names, roles = KeyNames(entry.holder, entry.holder), changes.given.get(entry.holder)
+        fingerprint, issuer, is_revoked = "", "", False
+        with suppress(CertificateRefused):  # the ledger has no certificates
+            _, verified, keys = prove(entry.certificate, *self.rulings.mesh)
+            names, fingerprint, issuer = keys.public_keys[0], verified.fingerprint, verified.issuer
+            roles = tuple(role for role in changes.roles_of(entry.holder, verified.roles) if role != AUTHORITY_ROLE)
+            is_revoked = self.rulings.objection(keys) is not None
+        ruling = self.rulings.ruling_on(names)
+        standing = ruling.standing if ruling is not None else Standing.MEMBER
+        is_revoked = is_revoked or standing is Standing.REVOKED
+        return Machine(
+            name=entry.name,
+            fingerprint=fingerprint,
+            roles=roles,
+            version=entry.software.removeprefix("zmesh-agents "),
+            last_contact_ms=entry.contact_ms,
+            expires_ms=entry.not_after_ms,
+            admitted_ms=entry.admitted_ms,
+            certified_by=issuer,
+            invitations=entry.invitations,
+            is_revoked=is_revoked,
+            has_authority=standing is Standing.AUTHORITY or (self._is_founding and entry.name in self.own),
+            home=entry.home,
+        )
+
+    def _only_revoked(self, records: InventoryRecords, machines: list[Machine]) -> Iterator[Machine]:
+        """Machines that this one knows only by their revocation."""
+        holders, fingerprints = {each.holder for each in records.machines}, {each.fingerprint for each in machines}
+        for ruling in self.rulings.in_force():
+            key = show_fingerprint(ruling.subject) if len(ruling.subject) == FINGERPRINT_BYTES else ""
+            is_listed = key in fingerprints if key else ruling.subject in holders
+            if ruling.standing is Standing.REVOKED and not is_listed:
+                yield Machine(name=ruling.name, fingerprint=key, is_revoked=True)
+
+    def _status_of(self, entry: InvitationEntry, users: list[MachineEntry], now_ms: int) -> InvitationStatus:
+        """An invitation as people see it. ``users`` have joined with it."""
+        is_withdrawn = self.rulings.is_withdrawn(entry.label) or any(is_revoked(each, self.rulings) for each in users)
+        is_withdrawn = is_withdrawn or entry.by in self._former_holders
+        return InvitationStatus(
+            id=entry.label,
+            by=entry.by,
+            made_ms=entry.made_ms,
+            expires_ms=entry.expires_ms,
+            roles=entry.roles,
+            left=entry.left,
+            used_by=tuple(each.name for each in users),
+            has_unknown_users=len(users) < entry.machines - entry.left if entry.machines else entry.is_used,
+            is_withdrawn=is_withdrawn,
+            is_open=not is_withdrawn and entry.left > 0 and now_ms <= entry.expires_ms,
+        )
+
+    # -- for other machines --------------------------------------------------------------------------------------------
+
+    def page(self, authority: Authority, first: int, now_ms: int) -> tuple[bytes, int]:
+        """The signed entries from this index on, as many as fit. Also returns the next index, or 0 at the end."""
+        records = self._records(now_ms)
+        entries: list[MachineEntry | InvitationEntry] = [*records.machines, *records.invitations]
+        end, room = first, PAGE_BYTES
+        while end < len(entries) and (room := room - len(msgspec.msgpack.encode(entries[end]))) >= 0:
+            end += 1
+        machines = tuple(each for each in entries[first:end] if isinstance(each, MachineEntry))
+        invitations = tuple(each for each in entries[first:end] if isinstance(each, InvitationEntry))
+        body = msgspec.msgpack.encode(InventoryRecords(machines, invitations))
+        signed = msgspec.msgpack.encode(_SignedPage(body, *authority.sign_ruling(CONTEXT + body)))
+        return signed, end if first < end < len(entries) else 0
+
+    def add_pages(self, pages: Iterable[bytes], now_ms: int) -> None:
+        """Store what a holder of the authority has sent. Raises ``ProtocolViolation`` if none has signed it."""
+        self._file.add(combined(map(self._read_page, pages), now_ms), now_ms)
+
+    def _read_page(self, data: bytes) -> InventoryRecords:
+        try:
+            page = msgspec.msgpack.decode(data, type=_SignedPage)
+            signing_public, signer = signer_of(page.certificate, *self.rulings.mesh)
+            if not self.rulings.is_authority(signer) or not is_genuine(
+                signing_public, CONTEXT + page.body, page.signature
+            ):
+                raise ProtocolViolation("malformed_note", "no holder of the authority has signed its inventory")
+            return msgspec.msgpack.decode(page.body, type=InventoryRecords)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            raise ProtocolViolation("malformed_note", str(error)) from None
+
+
+def users_by_label(records: InventoryRecords) -> dict[str, list[MachineEntry]]:
+    """The machines that have joined with each invitation."""
+    users: dict[str, list[MachineEntry]] = {}
+    for machine in records.machines:
+        for label in machine.invitations:
+            users.setdefault(label, []).append(machine)
+    return users
+
+
+def names_of(entry: MachineEntry, rulings: Rulings) -> KeyNames:
+    """The names of a machine's keys. Without its certificate, the fingerprint is not known."""
+    with suppress(CertificateRefused):
+        return prove(entry.certificate, *rulings.mesh)[2].public_keys[0]
+    return KeyNames(entry.holder, entry.holder)
+
+
+def is_revoked(entry: MachineEntry, rulings: Rulings) -> bool:
+    ruling = rulings.ruling_on(names_of(entry, rulings))
+    return ruling is not None and ruling.standing is Standing.REVOKED
+
+
+def is_withdrawn(label: str, records: InventoryRecords, rulings: Rulings) -> bool:
+    """Whether an invitation of this machine must be refused.
+
+    A machine that has revoked one of its users may not have known that, and so may not have withdrawn it.
+    """
+    users = users_by_label(records).get(label, [])
+    return rulings.is_withdrawn(label) or any(is_revoked(user, rulings) for user in users)
+
+
+def named_roles(rulings: Rulings) -> frozenset[str] | None:
+    """The roles that the policy in force or an observed one names. None without a policy that this version can read."""
+    texts = [text for text in texts_of(rulings.policy.order) if text] if rulings.policy is not None else []
+    try:
+        parties = [party for text in texts for party in read_policy(text, is_signed=True).parties.values()]
+    except PolicyError:
+        return None
+    return frozenset(role for party in parties for role in party.roles) if texts else None
+
+
+def role_warnings(roles: Iterable[str], named: frozenset[str] | None) -> tuple[str, ...]:
+    """A sentence for each role that the policy does not name. That is no error, because a later policy may."""
+    if named is None:
+        return tuple(f"there is no policy, so the role {role!r} limits nothing" for role in roles)
+    return tuple(
+        f"the policy gives no rights to the role {role!r}{nearest(role, named) if named else ', or to any other'}"
+        for role in roles
+        if role not in named
+    )
+
+
+def warnings_about(machines: Iterable[Machine]) -> list[str]:
+    """Each warning of these machines once, with the machines that it is about."""
+    names: dict[str, list[str]] = {}
+    for machine in machines:
+        for warning in machine.warnings:
+            names.setdefault(warning, []).append(machine.name)
+    return [f"{some_of(found)}: {warning}" for warning, found in names.items()]

@@ -1,0 +1,90 @@
+"""The handshake by which both ends of a Unix socket or TLS connection prove who they are, as CURVE does for ZeroMQ.
+
+Both kinds of connections use it (docs/spec/13-tls.md). Each side makes a key pair for this connection alone. The
+dialler sends its new public key. The listener answers with its own new public key, and a proof that it has the secret
+key of its CURVE pair. Only then does the dialler send its identity, and prove it. This is the pattern XK of the Noise
+framework, with keyed hashes in place of encryption:
+
+- The key of the listener's hash is the shared secret of its CURVE key and the dialler's new key. The dialler's hash
+  uses its CURVE key and the listener's new key. So somebody who steals a node's keys can pose as that node, but not as
+  another node towards it.
+- Both hashes cover all keys that were sent before, so neither can be used for another connection or another node, or
+  be sent back to its author.
+- Both cover a value that only this connection has (``binding``), so nobody in between can relay them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+from typing import Final
+
+from nacl.bindings import crypto_box_keypair
+
+from zmesh.security.crypto.keys import HoldsSecrets, shared_key, z85_decode, z85_encode
+
+KEY_BYTES: Final = 32
+PROOF_BYTES: Final = 2 * KEY_BYTES  # of the second and third packet: a public key, and a hash that proves it
+
+_DIALLER: Final = b"zmesh dialler"
+_LISTENER: Final = b"zmesh listener"
+
+
+def hello_bytes(protocol: bytes) -> int:
+    """The length of the first packet."""
+    return len(protocol) + KEY_BYTES
+
+
+class DiallerProof(HoldsSecrets):
+    """The dialler's side of the handshake."""
+
+    def __init__(self, protocol: bytes, keys: tuple[bytes, bytes], listener_key: bytes) -> None:
+        """``protocol`` names the protocol and its version. All keys are Z85."""
+        self._keys, self._listener_key = keys, listener_key
+        new_public, self._new_secret = _new_keys()
+        self.hello = protocol + new_public  # the first packet
+        self._said = self.hello + z85_decode(listener_key)
+
+    def answer(self, packet: bytes, binding: bytes) -> bytes:
+        """The packet that proves this node's identity. Raises ``ValueError`` if the listener is another node."""
+        listener_new = packet[:KEY_BYTES]
+        said = self._said + listener_new + binding
+        if not hmac.compare_digest(
+            packet[KEY_BYTES:], _proof(shared_key(self._new_secret, self._listener_key), _LISTENER, said)
+        ):
+            raise ValueError("the process that listens there does not have the key of the node")
+        public = z85_decode(self._keys[0])
+        return public + _proof(shared_key(self._keys[1], z85_encode(listener_new)), _DIALLER, said + public)
+
+
+class ListenerProof(HoldsSecrets):
+    """The listener's side of the handshake."""
+
+    def __init__(self, protocol: bytes, keys: tuple[bytes, bytes], hello: bytes, binding: bytes) -> None:
+        """Handle the first packet. Raises ``ValueError`` if it is malformed, or has no proper key."""
+        if len(hello) != hello_bytes(protocol) or not hello.startswith(protocol):
+            raise ValueError("it does not speak this protocol, or another version of it")
+        new_public, self._new_secret = _new_keys()
+        self._said = hello + z85_decode(keys[0]) + new_public + binding
+        key = shared_key(keys[1], z85_encode(hello[len(protocol) :]))
+        self.answer = new_public + _proof(key, _LISTENER, self._said)
+
+    def dialler(self, packet: bytes) -> bytes:
+        """The public key that the dialler has proved to be its own (not in Z85). Raises ``ValueError``."""
+        public = packet[:KEY_BYTES]
+        if len(packet) != PROOF_BYTES or not hmac.compare_digest(
+            packet[KEY_BYTES:], _proof(shared_key(self._new_secret, z85_encode(public)), _DIALLER, self._said + public)
+        ):
+            raise ValueError("it does not have the key that it claims to have")
+        return public
+
+
+def _new_keys() -> tuple[bytes, bytes]:
+    """A new public key, and its secret key in Z85."""
+    public, secret = crypto_box_keypair()
+    return public, z85_encode(secret)
+
+
+def _proof(key: bytes, side: bytes, said: bytes) -> bytes:
+    # The covered bytes have a fixed length for each protocol and side, so they are unambiguous.
+    return hashlib.blake2b(said, digest_size=KEY_BYTES, key=key, person=side).digest()

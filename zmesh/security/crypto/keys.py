@@ -1,0 +1,458 @@
+"""A node's key pairs, and the private files in which keys are stored.
+
+ZeroMQ expects CURVE keys as Z85 text, so they have this form everywhere outside of certificates. They are X25519 keys,
+so PyNaCl can generate them, and this layer does not need ZeroMQ.
+"""
+
+from __future__ import annotations
+
+import base64
+import errno
+import fcntl
+import hashlib
+import os
+import pwd
+import re
+import stat
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import ClassVar, NoReturn, TypeVar
+
+import msgspec
+from nacl.bindings import crypto_box_beforenm
+from nacl.exceptions import CryptoError
+from nacl.public import PrivateKey
+from nacl.signing import SigningKey
+
+from zmesh.base.process.forks import locked_descriptors
+from zmesh.base.process.portability import full_sync
+from zmesh.base.sqlite.reserve import with_shared_reserve
+from zmesh.errors import KeystoreError
+from zmesh.security.protocol.chains import KEY_BYTES
+from zmesh.security.protocol.rulings import FINGERPRINT_BYTES, KeyNames
+
+
+class HoldsSecrets:
+    """A base for classes with secrets. ``repr`` only shows the type, and pickling and deep copies are refused."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}(...)"
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(f"{type(self).__name__} holds secrets and cannot be pickled")
+
+
+_BASE85 = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz!#$%&()*+-;<=>?@^_`{|}~"
+_Z85 = b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-:+=^!/*?&<>()[]{}@%$#"
+_TO_Z85 = bytes.maketrans(_BASE85, _Z85)
+_FROM_Z85 = bytes.maketrans(_Z85, _BASE85)
+_Z85_KEY_LENGTH = 40
+_MESH_ID_BYTES = 16
+_BETWEEN_GROUPS = re.compile("[\\s\ufeff\u2010-\u2015-]")  # blanks and dashes, also those of word processors
+
+
+def z85_encode(key: bytes) -> bytes:
+    """The Z85 form (ZeroMQ RFC 32) of 32 bytes. It is Git's base 85 with another alphabet."""
+    return base64.b85encode(key).translate(_TO_Z85)
+
+
+def z85_decode(text: bytes) -> bytes:
+    """The 32 bytes of a key in Z85. Raises ``ValueError`` for anything else."""
+    if len(text) != _Z85_KEY_LENGTH or text.translate(None, _Z85):
+        raise ValueError("a CURVE key is 40 characters of Z85")
+    return base64.b85decode(text.translate(_FROM_Z85))
+
+
+def new_curve_secret() -> bytes:
+    """A fresh CURVE secret key, in Z85."""
+    return z85_encode(bytes(PrivateKey.generate()))
+
+
+RECOVERY_CHECK_BYTES = 3  # with the seed they make 56 characters
+
+
+def recovery_code_of(signing_seed: bytes) -> str:
+    """The founding key as a recovery code to write down: 14 groups of four letters and digits."""
+    check = hashlib.blake2b(signing_seed).digest()[:RECOVERY_CHECK_BYTES]
+    text = base64.b32encode(signing_seed + check).decode()
+    return "-".join(text[start : start + 4] for start in range(0, len(text), 4))
+
+
+def parse_recovery_code(code: str) -> bytes:
+    """Decode a recovery code that a user has typed. Raises ``ValueError`` if it has a typing error."""
+    text = _BETWEEN_GROUPS.sub("", code).upper().replace("0", "O").replace("1", "I")  # base 32 has no 0 and 1
+    data = base64.b32decode(text)
+    seed, check = data[:KEY_BYTES], data[KEY_BYTES:]
+    if len(check) != RECOVERY_CHECK_BYTES or check != hashlib.blake2b(seed).digest()[:RECOVERY_CHECK_BYTES]:
+        raise ValueError("checksum")
+    return seed
+
+
+def curve_public_of(curve_secret: bytes) -> bytes:
+    """The public key of a CURVE secret key, both in Z85."""
+    return z85_encode(bytes(PrivateKey(z85_decode(curve_secret)).public_key))
+
+
+def shared_key(curve_secret: bytes, curve_public: bytes) -> bytes:
+    """The shared secret of two key pairs, 32 bytes: one's secret key combined with the other's public key.
+
+    Both are Z85. Raises ``ValueError`` for a public key that would make the result the same for everybody.
+    """
+    try:
+        return crypto_box_beforenm(z85_decode(curve_public), z85_decode(curve_secret))
+    except CryptoError as error:
+        raise ValueError("not a usable CURVE key") from error
+
+
+def new_signing_seed() -> bytes:
+    """A fresh Ed25519 seed of 32 bytes."""
+    return bytes(SigningKey.generate())
+
+
+def signing_public_of(signing_seed: bytes) -> bytes:
+    """The Ed25519 public key (32 bytes) of a seed."""
+    return bytes(SigningKey(signing_seed).verify_key)
+
+
+def fingerprint_of(curve_public: bytes) -> str:
+    """The fingerprint of a CURVE key (Z85) for people to compare: ``3F2A-91BC-...``, five groups of four."""
+    return show_fingerprint(hashlib.blake2b(z85_decode(curve_public)).digest()[:FINGERPRINT_BYTES])
+
+
+def show_fingerprint(fingerprint: bytes) -> str:
+    """Format the bytes of a fingerprint as ``fingerprint_of`` does."""
+    digits = fingerprint.hex().upper()
+    return "-".join(digits[start : start + 4] for start in range(0, len(digits), 4))
+
+
+def parse_fingerprint(text: str) -> bytes | None:
+    """Decode a fingerprint that a user has typed, with or without dashes. None if it is not one."""
+    digits = _BETWEEN_GROUPS.sub("", text)
+    is_one = len(digits) == 2 * FINGERPRINT_BYTES and set(digits.upper()) <= set("0123456789ABCDEF")
+    return bytes.fromhex(digits) if is_one else None
+
+
+def holder_of(curve_public: bytes, signing_public: bytes) -> bytes:
+    """A hash of both public keys of a node, which identifies the owner of a name to the authority.
+
+    It covers both keys. Otherwise somebody with a member's signing key and another CURVE key could take its place.
+    """
+    return key_names(curve_public, signing_public).holder
+
+
+def key_names(curve_public: bytes, signing_public: bytes) -> KeyNames:
+    """The hashes by which rulings name a node's keys."""
+    return names_of_keys(z85_decode(curve_public), signing_public)
+
+
+def names_of_keys(curve_key: bytes, signing_key: bytes) -> KeyNames:
+    """As ``key_names``, for the 32 bytes of a CURVE key. Z85 takes as long as checking a signature."""
+    holder = hashlib.blake2b(curve_key + signing_key).digest()[:KEY_BYTES]
+    return KeyNames(holder, hashlib.blake2b(curve_key).digest()[:FINGERPRINT_BYTES])
+
+
+def mesh_id_of(authority_public: bytes) -> str:
+    """The identifier of the mesh that this authority key founded: 32 hexadecimal digits."""
+    return hashlib.blake2b(authority_public).digest()[:_MESH_ID_BYTES].hex()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeKeys(HoldsSecrets):
+    """The two key pairs of a node. Only the secret keys are stored; the public ones are computed from them."""
+
+    curve_secret: bytes = field(repr=False, compare=False)  # Z85
+    signing_seed: bytes = field(repr=False, compare=False)  # 32 bytes
+    curve_public: bytes = field(init=False)  # Z85
+    signing_public: bytes = field(init=False)  # 32 bytes
+
+    def __post_init__(self) -> None:
+        if len(self.signing_seed) != KEY_BYTES:
+            raise ValueError(f"a signing seed is {KEY_BYTES} bytes")
+        object.__setattr__(self, "curve_public", curve_public_of(self.curve_secret))
+        object.__setattr__(self, "signing_public", signing_public_of(self.signing_seed))
+
+    @classmethod
+    def generate(cls) -> NodeKeys:
+        """Fresh keys from the operating system's randomness."""
+        return cls(curve_secret=new_curve_secret(), signing_seed=new_signing_seed())
+
+
+# -- private files and locks -------------------------------------------------------------------------------------------
+# Only their owner may read these files, and they are replaced atomically. All failures raise a ``KeystoreError`` of one
+# sentence, which names the path and the remedy.
+
+FILE_MODE = 0o600
+DIRECTORY_MODE = 0o700
+OTHERS = 0o077
+OTHERS_WRITE = 0o022
+# far more than any of these files has, so that a device or a mistake does not fill the memory
+MAX_FILE_BYTES = 64 * 1024 * 1024
+_POLL_S = 0.01
+_ELSEWHERE = "or choose another directory with ZMESH_HOME"
+
+
+def make_directory(path: Path) -> None:
+    """Create ``path`` with mode 0700, and its parents, if it is missing. Raises ``KeystoreError``."""
+    with explained("make", path):
+        path.parent.mkdir(parents=True, exist_ok=True, mode=DIRECTORY_MODE)
+        try:
+            with_shared_reserve(path, lambda: path.mkdir(mode=DIRECTORY_MODE))
+        except FileExistsError:
+            if not path.is_dir():
+                raise KeystoreError(f"{path} is not a directory: remove it, {_ELSEWHERE}") from None
+            return
+        path.chmod(DIRECTORY_MODE)  # the umask may have taken bits away
+        sync_directory(path.parent)
+
+
+def check_directory(path: Path, *, private: bool) -> None:
+    """Raise ``KeystoreError`` if another user owns the directory or may change it, or with ``private`` read it."""
+    with explained("look at", path):
+        status = path.stat()
+    if not stat.S_ISDIR(status.st_mode):
+        raise KeystoreError(f"{path} is not a directory: remove it, {_ELSEWHERE}")
+    _check_access(path, status, OTHERS if private else OTHERS_WRITE, DIRECTORY_MODE)
+
+
+def is_there(path: Path) -> bool:
+    """Whether ``path`` exists. Raises ``KeystoreError`` if that cannot be determined."""
+    with explained("look at", path):
+        try:
+            path.stat()
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+    return True
+
+
+def read_private(path: Path) -> bytes | None:
+    """The bytes of a file that only this user may read; None if there is no file. Raises ``KeystoreError``."""
+    with explained("read", path):
+        try:
+            descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        except FileNotFoundError:
+            return None
+        with open(descriptor, "rb") as file:
+            _check_access(path, os.fstat(descriptor), OTHERS, FILE_MODE)
+            data = file.read(MAX_FILE_BYTES + 1)
+    if len(data) > MAX_FILE_BYTES:
+        raise KeystoreError(f"{path} is too large to be a file of zmesh: remove it")
+    return data
+
+
+def write_private(path: Path, data: bytes) -> None:
+    """Replace the file's content. After a crash it is either the old or the new one, never a mixture.
+
+    When this returns, the new content is on the disk. If it raises ``KeystoreError``, the old file is still there.
+    """
+    temporary = path.with_name(f".{path.name}.{os.urandom(6).hex()}")
+
+    def write() -> None:
+        try:
+            _write_synced(temporary, data)
+            temporary.rename(path)
+        except OSError:
+            temporary.unlink(missing_ok=True)
+            raise
+
+    with explained("write", path):
+        with_shared_reserve(path, write)
+        sync_directory(path.parent)
+
+
+def remove(path: Path) -> None:
+    """Remove a file if it is there. Raises ``KeystoreError``."""
+    with explained("remove", path):
+        path.unlink(missing_ok=True)
+
+
+def rename_unless_there(source: Path, target: Path) -> bool:
+    """Rename a directory, durably. Returns False if the name is taken. Raises ``KeystoreError``."""
+    with explained("make", target):
+        try:
+            source.rename(target)
+        except OSError as error:
+            if error.errno in (errno.EEXIST, errno.ENOTEMPTY):
+                return False
+            raise
+        sync_directory(target.parent)
+    return True
+
+
+def sync_directory(path: Path) -> None:
+    """Write a directory's entries to the disk. Otherwise a power failure can undo a rename. Raises ``OSError``."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        full_sync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+class FileLock:
+    """An exclusive lock on a file. It ends with ``release`` or with the process, however that ends."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._descriptor: int | None = None
+
+    def try_acquire(self) -> bool:
+        """Try to take the lock. Returns whether it was free. Raises ``KeystoreError`` if the file cannot be opened."""
+        with explained("lock", self._path):
+            descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
+            try:
+                os.fchmod(descriptor, FILE_MODE)  # the umask may have taken bits away
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                os.close(descriptor)
+                return False
+            except OSError:
+                os.close(descriptor)
+                raise
+        self._descriptor = descriptor
+        locked_descriptors.add(descriptor)
+        return True
+
+    def acquire(self, timeout_s: float) -> None:
+        """Take the lock, waiting at most ``timeout_s`` for its holder. Raises ``KeystoreError``."""
+        # This polls, because a blocking flock has no deadline, and a suspended holder would block us for ever.
+        deadline = time.monotonic() + timeout_s
+        while not self.try_acquire():
+            if time.monotonic() >= deadline:
+                raise KeystoreError(
+                    f"another process has held {self._path} for {timeout_s:g} s: end it if it hangs, and try again"
+                )
+            time.sleep(_POLL_S)
+
+    def release(self) -> None:
+        """Free the lock. Does nothing if it is not held."""
+        descriptor, self._descriptor = self._descriptor, None
+        if descriptor is not None:
+            fcntl.flock(descriptor, fcntl.LOCK_UN)  # closing is not enough while another process has a copy
+            locked_descriptors.discard(descriptor)
+            os.close(descriptor)
+
+
+@contextmanager
+def explained(action: str, path: Path) -> Iterator[None]:
+    """Turn an ``OSError`` into a ``KeystoreError`` that says what failed, for which path, why, and what to do."""
+    try:
+        yield
+    except OSError as error:
+        raise KeystoreError(f"cannot {action} {path}: {_why(error)}") from error
+
+
+def _why(error: OSError) -> str:
+    if error.errno in (errno.EACCES, errno.EPERM):
+        return f"the user {_user_name(os.geteuid())!r} has no permission; give it that, {_ELSEWHERE}"
+    if error.errno == errno.EROFS:
+        return f"the file system is read-only; {_ELSEWHERE.removeprefix('or ')}"
+    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return f"the disk is full; make room, {_ELSEWHERE}"
+    return f"{(error.strerror or type(error).__name__).lower()}; put that right, {_ELSEWHERE}"
+
+
+def _check_access(path: Path, status: os.stat_result, forbidden: int, wanted: int) -> None:
+    if status.st_uid != os.geteuid():
+        owner, me = _user_name(status.st_uid), _user_name(os.geteuid())
+        raise KeystoreError(f"{path} belongs to the user {owner!r}, not to {me!r}: run this as {owner!r}, {_ELSEWHERE}")
+    mode = stat.S_IMODE(status.st_mode)
+    if mode & forbidden:
+        raise KeystoreError(
+            f"{path} is open to other users (mode {mode:04o}), so its keys cannot be trusted: "
+            f"run `chmod {wanted:o} {path}` if nobody else has used it, {_ELSEWHERE}"
+        )
+
+
+def _write_synced(path: Path, data: bytes) -> None:
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE)
+    with open(descriptor, "wb") as file:
+        os.fchmod(descriptor, FILE_MODE)  # the umask may have taken bits away
+        file.write(data)
+        file.flush()
+        full_sync(descriptor)
+
+
+def _user_name(uid: int) -> str:
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return str(uid)
+
+
+# -- contents of the files ---------------------------------------------------------------------------------------------
+
+CHECKSUM_BYTES = 16
+
+
+class StoredRecord(HoldsSecrets, msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """The content of a file of the key directory. ``file_kind`` is in the file, so it must never change."""
+
+    file_kind: ClassVar[str]
+
+
+class MeshFile(StoredRecord):
+    """``HOME/MESH/mesh.msgpack``: the name and the keys that every member of the mesh has."""
+
+    file_kind = "mesh"
+
+    name: str
+    authority_public: bytes
+    gate_secret: bytes  # Z85
+
+
+class AuthorityFile(StoredRecord):
+    """``HOME/MESH/authority/key.msgpack``: the founding key, only where the mesh was founded or the key restored."""
+
+    file_kind = "authority"
+
+    signing_seed: bytes
+
+
+class IdentityFile(StoredRecord):
+    """``HOME/MESH/nodes/NAME/identity.msgpack``."""
+
+    file_kind = "identity"
+
+    name: str
+    curve_secret: bytes  # Z85
+    signing_seed: bytes
+    certificate: bytes
+
+
+class _Envelope(HoldsSecrets, msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
+    kind: str
+    checksum: bytes
+    body: bytes
+
+
+_Stored = TypeVar("_Stored", bound=StoredRecord)
+
+
+def save(path: Path, value: StoredRecord) -> None:
+    """Write a record, durably. Raises ``KeystoreError``."""
+    body = msgspec.msgpack.encode(value)
+    write_private(path, msgspec.msgpack.encode(_Envelope(f"zmesh/{value.file_kind}/1", _checksum(body), body)))
+
+
+def load(path: Path, kind: type[_Stored]) -> _Stored | None:
+    """Read a record; None if there is no such file. Raises ``KeystoreError``, also for a damaged file."""
+    data = read_private(path)
+    if data is None:
+        return None
+    try:
+        envelope = msgspec.msgpack.decode(data, type=_Envelope)
+        if envelope.kind == f"zmesh/{kind.file_kind}/1" and envelope.checksum == _checksum(envelope.body):
+            return msgspec.msgpack.decode(envelope.body, type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        pass  # reported below like a wrong checksum; the decoder's message could quote a key
+    raise KeystoreError(
+        f"the file {path} is damaged or from another version of zmesh: restore it from a backup, or move it away"
+    )
+
+
+def _checksum(body: bytes) -> bytes:
+    return hashlib.blake2b(body).digest()[:CHECKSUM_BYTES]

@@ -1,0 +1,189 @@
+"""Sealed data, which only certain nodes can read, although others may store it or pass it on.
+
+A random key encrypts the data, and is itself encrypted for each reader's CURVE key (PyNaCl's ``SealedBox``, with a key
+pair that is thrown away). The sender signs all of it, together with its purpose. So nobody can present a message to one
+agent as one to another, or the value of one key as that of another.
+
+    sealed    = MAGIC signature body          the signature is over SIGNED_CONTEXT and the body
+    body      = [sender, at_ms, purpose, [[reader, wrapped key], ...], ciphertext, certificate]
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Collection
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta, Struct
+from nacl.exceptions import CryptoError
+from nacl.public import PrivateKey, PublicKey, SealedBox
+from nacl.secret import SecretBox
+from nacl.signing import SigningKey
+
+from zmesh.errors import Refused, UsageError
+from zmesh.security.crypto.certificates import Identity, Verifier, is_genuine, prove
+from zmesh.security.crypto.keys import z85_decode
+from zmesh.security.protocol.chains import CLOCK_GRACE_MS, CertificateRefused
+
+MAGIC: Final = b"\0zmesh sealed 1\0"
+# part of what is signed, so that a signature for another purpose is not valid here
+SIGNED_CONTEXT: Final = b"zmesh seal 1\0"
+SIGNATURE_BYTES: Final = 64
+MAX_READERS: Final = 1000  # some 90 bytes and 75 us each
+
+
+class Unsealed(Struct, frozen=True):
+    """Data that was decrypted, and the node that sealed it, as its signature proves."""
+
+    data: bytes  # the original data
+    node_id: str  # the node that sealed it
+    sealed_ms: int  # when, in ms since the epoch, by its clock
+
+
+class _Envelope(Struct, array_like=True, forbid_unknown_fields=True):
+    sender: str
+    at_ms: int
+    purpose: str
+    readers: Annotated[list[tuple[str, bytes]], Meta(min_length=1, max_length=MAX_READERS)]
+    ciphertext: bytes
+    certificate: bytes
+
+
+_decode = msgspec.msgpack.Decoder(_Envelope).decode
+
+
+def is_sealed(data: bytes) -> bool:
+    """Whether data begins as ``Sealer.seal`` makes it."""
+    return data.startswith(MAGIC)
+
+
+def sealed_purpose(data: bytes) -> str:
+    """The purpose that sealed data claims to have; "" if it is not sealed. Only ``Sealer.open`` verifies it."""
+    if not is_sealed(data):
+        return ""
+    try:
+        return _decode(data[len(MAGIC) + SIGNATURE_BYTES :]).purpose
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return "unknown"
+
+
+class Sealer:
+    """Seals data in the name of a node, and decrypts data that was sealed for this node."""
+
+    def __init__(
+        self,
+        identity: Callable[[], Identity],
+        verifier: Verifier,
+        certificate_of: Callable[[str], bytes | None],
+        now_ms: Callable[[], int],
+        revocation_of: Callable[[str], str] = lambda node_id: "",
+    ) -> None:
+        """``certificate_of`` returns the certificate of a node, and ``revocation_of`` why it was revoked, if it was."""
+        self.revocation_of = revocation_of
+        self._identity = identity
+        self._verifier = verifier
+        self._certificate_of = certificate_of
+        self._now_ms = now_ms
+
+    def seal(self, data: bytes, readers: object, purpose: str) -> bytes:
+        """Encrypt data for these nodes. This one can read it later only if it is one of them.
+
+        Raises ``UsageError`` for a node whose key is not known, or was revoked.
+        """
+        identity = self._identity()
+        if not identity.signing_seed:
+            raise UsageError("a simulated node has no keys to seal with")
+        if isinstance(readers, str) or not isinstance(readers, Collection) or set(map(type, readers)) - {str}:
+            raise UsageError(f"readers are names of nodes, as in readers=['desk'], not {readers!r:.80}")
+        if not 1 <= len(readers) <= MAX_READERS:
+            raise UsageError(f"data is sealed for 1 to {MAX_READERS} nodes, not for {len(readers)}")
+        key = os.urandom(SecretBox.KEY_SIZE)
+        wrapped = [(name, SealedBox(self._public_key(name)).encrypt(key)) for name in dict.fromkeys(readers)]
+        envelope = _Envelope(
+            identity.node_id,
+            self._now_ms(),
+            purpose,
+            wrapped,
+            bytes(SecretBox(key).encrypt(data)),
+            identity.certificate,
+        )
+        body = msgspec.msgpack.encode(envelope)
+        return MAGIC + SigningKey(identity.signing_seed).sign(SIGNED_CONTEXT + body).signature + body
+
+    def _public_key(self, node_id: str) -> PublicKey:
+        certificate = self._certificate_of(node_id)
+        if certificate is None:
+            raise UsageError(
+                f"nothing can be sealed for {node_id!r}: no node of that name is known here now. If this node has just "
+                "joined, await network.wait_for_news() first"
+            )
+        if reason := self.revocation_of(node_id):
+            raise UsageError(f"nothing can be sealed for {node_id!r}: {reason}")
+        try:
+            verified = self._verifier.verify(certificate, self._now_ms())
+        except CertificateRefused as refusal:
+            raise UsageError(f"nothing can be sealed for {node_id!r}: {refusal}") from None
+        if verified.name != node_id:
+            raise UsageError(f"nothing can be sealed for {node_id!r}: its certificate is that of {verified.name!r}")
+        return PublicKey(z85_decode(verified.curve_public))
+
+    def open(self, sealed: bytes, purpose: str) -> Unsealed:
+        """Decrypt data that was sealed for this node and purpose. Raises ``Refused`` with the reason if it cannot."""
+        envelope = self._checked(sealed)
+        if envelope.purpose != purpose:
+            raise Refused(f"it was sealed by {envelope.sender} for {envelope.purpose!r}, and not for {purpose!r}")
+        identity = self._identity()
+        wrapped = next((key for name, key in envelope.readers if name == identity.node_id), None)
+        if wrapped is None:
+            names = ", ".join(name for name, _ in envelope.readers[:10])
+            raise Refused(f"{envelope.sender} has sealed it for {names}, and not for {identity.node_id}")
+        try:
+            key = SealedBox(PrivateKey(z85_decode(identity.curve_secret))).decrypt(wrapped)
+            return Unsealed(SecretBox(key).decrypt(envelope.ciphertext), envelope.sender, envelope.at_ms)
+        except (CryptoError, ValueError):
+            raise Refused(f"{envelope.sender} has sealed it for another key of {identity.node_id}") from None
+
+    def _checked(self, sealed: bytes) -> _Envelope:
+        """Decode sealed data, and check that a member has signed it. Raises ``Refused``."""
+        signature, body = sealed[len(MAGIC) : len(MAGIC) + SIGNATURE_BYTES], sealed[len(MAGIC) + SIGNATURE_BYTES :]
+        try:
+            if not is_sealed(sealed):
+                raise ValueError
+            envelope = _decode(body)
+        except (msgspec.MsgspecError, ValueError, RecursionError):
+            raise Refused("it is not sealed, or was changed") from None
+        identity = self._identity()
+        try:
+            _, verified, _ = prove(envelope.certificate, identity.mesh_id, identity.authority_public)
+        except CertificateRefused as refusal:
+            raise Refused(f"its sender cannot prove its identity: {refusal}") from None
+        is_in_time = verified.not_before_ms - CLOCK_GRACE_MS <= envelope.at_ms <= verified.not_after_ms
+        if verified.name != envelope.sender or not is_in_time:
+            raise Refused(f"it claims to be sealed by {envelope.sender}, with a certificate that does not say so")
+        if not is_genuine(verified.signing_public, SIGNED_CONTEXT + body, signature):
+            raise Refused(f"it was changed after {envelope.sender} had sealed it")
+        return envelope
+
+
+FOR_DATA: Final = "data for "  # the purpose of data that programs seal and open themselves
+
+
+def purpose_of_data(purpose: str) -> str:
+    """The purpose of data from ``AgentNetwork.seal``."""
+    return f"{FOR_DATA}{purpose!r}"
+
+
+def purpose_of_message(from_agent: int, to_agent: int) -> str:
+    """The purpose of a message to an agent."""
+    return f"message from agent {from_agent} to agent {to_agent}"
+
+
+def purpose_of_publication(from_agent: int, group: str | None) -> str:
+    """The purpose of a message to a group."""
+    return f"message from agent {from_agent} to the group {group!r}"
+
+
+def purpose_of_value(key: str) -> str:
+    """The purpose of a shared value."""
+    return f"value of {key}"

@@ -1,0 +1,95 @@
+"""Encrypts the files of a mesh on this machine: durable messages, dead letters, shared state, and the audit log.
+
+``zmesh/base/sqlite/encryption.py`` finds the key. Once the mark file exists, every process that opens a file encrypts
+it first. So if this process is killed half-way, all files can still be read.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+from msgspec import Struct
+
+from zmesh.base.sqlite.encryption import (
+    KEY,
+    KEY_BYTES,
+    KEY_VARIABLE,
+    MARK,
+    VERSION,
+    check_driver,
+    check_mark,
+    encrypted_line,
+    find_key,
+    is_plain,
+    key_file,
+    read_key,
+)
+from zmesh.base.sqlite.files import connect
+from zmesh.errors import JournalError, KeystoreError, UsageError
+from zmesh.security.auditing.log import DIRECTORY, AuditFiles, LineBox
+from zmesh.security.crypto.keys import write_private
+
+
+class EncryptedFiles(Struct, frozen=True):
+    """The files that were encrypted. ``remaining`` has those that could not be, each with the reason."""
+
+    key_file: str  # the path of the file with the key
+    key_id: str  # identifies the key without revealing it
+    files: tuple[str, ...]  # those that were encrypted
+    remaining: tuple[str, ...] = ()  # those that are still readable, each with the reason
+
+
+def encrypt_mesh(directory: Path) -> EncryptedFiles:
+    """Encrypt the files in a mesh's directory. No node may be running. Another call encrypts the remaining files.
+
+    The key is the existing one, the one that ``ZMESH_STORAGE_KEY_FILE`` names, or a new one. Raises ``KeystoreError``,
+    ``JournalError``, ``UsageError``.
+    """
+    check_driver()
+    key = read_key(directory)
+    file = key_file(directory)
+    if key is None and file != directory / KEY:
+        raise UsageError(f"there is no key in {file} ({KEY_VARIABLE}): make one with `openssl rand -hex {KEY_BYTES}`")
+    line = encrypted_line(directory)
+    if key is not None and line and not LineBox(key).open([line])[0] and not (directory / MARK).exists():
+        raise KeystoreError(f"the files in {directory} are encrypted with another key than that of {file}: restore it")
+    if key is None and (line or (directory / MARK).exists()):
+        raise KeystoreError(f"the files in {directory} are encrypted, and their key is not there: restore it")
+    if key is None:
+        write_private(directory / KEY, f"{os.urandom(KEY_BYTES).hex()}\n".encode())
+        key = read_key(directory)
+    if key is None:
+        raise KeystoreError(f"the key {directory / KEY} has just been removed: restore it")
+    if not (directory / MARK).exists():
+        mark = {"version": VERSION, "key_id": key.key_id}
+        write_private(directory / MARK, json.dumps(mark).encode())
+    check_key(directory)
+    done, remaining = [], []
+    for path in _plain_files(directory):
+        try:
+            with closing(connect(path)):
+                done.append(str(path))
+        except (JournalError, OSError, sqlite3.Error) as error:
+            remaining.append(f"{path}: {error}")
+    AuditFiles(directory).encrypt()
+    return EncryptedFiles(str(file), key.key_id, tuple(done), tuple(remaining))
+
+
+def check_key(directory: Path) -> None:
+    """Raise ``KeystoreError`` if the files of a mesh are encrypted, and this process could not write them so."""
+    try:
+        if find_key(directory / DIRECTORY) is not None:
+            check_driver()
+        check_mark(directory)
+    except JournalError as error:
+        raise KeystoreError(str(error)) from None
+
+
+def _plain_files(directory: Path) -> Iterator[Path]:
+    """All files that are not encrypted yet, including those that were set aside."""
+    return (path for path in sorted((directory / "nodes").glob("*/*.sqlite*")) if is_plain(path))

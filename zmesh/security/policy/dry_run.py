@@ -1,0 +1,73 @@
+"""A policy that is observed beside the one in force travels in the same order, as the last comment of its text.
+
+So nodes of every version enforce the same policy, and store and pass on both. The comment has the lines in which the
+observed policy differs (docs/spec/04-trust.md).
+"""
+
+from __future__ import annotations
+
+import base64
+import zlib
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from zmesh.security.policy.parser import MAX_POLICY_BYTES, PolicyError, PolicyProblem
+from zmesh.security.policy.signed import PolicyOrder
+
+MARK: Final = b"\n# zmesh observes another policy beside this one: "
+MAX_PIECES_BYTES: Final = 4 * MAX_POLICY_BYTES  # before compression
+
+_Line = Annotated[int, Meta(ge=0)]
+Piece = bytes | tuple[_Line, _Line]  # a new line, or the lines of the policy in force from one up to another
+_decode_pieces = msgspec.msgpack.Decoder(list[Piece]).decode
+
+
+def texts_of(order: PolicyOrder) -> tuple[bytes, bytes]:
+    """The text of the policy that an order puts in force, and of the one that it observes; b"" for none."""
+    return (b"", order.text) if order.is_observed else split_text(order.text)
+
+
+def split_text(text: bytes) -> tuple[bytes, bytes]:
+    """The inverse of ``join_texts``. A comment that cannot be decoded is only a comment."""
+    in_force, mark, encoded = text.rpartition(MARK)
+    if not mark:
+        return text, b""
+    try:
+        packed = base64.b64decode(encoded.strip(), validate=True)
+        pieces = _decode_pieces(zlib.decompressobj().decompress(packed, MAX_PIECES_BYTES))
+    except (ValueError, zlib.error, msgspec.DecodeError):
+        return text, b""
+    lines, observed = in_force.splitlines(keepends=True), bytearray()
+    for piece in pieces:
+        observed += piece if isinstance(piece, bytes) else b"".join(lines[piece[0] : piece[1]])
+        if len(observed) > MAX_POLICY_BYTES:
+            return text, b""
+    return in_force, bytes(observed)
+
+
+def join_texts(in_force: bytes, observed: bytes) -> bytes:
+    """The text of an order that enforces one policy, and observes another. Raises ``PolicyError``."""
+    packed = zlib.compress(msgspec.msgpack.encode(_pieces(in_force, observed)))
+    text = in_force + MARK + base64.b64encode(packed) + b"\n"
+    if len(text) > MAX_POLICY_BYTES:
+        reason = (
+            f"the policy in force and what differs in this one take {len(text):,} bytes together, of "
+            f"{MAX_POLICY_BYTES:,} at most: observe fewer changes at a time, or shorten the policy in force"
+        )
+        raise PolicyError("policy.toml", [PolicyProblem(0, reason)])
+    return text
+
+
+def _pieces(in_force: bytes, observed: bytes) -> list[Piece]:
+    lines = in_force.splitlines(keepends=True)
+    places = {line: at for at, line in reversed(list(enumerate(lines)))}
+    pieces: list[Piece] = []
+    for line in observed.splitlines(keepends=True):
+        last = pieces[-1] if pieces else b""
+        if isinstance(last, tuple) and lines[last[1] : last[1] + 1] == [line]:
+            pieces[-1] = last[0], last[1] + 1
+        else:
+            pieces.append((places[line], places[line] + 1) if line in places else line)
+    return pieces

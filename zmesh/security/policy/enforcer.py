@@ -1,0 +1,643 @@
+"""Access control on one node, by the policy in force. Without a policy, everything is allowed.
+
+Callers ask when messages arrive, and name the sender that the connection has authenticated. ``AccessControl`` looks up
+the node and its agents in the registry, and asks the policy. It caches its decisions until one of these changes.
+
+A second policy may be observed beside the one in force. It decides nothing: where it would decide otherwise, that is
+counted.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Container, Hashable, Mapping
+from functools import partial
+from typing import Final, Protocol
+
+from msgspec import Struct
+
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.records import AgentRecord
+from zmesh.errors import Refused
+from zmesh.security.crypto.certificates import Verifier, decode_chain
+from zmesh.security.crypto.keys import holder_of, z85_encode
+from zmesh.security.crypto.sealing import is_sealed
+from zmesh.security.policy.rules import ANYTHING, EVERYONE, Act, Actor, Policy, pattern_below
+from zmesh.security.policy.sentences import line_for, other_lines_for
+from zmesh.security.propagation import Reach
+from zmesh.security.protocol.amendments import RoleChanges
+from zmesh.security.protocol.chains import CertificateRefused
+
+MAX_ADMITTED: Final = 65_536  # pairs of agents, some 10 MB
+MAX_ACTORS: Final = 10_000
+MAX_REFUSALS: Final = 1000  # kinds of refusals that are counted separately
+NOBODY: Final = 0  # the agent id of messages from the node itself
+KEYED: Final = "keyed"  # in the metadata of an agent that sends and answers for keyed agents: their name
+OTHERS: Final = "others"  # refusals beyond ``MAX_REFUSALS``
+SUSPENDED: Final = "the node cannot write its audit log, and the policy of the mesh lets nothing in until it can"
+REFUSES, ALLOWS = "refuses", "allows"  # see ``Refusal.observed``
+KEEP_STATE: Final = "store shared state for others"
+
+Rule = Callable[[Policy], object]  # true if a policy allows the act in question
+
+
+class Directory(Protocol):
+    """The nodes and agents of the mesh: the registry."""
+
+    def home_of(self, agent_id: int) -> str | None:
+        """The node that an agent belongs to."""
+
+    def certificate_of(self, node_id: str) -> bytes | None:
+        """The certificate of a node; None if the node is not known."""
+
+    def agents_of(self, node_id: str) -> Mapping[int, AgentRecord]:
+        """The agents of a node, by id."""
+
+
+class Refusal(Struct, frozen=True):
+    """A request that the policy forbids. ``what`` is the end of a sentence for ``zmesh policy explain``."""
+
+    node: str  # the node that was refused
+    what: str  # ``ask map``, for example
+    count: int  # how often
+    # While a policy is observed beside the one in force, and decides otherwise: "refuses" for a request that was
+    # allowed, and "allows" for one that was refused. Else "".
+    observed: str = ""
+
+
+class NodePolicy(Struct, frozen=True):
+    """The policy on one node."""
+
+    node_id: str  # the node's name
+    number: int = 0  # the number of the policy in force there; 0 if there is none, or the node does not answer
+    enforces: bool = True  # False for a node of an earlier version, which allows everything
+    # since this policy is in force, the most frequent first; only administrators get them
+    refusals: tuple[Refusal, ...] = ()
+
+
+class PolicyStatus(Struct, frozen=True):
+    """The policy of a mesh, and the nodes where it is in force. Without a policy, everything is allowed."""
+
+    number: int  # the policy's number; 0 if there is none
+    text: str  # the text of the policy's file
+    is_observed: bool  # no policy is in force: nodes only count what the one in ``text`` would refuse
+    by: str  # the node on which it was signed
+    at_ms: int  # when it was signed, in ms since the epoch
+    nodes: tuple[NodePolicy, ...]  # all nodes that are up, or only suspected
+    observed_text: str = ""  # the policy that is observed, beside the one in force or alone; "" if there is none
+    # Only in the result of ``apply_policy``: the machines that have it in force and stored, and those that do not.
+    reach: Reach = Reach()
+    warnings: tuple[str, ...] = ()  # also only there: machines with roles that it does not name
+
+    @property
+    def missing(self) -> list[str]:
+        """The nodes where this policy is not in force yet."""
+        return [node.node_id for node in self.nodes if node.enforces and node.number < self.number]
+
+    @property
+    def refusals(self) -> list[Refusal]:
+        """The refusals of all nodes, added up. They include those that were only observed."""
+        found: Counter[tuple[str, str, str]] = Counter()
+        for node in self.nodes:
+            for refusal in node.refusals:
+                found[refusal.node, refusal.what, refusal.observed] += refusal.count
+        return [Refusal(node, what, times, observed) for (node, what, observed), times in found.most_common()]
+
+
+class AccessControl:
+    """Decides what other nodes and agents may do on this node. Used on the event loop's thread."""
+
+    def __init__(self, own: str, directory: Directory, roles_of: Callable[[str, bytes], tuple[str, ...]]) -> None:
+        """``roles_of(node, certificate)`` checks the certificate, and returns its roles."""
+        # sending node, its agent, and the receiving agent on this node
+        self.admitted: dict[tuple[str, int, int], None] = {}
+        self.enforced: Policy | None = None  # the policy in force
+        self.observed: Policy | None = None
+        self.policy: Policy | None = None  # the first of these two: while it is None, nothing needs to be checked
+        self.on_policy: list[Callable[[], None]] = []  # called when a policy or a role has changed
+        self.before_policy: list[Callable[[], None]] = []  # called while the previous policy still decides
+        self.on_suspension: list[Callable[[], None]] = []  # called when ``is_suspended`` has changed
+        self.refused_total = self.observed_total = 0  # since the start: what was refused, and what only would have been
+        # called with a node and its agent when they are allowed to send
+        self.on_sender: list[Callable[[str, int], None]] = []
+        self._own, self._directory, self._roles_of = own, directory, roles_of
+        self._publishers: dict[tuple[str, str | None, int], None] = {}  # node, group and agent that may publish
+        self._actors: dict[tuple[Policy, str, int | None], Actor] = {}
+        self._refusals: Counter[tuple[str, str, str]] = Counter()  # by the fields of a ``Refusal``
+        self.logged_elsewhere: Counter[tuple[str, str, str]] = Counter()  # those that nodes passed on as they left
+        # what was allowed to agents whose records have not arrived, and is still to be shown to the observed policy
+        self._unjudged: dict[tuple[str, int | None, str], Callable[[], object]] = {}
+        self._while_reading: Container[str] | None = None
+        # by node, and the agent of another node in whose name it has sent
+        self.impostors: Counter[tuple[str, int]] = Counter()
+        self._has_audit, self._was_suspended = True, False
+
+    def install(self, policy: Policy | None, *, is_observing: bool = False, beside: Policy | None = None) -> None:
+        """Use this policy from now on, and observe the one ``beside`` it. None allows everything.
+
+        With ``is_observing``, ``policy`` itself is only observed.
+        """
+        for call in self.before_policy:
+            call()
+        self.enforced, self.observed = (None, policy) if is_observing else (policy, beside)
+        self.policy, self._while_reading = self.enforced or self.observed, None
+        self._refusals.clear()
+        self.logged_elsewhere.clear()
+        self._unjudged.clear()
+        self.rights_changed()
+
+    @property
+    def is_observing(self) -> bool:
+        """Whether a policy is observed while none is in force."""
+        return self.enforced is None and self.observed is not None
+
+    def await_policy(self, known: Container[str]) -> None:
+        """Let in no nodes but the ``known`` ones until ``install``: a new policy has arrived, and is being read.
+
+        A node that has been away must not judge the members that it meets by the policy that it had before.
+        """
+        if self._while_reading is None:
+            self._while_reading = known
+            self.mesh_changed()
+
+    def end_waiting(self) -> None:
+        """Go on with the present policy, since the new one cannot be read."""
+        if self._while_reading is not None:
+            self._while_reading = None
+            self.rights_changed()
+
+    def must_wait(self, node_id: str) -> bool:
+        """Whether nothing is decided about a node until a new policy has been read."""
+        return self._while_reading is not None and node_id != self._own and node_id not in self._while_reading
+
+    def rights_changed(self) -> None:
+        """Decide again about everything that is open, because a policy or the roles of a node have changed."""
+        self.mesh_changed()
+        self._tell_suspension()
+        for call in list(self.on_policy):
+            call()
+
+    def mesh_changed(self) -> None:
+        """Clear the cached decisions, because a node or an agent has joined, changed or left."""
+        self.admitted.clear()
+        self._publishers.clear()
+        self._actors.clear()
+        for key in [key for key in self._unjudged if self._knows(*key[:2])]:
+            self._unjudged.pop(key)()
+
+    def note_audit(self, *, is_written: bool) -> None:
+        """Note whether the audit log can be written now."""
+        self._has_audit = is_written
+        self.mesh_changed()
+        if self._was_suspended and is_written:
+            self.rights_changed()  # subscriptions were refused meanwhile
+        self._tell_suspension()
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether nothing is allowed now, because the policy requires an audit log, and it cannot be written."""
+        return not self._has_audit and self.enforced is not None and self.enforced.needs_audit
+
+    def _tell_suspension(self) -> None:
+        if self.is_suspended != self._was_suspended:
+            self._was_suspended = self.is_suspended
+            for call in self.on_suspension:
+                call()
+        if not self._has_audit and self.observed is not None and self.observed.needs_audit and not self.is_suspended:
+            self._count(self._own, "work without an audit log", 1, is_allowed=True, would_be=False)
+
+    def note_impostor(self, node_id: str, agent_id: int) -> None:
+        """Count a message that a node has sent in the name of an agent that is not its own, or that is unknown."""
+        key = node_id, agent_id
+        if key in self.impostors or len(self.impostors) < MAX_REFUSALS:
+            self.impostors[key] += 1
+
+    # -- messages for agents -------------------------------------------------------------------------------------------
+
+    def may_send(self, node_id: str, from_agent: int, to_agent: int, count: int = 1) -> bool | None:
+        """Whether an agent of that node may send to an agent of this one. If so, they are added to ``admitted``.
+
+        None means not now: the record of the sending agent may still be on its way, or the audit log cannot be written.
+        ``count`` is the number of messages.
+        """
+        if self.is_suspended or self.must_wait(node_id):
+            return None
+        if node_id != self._own:
+            if self._is_anothers(node_id, from_agent):
+                return None
+            if self.policy is not None:
+                rule = partial(self._lets_send, node_id=node_id, from_agent=from_agent, to_agent=to_agent)
+                verdict = self._decide(node_id, from_agent, _words(*self._what_is(to_agent)), rule, count)
+                if not verdict:
+                    return verdict
+        if len(self.admitted) >= MAX_ADMITTED:
+            self.admitted.clear()
+        self.admitted[node_id, from_agent, to_agent] = None
+        for call in self.on_sender:
+            call(node_id, from_agent)
+        return True
+
+    def would_admit(self, node_id: str, from_agent: int, to_node: str, to_agent: int, group: str) -> bool:
+        """Whether another node would accept such a message, or one to ``group``. Nothing is counted."""
+        if (policy := self.enforced) is None:
+            return True
+        sender = self._actor(policy, node_id, from_agent)
+        if group:
+            return policy.find(sender, Act.PUBLISH, group) is not None
+        return policy.find_for_message(sender, self._actor(policy, to_node, to_agent)) is not None
+
+    def _lets_send(self, policy: Policy, node_id: str, from_agent: int, to_agent: int) -> bool:
+        sender, receiver = self._actor(policy, node_id, from_agent), self._actor(policy, self._own, to_agent)
+        return policy.find_for_message(sender, receiver) is not None
+
+    def _what_is(self, agent_id: int) -> tuple[Act, str]:
+        """The act and the target of a message to an agent of this node, in the words of a policy."""
+        agent = self._directory.agents_of(self._own).get(agent_id)
+        claimed = _claims_of(agent) if agent is not None else ()
+        return (Act.ASK, claimed[0]) if claimed else (Act.SEND, f"agent {agent_id}")
+
+    def _is_anothers(self, node_id: str, agent_id: int) -> bool:
+        return agent_id != NOBODY and self._directory.home_of(agent_id) not in (node_id, None)
+
+    def _knows(self, node_id: str, agent_id: int | None) -> bool:
+        """Whether everything is known that decides what the agent may do."""
+        is_known = self._directory.certificate_of(node_id) is not None
+        return is_known and (not agent_id or agent_id in self._directory.agents_of(node_id))
+
+    def may_publish(self, node_id: str, group: str | None, agent_id: int) -> bool | None:
+        """Whether agents of this node may get what that agent publishes to a group, or broadcasts if that is None.
+
+        Returns as ``may`` does.
+        """
+        key = node_id, group, agent_id
+        if key in self._publishers:
+            return True
+        act, target = (Act.SEND, EVERYONE) if group is None else (Act.PUBLISH, group)
+        verdict = self.may(node_id, act, target, agent_id)
+        if verdict:
+            if len(self._publishers) >= MAX_ADMITTED:
+                self._publishers.clear()
+            self._publishers[key] = None
+            for call in self.on_sender:
+                call(node_id, agent_id)
+        return verdict
+
+    def may_publish_openly(self, node_id: str, group: str | None) -> bool:
+        """Whether agents of this node may get what that node publishes to a group, or broadcasts, without a seal."""
+        if self.policy is None or group is None or node_id == self._own:
+            return True
+        return self._judge_unsealed(node_id, group)
+
+    def _judge_unsealed(self, node_id: str, group: str) -> bool:
+        """Under an observed policy no error tells the reason, so the list of refusals does."""
+        what = f"{Act.PUBLISH} {group}" + (" unsealed" if self.observed is not None else "")
+        return self._judge(node_id, what, lambda policy: not policy.needs_sealed_messages(group))
+
+    def check_publish_openly(self, group: str | None) -> None:
+        """Raises ``Refused`` if the policy requires messages to a group to be sealed."""
+        if self.policy is not None and group is not None and not self._judge_unsealed(self._own, group):
+            raise Refused(explain_unsealed_message(group))
+
+    # -- everything else -----------------------------------------------------------------------------------------------
+
+    def may(self, node_id: str, act: Act, target: str = ANYTHING, agent_id: int | None = None) -> bool | None:
+        """Whether that agent may do this on this node. Without ``agent_id``, whether any agent of the node may.
+
+        None means not now, as for ``may_send``. If ``target`` is a pattern, all that it matches must be allowed.
+        """
+        if self.is_suspended or self.must_wait(node_id):
+            return None
+        if node_id == self._own:
+            return True
+        if agent_id is not None and self._is_anothers(node_id, agent_id):
+            return None
+        if self.policy is None:
+            return True
+        return self._decide(node_id, agent_id, _words(act, target), self._rule(node_id, agent_id, act, target))
+
+    def may_here(self, act: Act, target: str = ANYTHING, agent_id: int | None = None) -> bool:
+        """Whether other nodes allow this to an agent of this node.
+
+        A refusal is counted here, also if it is only observed, because no other node may get the request.
+        """
+        if self.policy is None:
+            return True
+        return self._judge(self._own, _words(act, target), self._rule(self._own, agent_id, act, target))
+
+    def check(self, act: Act, target: str = ANYTHING, agent_id: int | None = None) -> None:
+        """Raises ``Refused`` unless ``may_here`` is true, so that the user knows at once."""
+        if self.policy is not None and not self.may_here(act, target, agent_id):
+            raise Refused(self.explain(self._own, act, target))
+
+    def explain(self, who: str, act: Act, target: str) -> str:
+        """See ``explain_refusal``."""
+        return explain_refusal(who, act, target, self.enforced)
+
+    def check_below(self, act: Act, prefix: str) -> None:
+        """Raises ``Refused`` if there is no name with this prefix to which this node may do this."""
+        own, pattern = self._own, pattern_below(prefix)
+        if not self._judge(
+            own, _words(act, pattern), lambda by: by.allows_below(self._actor(by, own, None), act, prefix)
+        ):
+            raise Refused(explain_refusal(own, act, pattern, self.enforced, shown=f"{prefix}..."))
+
+    def allows(self, act: Act, target: str = ANYTHING, agent_id: int | None = None) -> bool:
+        """Like ``may_here``, but nothing is counted."""
+        policy = self.enforced
+        return policy is None or policy.find(self._actor(policy, self._own, agent_id), act, target) is not None
+
+    def shows(self, key: str) -> bool:
+        """Whether a listing or a watch shows a key to this node. It is counted if the observed policy would hide it."""
+        return self.allows(Act.READ, key) and (self.observed is None or self.may_here(Act.READ, key))
+
+    def check_sealed(self, key: str, value: bytes | None) -> None:
+        """Raises ``Refused`` if the policy requires the value of a key to be sealed, and this one is not.
+
+        None stands for a value that cannot be sealed.
+        """
+        if self.policy is not None and not self.may_write_as_it_is(self._own, key, value):
+            raise Refused(explain_unsealed(key))
+
+    def may_write_as_it_is(self, node_id: str, key: str, value: bytes | None) -> bool:
+        """Like ``may_hold``, and a refusal is counted for the writer."""
+        if value is not None and is_sealed(value):
+            return True
+        return self._judge(node_id, f"{Act.WRITE} {key} unsealed", lambda by: not by.needs_seal(key))
+
+    def may_hold(self, key: str, value: bytes | None) -> bool:
+        """Whether a key of shared state may have this value. The policy may require it to be sealed."""
+        policy = self.enforced
+        return policy is None or not policy.needs_seal(key) or (value is not None and is_sealed(value))
+
+    def allows_roles(self, roles: tuple[str, ...], act: Act, target: str, reached: Collection[int] = ()) -> bool:
+        """Whether the policy in force lets a caller with these roles do this. Nothing is counted.
+
+        ``reached`` has the agents that a message may go to. It is also allowed if the caller may send to each of them.
+        """
+        return self.enforced is None or self._lets_roles(self.enforced, roles, act, target, reached)
+
+    def check_roles(
+        self, roles: tuple[str, ...], act: Act, target: str, reached: Collection[int] = (), who: str = ""
+    ) -> None:
+        """Raises ``Refused`` if the roles do not allow this. It is counted here, for ``who`` or else for this node."""
+        rule = partial(self._lets_roles, roles=roles, act=act, target=target, reached=reached)
+        if not self._judge(who or self._own, _words(act, target), rule):
+            raise Refused(self.explain(f"the role {' or '.join(roles)}", act, target))
+
+    def _lets_roles(
+        self, policy: Policy, roles: tuple[str, ...], act: Act, target: str, reached: Collection[int]
+    ) -> bool:
+        actor = Actor("", roles)
+        if act is not Act.SEND and policy.find(actor, act, target) is not None:
+            return True
+        return bool(reached) and all(self._may_reach(policy, actor, agent_id) for agent_id in reached)
+
+    def explain_message(self, node_id: str, from_agent: int, to_agent: int, group: str | None = None) -> str:
+        """Why a message for an agent of this node is refused, which was published to ``group`` if there is one."""
+        policy = self.enforced
+        if self.is_suspended:
+            return SUSPENDED
+        if not group or policy is None:
+            return explain_refused_message(node_id, to_agent)
+        if node_id != self._own and not self._rule(node_id, from_agent, Act.PUBLISH, group)(policy):
+            return self.explain(node_id, Act.PUBLISH, group)
+        if not self.allows(Act.SUBSCRIBE, group, to_agent):
+            return self.explain(self._own, Act.SUBSCRIBE, group)
+        if policy.needs_sealed_messages(group):
+            return explain_unsealed_message(group)
+        return explain_refused_message(node_id, to_agent)
+
+    def explain_ended(self, node_id: str, to_agent: int) -> str:
+        """Why a stream of an agent of this node has ended. Its requester knows the agent, so the line is named."""
+        act, target = self._what_is(to_agent)
+        if act is Act.ASK and not self.allows(Act.OFFER, target):
+            return self.explain(self._own, Act.OFFER, target)
+        return self.explain(node_id, act, target)
+
+    def _may_reach(self, policy: Policy, sender: Actor, agent_id: int) -> bool:
+        node_id = self._directory.home_of(agent_id)
+        return node_id is not None and bool(policy.find_for_message(sender, self._actor(policy, node_id, agent_id)))
+
+    def check_ask(self, capability: str, agent_id: int) -> None:
+        """See ``check``, for a message to any agent with a capability.
+
+        If this node may send to some party, nothing is refused here, since the receiver may belong to that party.
+        """
+
+        def rule(policy: Policy) -> object:
+            actor = self._actor(policy, self._own, agent_id)
+            return policy.allows_some(actor, Act.SEND) or policy.find(actor, Act.ASK, capability)
+
+        if self.policy is not None and not self._judge(self._own, f"{Act.ASK} {capability}", rule):
+            raise Refused(self.explain(self._own, Act.ASK, capability))
+
+    def is_granted(self, node_id: str, act: Act, target: str = ANYTHING) -> bool:
+        """Whether a line of the policy lets some agent of the node do this. False without a policy."""
+        policy = self.policy
+        return policy is not None and policy.find(self._actor(policy, node_id, None), act, target) is not None
+
+    def may_some(self, node_id: str, act: Act) -> bool:
+        """Whether there is any target to which a node may do this."""
+        policy = self.enforced
+        is_allowed = policy is None or policy.allows_some(self._actor(policy, node_id, None), act)
+        return is_allowed and not self.must_wait(node_id)
+
+    def may_keep_state(self, node_id: str) -> bool:
+        """Whether a node may hold copies of all keys, and pass on others' writes: it may read and write everything."""
+        return self.enforced is None or self.enforced.keeps_state(self._actor(self.enforced, node_id, None))
+
+    def note_keeper(self) -> None:
+        """Count it if the observed policy would take the shared state from this node, which holds some for others."""
+        if self.may_keep_state(self._own):
+            self._judge(self._own, KEEP_STATE, lambda by: by.keeps_state(self._actor(by, self._own, None)))
+
+    def actor_of(self, node_id: str) -> Actor:
+        """The node with all of its agents, as the subject of a decision."""
+        return Actor(node_id) if self.policy is None else self._actor(self.policy, node_id, None)
+
+    def may_offer(self, node_id: str, capability: str) -> bool:
+        """Whether the policy accepts a capability of that node's agents. Choosing among agents refuses nobody."""
+        if self.policy is None:
+            return True
+        actor = Actor(node_id, self._roles(node_id))
+        is_allowed = self.enforced is None or self.enforced.find(actor, Act.OFFER, capability) is not None
+        if self.observed is not None and is_allowed != bool(self.observed.find(actor, Act.OFFER, capability)):
+            self._count(node_id, f"{Act.OFFER} {capability}", 1, is_allowed=is_allowed, would_be=not is_allowed)
+        return is_allowed
+
+    def _rule(self, node_id: str, agent_id: int | None, act: Act, target: str) -> Rule:
+        return lambda policy: policy.find(self._actor(policy, node_id, agent_id), act, target)
+
+    def _actor(self, policy: Policy, node_id: str, agent_id: int | None) -> Actor:
+        actor = self._actors.get((policy, node_id, agent_id))
+        if actor is None:
+            agents = self._directory.agents_of(node_id)
+            chosen = agents.values() if agent_id is None else filter(None, [agents.get(agent_id)])
+            claimed = dict.fromkeys(name for agent in chosen for name in _claims_of(agent))
+            if len(self._actors) >= MAX_ACTORS:
+                self._actors.clear()
+            actor = self._actors[policy, node_id, agent_id] = policy.actor(node_id, self._roles(node_id), claimed)
+        return actor
+
+    def _roles(self, node_id: str) -> tuple[str, ...]:
+        certificate = self._directory.certificate_of(node_id)
+        return self._roles_of(node_id, certificate) if certificate is not None else ()
+
+    # -- refusals ------------------------------------------------------------------------------------------------------
+
+    def _decide(self, node_id: str, agent_id: int | None, what: str, rule: Rule, count: int = 1) -> bool | None:
+        """Like ``_judge``, for an agent of another node. None if it is not allowed by what is known of it so far."""
+        if self._knows(node_id, agent_id):
+            return self._judge(node_id, what, rule, count)
+        if self.enforced is not None and not rule(self.enforced):
+            return None
+        if self.observed is not None and len(self._unjudged) < MAX_REFUSALS:
+            self._unjudged[node_id, agent_id, what] = partial(self._judge, node_id, what, rule, count)
+        return True
+
+    def _judge(self, who: str, what: str, rule: Rule, count: int = 1) -> bool:
+        """Whether the policy in force allows something. It is counted unless both policies allow it."""
+        is_allowed = self.enforced is None or bool(rule(self.enforced))
+        would_be = is_allowed if self.observed is None else bool(rule(self.observed))
+        if not (is_allowed and would_be):
+            self._count(who, what, count, is_allowed=is_allowed, would_be=would_be)
+        return is_allowed
+
+    def _count(self, who: str, what: str, count: int, *, is_allowed: bool, would_be: bool) -> None:
+        differs = self.enforced is not None and is_allowed != would_be
+        self.count_refusal(who, what, count, observed=(ALLOWS if would_be else REFUSES) if differs else "")
+
+    def count_refusal(
+        self, node_id: str, what: str, count: int, *, is_logged: bool = False, observed: str = ""
+    ) -> None:
+        """Count what was refused to a node's machine. With ``is_logged``, another node has audited it already."""
+        key = machine_of(node_id), what, observed
+        if key not in self._refusals and len(self._refusals) >= MAX_REFUSALS:
+            key = OTHERS, "", observed
+        self._refusals[key] += count
+        if is_logged:
+            self.logged_elsewhere[key] += count
+        elif self.is_observing or observed == REFUSES:
+            self.observed_total += count
+        else:
+            self.refused_total += count
+
+    def refusals(self) -> list[Refusal]:
+        """All refusals of the present policies, also those that were only observed, the most frequent first."""
+        return [Refusal(node, what, count, observed) for (node, what, observed), count in self._refusals.most_common()]
+
+
+def _words(act: Act, target: str) -> str:
+    return str(act) if act is Act.ADMINISTER else f"{act} {target}"
+
+
+def _claims_of(agent: AgentRecord) -> tuple[str, ...]:
+    """An agent's capabilities. For a policy, the name of keyed agents is a capability of the agent that hosts them."""
+    return (*agent.capabilities, agent.metadata[KEYED]) if KEYED in agent.metadata else agent.capabilities
+
+
+def machine_of(node_id: str) -> str:
+    """The machine of a node. A policy names machines; their further nodes have names below theirs, as in desk/2."""
+    return node_id.partition("/")[0]
+
+
+def explain_refusal(who: str, act: Act, target: str, policy: Policy | None = None, *, shown: str = "") -> str:
+    """The error text for a refused caller, with the line that would allow it.
+
+    With the ``policy``, it also says what else that line needs. ``shown`` is the target as the caller named it.
+    """
+    if act is Act.SEND and target.startswith("agent "):
+        return explain_refused_message(who, int(target.removeprefix("agent ")))
+    other = other_lines_for(policy, act, target) if policy is not None else ""
+    needs = f"beside {other}, it needs" if other else "it needs"
+    what, line = _words(act, shown or target), line_for(act, target)
+    return f"the policy of the mesh does not let {machine_of(who)} {what}: {needs} the line {line}"
+
+
+def explain_unsealed_message(group: str) -> str:
+    """The error for a message to a group that must be sealed and is not."""
+    return (
+        f"the policy of the mesh wants messages to the group {group!r} sealed: "
+        f"agent.publish({group!r}, payload, sealed=True)"
+    )
+
+
+def explain_unsealed(key: str) -> str:
+    """The error for a value that must be sealed and is not."""
+    return (
+        f"the policy of the mesh wants the value of {key!r} sealed: name the nodes that may read it, as in "
+        f"state.put({key!r}, data, readers=['desk'])"
+    )
+
+
+def explain_refused_message(who: str, to_agent: int) -> str:
+    """The error text for a refused message to an agent. It does not reveal whether the agent exists."""
+    return (
+        f"the policy of the mesh does not let {machine_of(who)} send to agent {to_agent}: it needs may.ask with what "
+        "that agent can do and its machine may offer, or may.send-to with a party that it belongs to"
+    )
+
+
+class EmptyDirectory:
+    """The ``Directory`` of a node that knows no other node."""
+
+    def home_of(self, agent_id: int) -> str | None:
+        return None
+
+    def certificate_of(self, node_id: str) -> bytes | None:
+        return None
+
+    def agents_of(self, node_id: str) -> Mapping[int, AgentRecord]:
+        return {}
+
+
+def certified_roles(
+    verifier: Verifier, now_ms: Callable[[], int], changes: Callable[[], RoleChanges] = RoleChanges
+) -> Callable[[str, bytes], tuple[str, ...]]:
+    """A function that returns the roles of a node: those of its machine, which also apply to ``machine/...``.
+
+    ``changes`` returns the roles that the authority has changed since. They count, whatever certificate a node shows.
+    """
+
+    def roles_of(node_id: str, certificate: bytes) -> tuple[str, ...]:
+        try:
+            if verifier.verify(certificate, now_ms()).name != node_id:
+                return ()
+        except CertificateRefused:
+            return ()
+        machine = decode_chain(certificate)[1 if "/" in node_id else 0].certificate
+        return changes().roles_of(holder_of(z85_encode(machine.curve_key), machine.signing_key), machine.roles)
+
+    return roles_of
+
+
+class Pauses:
+    """Reports paused watches and memberships. Several with the same description are one problem."""
+
+    def __init__(self, incidents: IncidentLog) -> None:
+        self._incidents = incidents
+        self._paused: dict[Hashable, str] = {}
+        self._counts: Counter[str] = Counter()
+
+    def __bool__(self) -> bool:
+        return bool(self._paused)
+
+    def begin(self, paused: Hashable, what: str, refusal: str) -> None:
+        """``what`` describes it, as in ``watch of rooms/``. ``refusal`` names the line that would allow it."""
+        if paused not in self._paused:
+            self._paused[paused] = what
+            self._counts[what] += 1
+            reason = f"the {what} is paused until it is allowed again: {refusal}"
+            self._incidents.begin(IncidentKind.PAUSED_BY_POLICY, source=what, reason=reason)
+
+    def end(self, paused: Hashable) -> None:
+        """It is allowed again, or closed. Does nothing if it was not paused."""
+        if (what := self._paused.pop(paused, None)) is not None:
+            self._counts[what] -= 1
+            if not self._counts[what]:
+                del self._counts[what]
+                self._incidents.end(IncidentKind.PAUSED_BY_POLICY, source=what)
+
+    def end_all_but(self, still: Container[Hashable]) -> None:
+        for paused in [paused for paused in self._paused if paused not in still]:
+            self.end(paused)

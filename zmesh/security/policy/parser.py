@@ -1,0 +1,496 @@
+"""``policy.toml``: reads a policy, reports its errors with their lines, and checks the examples in it.
+
+    [robots]
+    nodes = ["vacuum", "mower"]
+    may.offer = ["clean"]
+    may.publish-to = ["sensors.*.dust"]
+
+    [family]
+    roles = ["family"]
+    may.ask = ["clean"]
+
+    examples = ["family may ask clean", "robots may not publish to control.>"]
+
+Everything unknown is an error, so that a mistake never allows more than was meant.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import takewhile
+from typing import Any, Final, TypeVar
+
+from msgspec import Struct
+
+from zmesh.base.lazy import load
+from zmesh.errors import ConfigurationError, UsageError
+from zmesh.security.policy.rules import (
+    ANYTHING,
+    EVERYONE,
+    NODE_ACTS,
+    STATE_ACTS,
+    Act,
+    Grant,
+    Party,
+    PatternIndex,
+    Policy,
+    words_of,
+)
+from zmesh.security.policy.sentences import KEYS, example_problem, nearest_name, parse_sentence, target_problem
+from zmesh.security.protocol.chains import MAX_ROLE_LENGTH, NAME_PATTERN
+
+__all__ = ["PolicyError", "PolicyProblem", "read_policy"]
+
+MAX_POLICY_BYTES: Final = 256 * 1024  # 5,000 lines; each node keeps it, and sends it to others in one message
+MAX_PROBLEMS: Final = 20  # shown at a time
+
+
+class PolicyProblem(Struct, frozen=True):
+    """An error in a line of a policy, and what to write instead. Line 0 stands for the whole file."""
+
+    line: int  # the line's number, from 1 on
+    text: str  # an explanation
+
+
+class PolicyError(ConfigurationError):
+    """A policy has errors. ``problems`` has them, in the order of the lines."""
+
+    def __init__(self, file: str, problems: Iterable[PolicyProblem]) -> None:
+        self.file, self.problems = file, tuple(problems)
+        super().__init__(file, self.problems)
+
+    def __str__(self) -> str:
+        return "\n".join(
+            f"{self.file}:{problem.line}: {problem.text}" if problem.line else f"{self.file}: {problem.text}"
+            for problem in self.problems
+        )
+
+
+def read_policy(data: bytes, file: str = "policy.toml", *, is_signed: bool = False) -> Policy:
+    """Parse a policy, and check its examples. ``file`` is the file's name in errors. Raises ``PolicyError``.
+
+    With ``is_signed``, the examples are only counted, since they were checked before the policy was signed.
+    """
+    load("tomllib")  # slow to import, and many meshes have no policy
+    import tomllib
+
+    text = _decode(data, file)
+    try:
+        tables = tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        raise PolicyError(file, [_syntax_problem(error, text)]) from None
+    except RecursionError:
+        raise PolicyError(file, [PolicyProblem(0, "its values are nested too deeply")]) from None
+    reader = _Reader(find_lines(text))
+    policy = reader.read(tables, is_signed=is_signed)
+    if reader.problems:
+        problems = sorted(reader.problems, key=lambda problem: problem.line)
+        raise PolicyError(file, problems[:MAX_PROBLEMS])
+    return policy
+
+
+# -- bytes and lines ---------------------------------------------------------------------------------------------------
+
+
+def _decode(data: bytes, file: str) -> str:
+    if len(data) > MAX_POLICY_BYTES:
+        reason = f"it has {len(data):,} bytes; a policy has {MAX_POLICY_BYTES:,} at most"
+        raise PolicyError(file, [PolicyProblem(0, reason)])
+    if data.startswith((b"\xff\xfe", b"\xfe\xff")) or b"\0" in data:
+        raise PolicyError(file, [PolicyProblem(0, "it is not UTF-8 but probably UTF-16: save it as UTF-8")])
+    try:
+        text = data.decode("utf-8-sig")
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        shown = data[error.start : error.start + 1].hex()
+        raise PolicyError(file, [PolicyProblem(line, f"byte {shown} is not UTF-8: save the file as UTF-8")]) from None
+    return text.replace("\r\n", "\n").replace("\r", "\n")  # also the line ends of old Macs
+
+
+def _syntax_problem(error: ValueError, text: str) -> PolicyProblem:
+    found = re.match(r"(.*) \(at (?:line (\d+), column \d+|end of document)\)", str(error), re.DOTALL)
+    reason, line = (found[1], int(found[2] or text.count("\n") + 1)) if found else (str(error), 0)
+    written = text.split("\n")[line - 1] if 0 < line <= text.count("\n") + 1 else ""
+    twice = re.match(r"cannot declare \('([^']*)',\) twice", reason, re.IGNORECASE)
+    if twice:
+        return PolicyProblem(line, f"[{twice[1]}] stands here a second time: put all of it under one header")
+    if reason == "Cannot overwrite a value":
+        return PolicyProblem(line, "this key stands here a second time: put all names into one list")
+    advice = next((advice for pattern, advice in _SYNTAX_ADVICE if re.search(pattern, written)), "")
+    return PolicyProblem(line, f"{reason[:1].lower()}{reason[1:]}{advice}")
+
+
+_SYNTAX_ADVICE: Final = (  # by a pattern that the line matches
+    ("[\u201c\u201d\u201e\u2018\u2019]", '; use straight quotation marks, ", as word processors change them'),
+    (
+        "[\u00a0\u2007\u202f\u3000\u200b\ufeff]",
+        "; it has a blank that is none in TOML: type the blanks of this line again",
+    ),
+    ("^```", "; remove the lines with ```"),
+    ("^[^\"']*=[^\"']*$", '; names stand in quotation marks: may.ask = ["map"]'),
+)
+
+
+Path = tuple[str, ...]
+T = TypeVar("T")
+
+_TOKENS: Final = re.compile(
+    r"""(?P<newline>\n)|(?P<comment>\#[^\n]*)
+    |(?P<long>\"{3}(?:\\.|[^\\])*?\"{3,5}|'{3}.*?'{3,5})
+    |(?P<text>"(?:\\.|[^"\\\n])*"|'[^'\n]*')
+    |(?P<word>[A-Za-z0-9_+:-]+)|(?P<sign>[\[\]{}=,.])""",
+    re.VERBOSE | re.DOTALL,
+)
+
+
+def find_lines(text: str) -> dict[Path, int]:
+    """The line of each table, key and list item in valid TOML, since tomllib does not report lines.
+
+    Everything in an inline table has the line of its statement.
+    """
+    finder = _LineFinder()
+    for token in _TOKENS.finditer(text):
+        finder.take(token.lastgroup or "", token[0])
+    finder.take("newline", "\n")
+    return finder.lines
+
+
+class _LineFinder:
+    def __init__(self) -> None:
+        self.lines: dict[Path, int] = {}
+        self._table: Path = ()
+        self._key: list[str] = []  # of the present header or statement
+        self._items = 0
+        self._depth = 0  # of brackets in a value
+        self._is_value = False
+        self._line = 1
+
+    def take(self, kind: str, token: str) -> None:
+        if kind == "newline" and not self._depth:
+            self._end_statement()
+        elif self._is_value:
+            self._take_value(kind, token)
+        elif kind in ("text", "word"):
+            self._key.append(_plain_key(token))
+        elif token == "=":
+            self._is_value = True
+            for end in range(1, len(self._key) + 1):
+                self._note((*self._table, *self._key[:end]))
+        self._line += token.count("\n")
+
+    def _end_statement(self) -> None:
+        if self._key and not self._is_value:  # it was a header
+            self._table = tuple(self._key)
+            self._note(self._table)
+        self._key, self._is_value, self._items = [], False, 0
+
+    def _take_value(self, kind: str, token: str) -> None:
+        if kind in ("text", "long", "word"):
+            self._note((*self._table, *self._key, str(self._items)))
+            self._items += 1
+        else:
+            self._depth += (token in ("[", "{")) - (token in ("]", "}"))
+
+    def _note(self, path: Path) -> None:
+        self.lines.setdefault(path, self._line)
+
+
+def _plain_key(token: str) -> str:
+    if token[0] == "'":
+        return token[1:-1]
+    import tomllib
+
+    return str(next(iter(tomllib.loads(f"{token} = 0")))) if token[0] == '"' else token
+
+
+# -- tables ------------------------------------------------------------------------------------------------------------
+
+_MEMBERS: Final = {"nodes": "names of machines", "roles": "roles of certificates", "capabilities": "what agents can do"}
+_SPELLINGS: Final = {  # other spellings that people use, and that can have no other meaning
+    "send": "send-to",
+    "send_to": "send-to",
+    "publish": "publish-to",
+    "publish_to": "publish-to",
+    "subscribe": "subscribe-to",
+    "subscribe_to": "subscribe-to",
+}
+_SEVERAL: Final = 'write each in quotation marks of its own, as in ["a", "b"]'
+_EVERYTHING: Final = "everything"
+AUDIT_FAILS: Final = "when-audit-fails"
+SEALED: Final = "must-be-sealed"
+SEALED_GROUPS: Final = "must-publish-sealed"
+_REFUSE: Final = "refuse"
+_GO_ON: Final = "go on"
+
+
+class _Reader:
+    """Builds a policy from TOML tables, and collects their errors."""
+
+    def __init__(self, lines: Mapping[Path, int]) -> None:
+        self.problems: list[PolicyProblem] = []
+        self._lines = lines
+        self._parties: dict[str, Party] = {}
+        self._grants: list[Grant] = []
+        self._examples: list[tuple[int, str]] = []
+        self._needs_audit = False
+        self._sealed: list[str] = []
+        self._sealed_groups: list[str] = []
+        self._settings = {  # settings for the whole mesh, whichever table they are in
+            AUDIT_FAILS: self._read_audit,
+            SEALED: self._read_sealed,
+            SEALED_GROUPS: self._read_sealed_groups,
+        }
+
+    def read(self, tables: Mapping[str, Any], *, is_signed: bool) -> Policy:
+        for name, table in tables.items():
+            if name == "examples":
+                self._examples += self._texts((name,), table, "sentences")
+            elif name in self._settings:
+                self._settings[name]((name,), table)
+            elif isinstance(table, dict):
+                self._read_party(name, table)
+            else:
+                is_repeated = isinstance(table, list) and all(isinstance(each, dict) for each in table)
+                advice = (
+                    f"write it as [{name}], in single brackets"
+                    if is_repeated
+                    else "write, for example, [robots] above it"
+                )
+                self._complain((name,), f"{name!r} stands in no [party]: {advice}")
+        if not self._grants and not self.problems:
+            self._complain(
+                (), f"it allows nothing, so that everything would be refused: write [{EVERYONE}] with may.ask"
+            )
+        self._check_names()
+        policy = Policy(
+            list(self._parties.values()),
+            self._grants,
+            len(self._examples),
+            needs_audit=self._needs_audit,
+            sealed=self._sealed,
+            sealed_groups=self._sealed_groups,
+        )
+        if not self.problems and not is_signed:
+            self._check_roles()
+            self._check_keepers(policy)
+            self._check_examples(policy)
+        return policy
+
+    def _read_audit(self, path: Path, value: Any) -> None:
+        if value not in (_REFUSE, _GO_ON):
+            self._complain(
+                path, f'write {AUDIT_FAILS} = "{_REFUSE}" to let nothing in while the audit log fails, or "{_GO_ON}"'
+            )
+        self._needs_audit = value == _REFUSE
+
+    def _read_sealed(self, path: Path, value: Any) -> None:
+        self._sealed += self._targets(path, value, Act.WRITE, "keys of shared state")
+
+    def _read_sealed_groups(self, path: Path, value: Any) -> None:
+        self._sealed_groups += self._targets(path, value, Act.PUBLISH, "groups")
+
+    def _targets(self, path: Path, value: Any, act: Act, what: str) -> list[str]:
+        """The valid names and patterns in a list of targets for an act."""
+        found = []
+        for line, name in self._texts(path, value, what):
+            if problem := target_problem(act, name):
+                self.problems.append(PolicyProblem(line, problem))
+            else:
+                found.append(name)
+        return found
+
+    def _complain(self, path: Path, text: str) -> None:
+        self.problems.append(PolicyProblem(self._line(path), text))
+
+    def _line(self, path: Path) -> int:
+        while path and path not in self._lines:
+            path = path[:-1]
+        return self._lines.get(path, 0)
+
+    def _texts(self, path: Path, value: Any, what: str) -> list[tuple[int, str]]:
+        """The strings of a list, with their lines. A single string needs no brackets."""
+        key = ".".join(path[1:] or path)
+        values = [value] if isinstance(value, str) else value
+        if not isinstance(values, list) or not all(isinstance(each, str) for each in values):
+            self._complain(path, f'{key} is a list of {what} in quotation marks: {key} = ["...", "..."]')
+            return []
+        if not values:
+            self._complain(
+                path, f"{key} is empty, which would name nobody and nothing: fill the list, or remove the line"
+            )
+        found = []
+        for number, text in enumerate(values):
+            if not text or text != text.strip() or not text.isprintable():
+                self._complain(
+                    (*path, str(number)), f"{text!r} in {key} is not a name: no blanks around it, and not empty"
+                )
+            else:
+                found.append((self._line((*path, str(number))), text))
+        return found
+
+    def _read_party(self, name: str, table: Mapping[str, Any]) -> None:
+        if not re.fullmatch(r"[\w-]+", name) or name in ("may", "not", _EVERYTHING):
+            self._complain((name,), f"{name!r} cannot name a party: use letters, digits, '-' and '_'")
+            return
+        members: dict[str, tuple[str, ...]] = {}
+        for key, value in table.items():
+            path = (name, key)
+            if key in _MEMBERS:
+                members[key] = tuple(self._members(path, value))
+            elif key == "may":
+                self._read_grants(name, value)
+            elif key == "examples":  # in TOML, what stands below the last header belongs to that table
+                self._examples += self._texts(path, value, "sentences")
+            elif key in self._settings:
+                self._settings[key](path, value)
+            else:
+                self._complain(path, _unknown(key, [*_MEMBERS, "may.ask", "may.publish-to", "examples"], _hint(key)))
+        if name == EVERYONE and members:
+            self._complain((name,), f"[{EVERYONE}] is the whole mesh already: give the others a name of their own")
+        elif name != EVERYONE and not members:
+            who = 'nodes = ["..."], roles = ["..."] or capabilities = ["..."]'
+            self._complain((name,), f"[{name}] does not say who belongs to it: add {who}")
+        self._parties[name] = Party(name, **members, line=self._line((name,)))
+
+    def _members(self, path: Path, value: Any) -> Iterator[str]:
+        kind = path[-1]
+        for line, text in self._texts(path, value, _MEMBERS[kind]):
+            if "*" in text or ">" in text:
+                problem = f"{text!r} in {kind} must be one name: " + (
+                    "a machine that joins chooses its own name, so a pattern would let anybody in. Use a role"
+                    if kind == "nodes"
+                    else "patterns only stand behind 'may'"
+                )
+            elif kind == "nodes" and (not NAME_PATTERN.fullmatch(text) or "/" in text):
+                problem = f"{text!r} is not the name of a machine ('zmesh members' lists them, without '/...')"
+                if "," in text:
+                    problem = f"{text!r} is more than one name: {_SEVERAL}"
+            elif kind == "roles" and len(text) > MAX_ROLE_LENGTH:
+                problem = f"a role has {MAX_ROLE_LENGTH} characters at most"
+            else:
+                yield text
+                continue
+            self.problems.append(PolicyProblem(line, problem))
+
+    def _read_grants(self, party: str, table: Any) -> None:
+        path = (party, "may")
+        if not isinstance(table, dict):
+            self._complain(path, 'say what: may.ask = ["..."], for example, or may.do = "everything"')
+            return
+        for written, value in table.items():
+            key = _SPELLINGS.get(written, written)
+            at = (*path, written)
+            if key == "do":
+                self._grant_everything(party, at, value)
+            elif key not in KEYS:
+                self._complain(at, _unknown(written, [*KEYS, "do"], "", "may."))
+            elif key == "administer":
+                self._grant_administration(party, at, value)
+            else:
+                self._grant(party, KEYS[key], at, value)
+
+    def _grant(self, party: str, act: Act, path: Path, value: Any) -> None:
+        for line, target in self._texts(path, value, "names"):
+            problem = target_problem(act, target)
+            if problem:
+                self.problems.append(PolicyProblem(line, problem))
+            else:
+                self._grants.append(Grant(party, act, target, line))
+
+    def _grant_everything(self, party: str, path: Path, value: Any) -> None:
+        if value != _EVERYTHING:
+            self._complain(
+                path, 'only may.do = "everything" can be written here; for less, say what: may.ask = ["..."]'
+            )
+            return
+        line = self._line(path)
+        for act in Act:
+            self._grants.append(Grant(party, act, EVERYONE if act is Act.SEND else ANYTHING, line))
+
+    def _grant_administration(self, party: str, path: Path, value: Any) -> None:
+        if value is not True:
+            self._complain(path, "write may.administer = true, or remove the line")
+            return
+        self._grants.append(Grant(party, Act.ADMINISTER, ANYTHING, self._line(path)))
+
+    # -- undefined names -----------------------------------------------------------------------------------------------
+
+    def _while_few_problems(self, items: Iterable[T]) -> Iterator[T]:
+        """End a check when it has found as many problems as are shown: the advice for each searches all names."""
+        enough = len(self.problems) + MAX_PROBLEMS
+        return takewhile(lambda _: len(self.problems) < enough, items)
+
+    def _check_names(self) -> None:
+        known = dict.fromkeys((*self._parties, EVERYONE))
+        names = [grant.target for grant in self._grants if grant.act is Act.OFFER]
+        offered = PatternIndex(words_of(Act.OFFER, name) for name in names)
+        for grant in self._while_few_problems(self._grants):
+            party = self._parties.get(grant.party)
+            if grant.act is Act.SEND and grant.target not in known:
+                text = (
+                    f"no party is called {grant.target!r}{nearest_name(grant.target, known)}: define [{grant.target}]"
+                )
+            elif grant.act is Act.ASK and next(offered.overlapping(words_of(Act.ASK, grant.target)), None) is None:
+                text = f"{_nobody_offers(grant.target, names)}, so that nobody can be asked"
+            elif grant.act in NODE_ACTS and party is not None and party.capabilities:
+                text = (
+                    f"[{grant.party}] names agents by what they can do, and any agent may say that it can: grant "
+                    f"'{grant.act}' to a party of nodes or roles"
+                )
+            else:
+                continue
+            self.problems.append(PolicyProblem(grant.line, text))
+        for party in self._parties.values():
+            for number, name in self._while_few_problems(enumerate(party.capabilities)):
+                if offered.covering(words_of(Act.OFFER, name)) is None:
+                    text = f"{_nobody_offers(name, names)}, so that nobody would belong to [{party.name}]"
+                    self._complain((party.name, "capabilities", str(number)), text)
+
+    def _check_roles(self) -> None:
+        for party in self._parties.values():
+            for number, role in enumerate(party.roles):
+                if not NAME_PATTERN.fullmatch(role):
+                    text = f"no machine can have the role {role!r}: " + (
+                        _SEVERAL if "," in role else "it has letters, digits, '.', '_' and '-'"
+                    )
+                    self._complain((party.name, "roles", str(number)), text)
+
+    def _check_keepers(self, policy: Policy) -> None:
+        """Check that some machine may read and write everything, and so can hold shared state and locks."""
+        uses = [grant for grant in policy.grants if grant.act in STATE_ACTS]
+        if uses and not policy.has_keeper:
+            text = (
+                f"no machine could store what {uses[0].party} may {uses[0].act}: give the machines that should store "
+                'the shared state may.read = [">"] and may.write = [">"]'
+            )
+            self.problems.append(PolicyProblem(uses[0].line, text))
+
+    def _check_examples(self, policy: Policy) -> None:
+        for line, text in self._while_few_problems(self._examples):
+            try:
+                example = parse_sentence(text, policy, line)
+            except UsageError as error:
+                self.problems.append(PolicyProblem(line, str(error)))
+                continue
+            if problem := example_problem(example, policy):
+                self.problems.append(PolicyProblem(line, problem))
+
+
+def _hint(key: str) -> str:
+    """Advice for an act that was written without ``may``, or in another spelling."""
+    if _SPELLINGS.get(key, key) in KEYS:
+        return f"; write may.{_SPELLINGS.get(key, key)}"
+    return ""
+
+
+def _unknown(key: str, known: Iterable[str], hint: str, before: str = "") -> str:
+    from difflib import get_close_matches  # only errors need it
+
+    close = get_close_matches(key, known := list(known), n=1)
+    advice = f"; did you mean {before}{close[0]}?" if close else f" (there are {', '.join(before + e for e in known)})"
+    return f"{before}{key} is unknown{hint or advice}"
+
+
+def _nobody_offers(capability: str, offered: Iterable[str]) -> str:
+    return f"no party may offer {capability!r}{nearest_name(capability, offered)}"

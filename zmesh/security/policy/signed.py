@@ -1,0 +1,90 @@
+"""Signed policies. They are sent and stored among the authority's rulings."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta, Struct
+
+from zmesh.errors import ProtocolViolation
+from zmesh.security.crypto.certificates import is_genuine
+from zmesh.security.policy.parser import MAX_POLICY_BYTES
+from zmesh.security.protocol.rulings import KeyNames
+
+# part of what is signed, so that a signature for another purpose is not valid here
+CONTEXT: Final = b"zmesh policy 1\0"
+MAX_BYTES: Final = MAX_POLICY_BYTES + 8192
+MAX_NUMBER: Final = (1 << 63) - 1
+
+
+class PolicyOrder(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """An order of the authority to put a policy in force. The one with the greatest ``number`` counts."""
+
+    mesh_id: str  # the mesh for which it holds
+    number: Annotated[int, Meta(ge=1, le=MAX_NUMBER)]  # grows with each order
+    text: bytes  # of the file, as it was written; empty: everything is allowed again
+    is_observed: bool  # nodes refuse nothing, and only count what they would refuse
+    by: Annotated[str, Meta(max_length=95)]  # the node on which it was signed, for people
+    at_ms: Annotated[int, Meta(ge=0, le=MAX_NUMBER)]  # when it was signed, in milliseconds since 1970
+
+
+class SignedPolicy(Struct, frozen=True):
+    """An order with a genuine signature."""
+
+    order: PolicyOrder
+    signer: KeyNames | None  # the node that signed it; None for the founding key
+    data: bytes
+
+    def rank(self) -> tuple[int, bytes]:
+        """The order with the greatest rank counts, even if two were signed on two sides of a partition."""
+        return self.order.number, self.data
+
+    def token(self) -> int:
+        """Its part of the digest of everything that the authority has signed."""
+        return int.from_bytes(hashlib.blake2b(self.data, digest_size=8).digest(), "big")
+
+
+class _SignedBody(Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
+    body: bytes
+    signature: bytes
+    certificate: bytes  # of the signer; empty for the founding key
+    kind: int = 1  # a ruling has no such field
+
+
+# the first byte of a signed policy, by which it differs from a ruling
+POLICY_HEADER: Final = bytes([0x90 + len(_SignedBody.__struct_fields__)])
+_decode_signed = msgspec.msgpack.Decoder(_SignedBody).decode
+_decode_order = msgspec.msgpack.Decoder(PolicyOrder).decode
+
+
+def sign_policy(order: PolicyOrder, sign: Callable[[bytes], tuple[bytes, bytes]]) -> bytes:
+    """Sign and encode an order. ``sign`` returns the authority's signature and certificate."""
+    body = msgspec.msgpack.encode(order)
+    return msgspec.msgpack.encode(_SignedBody(body, *sign(CONTEXT + body)))
+
+
+def read_signed_policy(
+    data: bytes, mesh_id: str, signer_of: Callable[[bytes], tuple[bytes, KeyNames | None]]
+) -> SignedPolicy:
+    """Decode an order, and check that an authority of this mesh has signed it. Raises ``ProtocolViolation``.
+
+    ``signer_of`` checks the signer's certificate, and returns the key that must have signed.
+    """
+    if len(data) > MAX_BYTES:
+        raise ProtocolViolation("malformed_policy", f"{len(data)} bytes, {MAX_BYTES} at most are allowed")
+    try:
+        outer = _decode_signed(data)
+        order = _decode_order(outer.body)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ProtocolViolation("malformed_policy", str(error)) from None
+    if msgspec.msgpack.encode(outer) != data or msgspec.msgpack.encode(order) != outer.body or outer.kind != 1:
+        raise ProtocolViolation("malformed_policy", "it is not in the one encoding allowed")
+    if order.mesh_id != mesh_id:
+        raise ProtocolViolation("other_mesh", "the policy is of another mesh")
+    signing_public, signer = signer_of(outer.certificate)
+    if not is_genuine(signing_public, CONTEXT + outer.body, outer.signature):
+        raise ProtocolViolation("forged_policy", "the policy has a false signature")
+    return SignedPolicy(order, signer, data)

@@ -1,0 +1,242 @@
+"""Certificates and the rules for chains of them (docs/spec/04-trust.md), without any cryptography.
+
+A chain is either one certificate signed by the mesh authority, or a certificate signed by a node, followed by that
+node's own chain. A node may sign for names below its own. A node with the role ``authority`` has a share in the
+authority, and may sign for any name. ``check_chain`` checks all rules. It takes a function that checks signatures, so
+that the rules can be tested and simulated without keys. Revocation is in ``zmesh/security/protocol/rulings.py``.
+"""
+
+from __future__ import annotations
+
+import enum
+import re
+from collections.abc import Callable, Sequence
+from itertools import pairwise
+
+from msgspec import Struct
+
+from zmesh.errors import Refused
+
+__all__ = [
+    "AUTHORITY_ROLE",
+    "CLOCK_GRACE_MS",
+    "MAX_DELEGATED_LIFE_MS",
+    "Certificate",
+    "CertificateRefused",
+    "RefusalReason",
+    "SignedCertificate",
+    "check_chain",
+]
+
+
+AUTHORITY = ""  # the ``issuer`` of a certificate signed by the mesh authority; no node can have this name
+AUTHORITY_ROLE = "authority"  # the role of a node that may certify others; only the mesh authority can give it
+KEY_BYTES = 32
+SIGNATURE_BYTES = 64
+NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}(/[A-Za-z0-9][A-Za-z0-9._-]{0,30})?")
+
+
+class RefusalReason(enum.StrEnum):
+    """Why a certificate is refused. The values are used in counters and incidents."""
+
+    OTHER_MESH = "other_mesh"  # it belongs to another mesh
+    EXPIRED = "expired"  # its validity has ended
+    NOT_YET_VALID = "not_yet_valid"  # its validity has not begun: one of the clocks is wrong
+    FORGED = "forged"  # it has no valid signature of an authorised signer
+    WRONG_KEY = "wrong_key"  # it belongs to another key than the connection's
+    MALFORMED = "malformed"  # it is not a certificate
+    REVOKED = "revoked"  # the authority has revoked it
+
+
+class CertificateRefused(Refused):
+    """A certificate chain breaks a rule. ``reason_code`` is the fixed word, the text is for users."""
+
+    def __init__(self, reason_code: RefusalReason, text: str) -> None:
+        super().__init__(text)
+        self.reason_code = reason_code  # the fixed word
+
+    def __reduce__(self) -> tuple[type[CertificateRefused], tuple[RefusalReason, str]]:
+        return type(self), (self.reason_code, str(self))
+
+
+class Certificate(Struct, frozen=True):
+    """A node's name, keys and roles, and who certified them. Times are ms since the epoch, keys 32 raw bytes."""
+
+    mesh_id: str
+    name: str
+    serial: int  # identifies the certificate, together with the issuer
+    curve_key: bytes
+    signing_key: bytes
+    issuer: str  # AUTHORITY, or the name of the node that delegated
+    not_before_ms: int
+    not_after_ms: int
+    roles: tuple[str, ...] = ()
+
+
+class SignedCertificate(Struct, frozen=True):
+    """One link of a chain: the certificate, the exact bytes that were signed, and the signature over them."""
+
+    certificate: Certificate
+    signed_bytes: bytes
+    signature: bytes
+
+
+HOUR_MS = 3_600_000
+CLOCK_GRACE_MS = 36 * HOUR_MS  # a clock set to the wrong day, in any time zone, must not lock a machine out
+MAX_CHAIN_LINKS = 3  # a name below a node's, the node, and its certifier: none of the three may delegate further
+MAX_ISSUED_LIFE_MS = 365 * 24 * HOUR_MS  # of certificates signed by a node with a share in the authority
+MAX_DELEGATED_LIFE_MS = 30 * 24 * HOUR_MS  # nobody records delegated certificates, so they expire soon
+MAX_ROLES = 16
+MAX_ROLE_LENGTH = 64
+_MAX_I64 = (1 << 63) - 1  # the largest number that every language's signed integer can hold
+
+# (public key, signed bytes, signature) -> whether the signature is genuine
+SignatureCheck = Callable[[bytes, bytes, bytes], bool]
+
+
+def check_chain(
+    links: Sequence[SignedCertificate],
+    *,
+    mesh_id: str,
+    authority_public: bytes,
+    now_ms: int,
+    is_genuine: SignatureCheck,
+) -> Certificate:
+    """Check a chain, and return its leaf. Raises ``CertificateRefused``.
+
+    ``links`` begins with the leaf. The dates are checked last, so that a forged certificate is reported as forged,
+    whatever its dates.
+    """
+    leaf = check_claims(links, mesh_id=mesh_id, authority_public=authority_public, is_genuine=is_genuine)
+    check_period(leaf, now_ms)
+    return leaf
+
+
+def check_claims(
+    links: Sequence[SignedCertificate], *, mesh_id: str, authority_public: bytes, is_genuine: SignatureCheck
+) -> Certificate:
+    """Check everything but the dates, and return the leaf. The result never changes, so it can be cached.
+
+    Raises ``CertificateRefused``.
+    """
+    _check_length(links)
+    for link in links:
+        _check_shape(link)
+        check_mesh(link.certificate, mesh_id)
+    check_signatures(links, authority_public, is_genuine)
+    check_root(links[-1].certificate)
+    for link, above in pairwise(links):
+        certificate, issuer = link.certificate, above.certificate
+        if "/" in certificate.name:
+            check_delegated_name(certificate, issuer)
+            check_period_within(certificate, issuer, MAX_DELEGATED_LIFE_MS)
+            check_delegated_roles(certificate, issuer)
+        else:
+            check_share(certificate, issuer, links[-1].certificate)
+            check_period_within(certificate, issuer, MAX_ISSUED_LIFE_MS)
+    return links[0].certificate
+
+
+def check_period(leaf: Certificate, now_ms: int) -> None:
+    """Check the dates of the leaf, whose period lies inside its issuer's. Raises ``CertificateRefused``."""
+    check_started(leaf, now_ms)
+    check_not_expired(leaf, now_ms)
+
+
+def show_span(span_ms: int) -> str:
+    """Format a duration in the largest unit of which there are at least two: ``49 hours``, ``12 days``."""
+    for unit, unit_ms in (("days", 24 * HOUR_MS), ("hours", HOUR_MS), ("minutes", 60_000)):
+        if span_ms >= 2 * unit_ms:
+            return f"{span_ms // unit_ms} {unit}"
+    return f"{span_ms // 1000} seconds"
+
+
+def _refuse(reason: RefusalReason, text: str) -> CertificateRefused:
+    return CertificateRefused(reason, text)
+
+
+def _check_length(links: Sequence[SignedCertificate]) -> None:
+    if not 1 <= len(links) <= MAX_CHAIN_LINKS:
+        raise _refuse(RefusalReason.MALFORMED, f"a certificate chain has 1 to 3 links, not {len(links)}")
+
+
+def _check_shape(link: SignedCertificate) -> None:
+    certificate = link.certificate
+    if not NAME_PATTERN.fullmatch(certificate.name):
+        raise _refuse(RefusalReason.MALFORMED, "the certificate's name is not a node name")
+    if len(certificate.curve_key) != KEY_BYTES or len(certificate.signing_key) != KEY_BYTES:
+        raise _refuse(RefusalReason.MALFORMED, f"the certificate of {certificate.name!r} has a key of the wrong size")
+    if len(link.signature) != SIGNATURE_BYTES:
+        raise _refuse(RefusalReason.MALFORMED, f"the signature on {certificate.name!r} has the wrong size")
+    if not 0 <= certificate.not_before_ms < certificate.not_after_ms <= _MAX_I64:
+        raise _refuse(RefusalReason.MALFORMED, f"the certificate of {certificate.name!r} has no possible period")
+    if not 0 <= certificate.serial <= _MAX_I64:
+        raise _refuse(RefusalReason.MALFORMED, f"the certificate of {certificate.name!r} has no possible serial")
+    if len(certificate.roles) > MAX_ROLES or any(len(role) > MAX_ROLE_LENGTH for role in certificate.roles):
+        raise _refuse(RefusalReason.MALFORMED, f"the certificate of {certificate.name!r} has impossible roles")
+
+
+def check_mesh(certificate: Certificate, mesh_id: str) -> None:
+    if certificate.mesh_id != mesh_id:
+        raise _refuse(
+            RefusalReason.OTHER_MESH,
+            f"the certificate of {certificate.name!r} belongs to another mesh than this one ({mesh_id[:8]}...)",
+        )
+
+
+def check_signatures(links: Sequence[SignedCertificate], authority_public: bytes, is_genuine: SignatureCheck) -> None:
+    signer = authority_public
+    for link in reversed(links):
+        if not is_genuine(signer, link.signed_bytes, link.signature):
+            raise _refuse(RefusalReason.FORGED, f"the certificate of {link.certificate.name!r} has a false signature")
+        signer = link.certificate.signing_key
+
+
+def check_root(root: Certificate) -> None:
+    # A name with a slash belongs to the node named before the slash, so the authority itself never signs one.
+    if root.issuer != AUTHORITY or "/" in root.name:
+        raise _refuse(RefusalReason.FORGED, f"the certificate of {root.name!r} must be shown with its issuer's")
+
+
+def check_delegated_name(leaf: Certificate, issuer: Certificate) -> None:
+    if leaf.issuer != issuer.name or not leaf.name.startswith(f"{issuer.name}/"):
+        raise _refuse(RefusalReason.FORGED, f"{issuer.name!r} cannot sign for {leaf.name!r}, only {issuer.name}/...")
+
+
+def check_share(leaf: Certificate, issuer: Certificate, root: Certificate) -> None:
+    """Check that the mesh authority has allowed ``issuer`` to sign for a name that is not below its own."""
+    if leaf.issuer != issuer.name or issuer is not root or AUTHORITY_ROLE not in issuer.roles:
+        raise _refuse(RefusalReason.FORGED, f"{issuer.name!r} cannot sign for {leaf.name!r}, only {issuer.name}/...")
+    if AUTHORITY_ROLE in leaf.roles:
+        raise _refuse(RefusalReason.FORGED, f"{issuer.name!r} cannot delegate its share in the authority")
+
+
+def check_period_within(leaf: Certificate, issuer: Certificate, longest_ms: int) -> None:
+    if leaf.not_before_ms < issuer.not_before_ms or leaf.not_after_ms > issuer.not_after_ms:
+        raise _refuse(RefusalReason.FORGED, f"the certificate of {leaf.name!r} reaches beyond that of its issuer")
+    if leaf.not_after_ms - leaf.not_before_ms > longest_ms:
+        days = longest_ms // (24 * HOUR_MS)
+        raise _refuse(RefusalReason.FORGED, f"the certificate of {leaf.name!r} lives longer than {days} days")
+
+
+def check_delegated_roles(leaf: Certificate, issuer: Certificate) -> None:
+    if not set(leaf.roles) <= set(issuer.roles):
+        raise _refuse(RefusalReason.FORGED, f"{issuer.name!r} gave {leaf.name!r} a role that it does not have itself")
+
+
+def check_started(certificate: Certificate, now_ms: int) -> None:
+    if now_ms < certificate.not_before_ms - CLOCK_GRACE_MS:
+        raise _refuse(
+            RefusalReason.NOT_YET_VALID,
+            f"by the clock here, the certificate of {certificate.name!r} becomes valid only in "
+            f"{show_span(certificate.not_before_ms - now_ms)}: set the clock of whichever machine is wrong",
+        )
+
+
+def check_not_expired(certificate: Certificate, now_ms: int) -> None:
+    if now_ms > certificate.not_after_ms:
+        raise _refuse(
+            RefusalReason.EXPIRED,
+            f"by the clock here, the certificate of {certificate.name!r} expired "
+            f"{show_span(now_ms - certificate.not_after_ms)} ago: renew it, or set the clock if it is wrong",
+        )

@@ -1,0 +1,219 @@
+"""Rulings: the standing of a node's keys in the mesh (docs/spec/04-trust.md, section 8).
+
+A certificate binds keys to a name for a year. A ruling revokes those keys, or gives them a share in the authority. The
+authority signs rulings, and every node stores all of them. ``RulingBook`` decides which ones are in force. Two books
+with the same rulings agree, whatever the order of arrival, so nodes only need to exchange their rulings.
+"""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+from collections.abc import Iterator
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+
+from zmesh.errors import ProtocolViolation
+from zmesh.security.protocol.chains import KEY_BYTES, NAME_PATTERN
+
+FINGERPRINT_BYTES: Final = 10  # 80 bits: short enough to read aloud, too long to find another key with the same one
+MAX_RULINGS: Final = 4096  # signed by the founding key, and as many by all others: at most 3 MB of each kind
+MAX_NUMBER: Final = (1 << 63) - 1
+DIGEST_MASK: Final = (1 << 64) - 1
+
+_Time = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
+
+
+class Standing(enum.IntEnum):
+    """The rights of a node's keys."""
+
+    REVOKED = 0  # none: no node talks to them
+    MEMBER = 1  # those in their certificate: an earlier ruling was taken back
+    AUTHORITY = 2  # to certify and revoke other nodes
+
+
+class Ruling(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The authority's decision about one node's keys. A higher ``number`` replaces lower ones for the same keys."""
+
+    mesh_id: str  # the mesh that it is for
+    subject: bytes  # 32 bytes: the hash of both public keys of a node; 10: the fingerprint of its CURVE key
+    number: Annotated[int, Meta(ge=1, le=MAX_NUMBER)]  # among the rulings about the same keys
+    standing: Standing  # the rights that the keys have from now on
+    name: Annotated[
+        str, Meta(max_length=95)
+    ]  # the node's name at that time, for users; "" if only its fingerprint is known
+    by: Annotated[str, Meta(max_length=95)]  # the node on which the ruling was made, for users
+    at_ms: _Time  # when it was made, in ms since the epoch
+    until_ms: _Time  # no certificate for these keys can be valid after this
+    certificate: Annotated[bytes, Meta(max_length=2048)] = b""  # for AUTHORITY: the certificate that gives the share
+
+    def rank(self) -> tuple[int, bool]:
+        """Sort key. Of two rulings with the same number, made on two sides of a partition, the revocation counts."""
+        return self.number, self.standing is Standing.REVOKED
+
+
+def check_ruling(ruling: Ruling, mesh_id: str) -> None:
+    """Raises ``ProtocolViolation`` for a malformed ruling, or one of another mesh."""
+    if ruling.mesh_id != mesh_id:
+        raise ProtocolViolation("other_mesh", "the ruling is of another mesh")
+    if len(ruling.subject) not in (KEY_BYTES, FINGERPRINT_BYTES):
+        raise ProtocolViolation("malformed_ruling", f"{len(ruling.subject)} bytes name no keys")
+    if any(name and not NAME_PATTERN.fullmatch(name) for name in (ruling.name, ruling.by)):
+        raise ProtocolViolation("malformed_ruling", "it names no node")
+
+
+class KeyNames(Struct, frozen=True):
+    """The two ways in which rulings may name the keys of one node."""
+
+    holder: bytes  # the hash of both public keys
+    fingerprint: bytes
+
+
+class CertifiedKeys(Struct, frozen=True):
+    """The keys in a chain of certificates, beginning with the leaf."""
+
+    names: tuple[str, ...]  # of the nodes
+    public_keys: tuple[KeyNames, ...]
+    is_by_share: bool  # the last node has certified the one before it by its share in the authority
+
+
+class SignedRuling(Struct, frozen=True):
+    """A ruling whose signature has been verified."""
+
+    ruling: Ruling
+    signer: KeyNames | None  # the node that signed it; None for the founding key
+    data: bytes  # as it is sent and stored
+
+
+class RulingBook:
+    """All rulings known to a node. It holds no keys: signatures are verified before.
+
+    A ruling signed by the founding key always counts. One signed by another holder of the authority counts while the
+    signer holds the authority, and never if it is about another holder. So a stolen share cannot be used to shut out
+    the other holders, and all its rulings are void once the founding key revokes the share.
+    """
+
+    def __init__(self) -> None:
+        self._about: dict[bytes, dict[bytes, SignedRuling]] = {}  # by the name of the keys, then by the signer's
+        self._counts = [0, 0]  # rulings by the founding key, and by others
+        self.digest = 1  # of all rulings; never 0, which means that a node knows no rulings
+
+    def __len__(self) -> int:
+        return sum(self._counts)
+
+    def __iter__(self) -> Iterator[SignedRuling]:
+        return iter([signed for about in self._about.values() for signed in about.values()])
+
+    # -- queries -----------------------------------------------------------------------------------------------------
+
+    def objection(self, chain: CertifiedKeys) -> tuple[str, Ruling] | None:
+        """The reason to refuse this chain: the name of the node in it that a ruling excludes, and the ruling.
+
+        Names below a revoked one are revoked too. So is a node that was certified by a node that has lost the
+        authority, unless the founding key has certified it since.
+        """
+        if not self._about:
+            return None
+        for name, keys in zip(chain.names, chain.public_keys, strict=True):
+            ruling = self.ruling_on(keys)
+            if ruling is not None and ruling.standing is Standing.REVOKED:
+                return name, ruling
+        if chain.is_by_share and not self.is_authority(chain.public_keys[-1]):
+            ruling = self.in_force(chain.public_keys[-1].holder, founding_only=True)
+            return (chain.names[-1], ruling) if ruling is not None else None
+        return None
+
+    def ruling_on(self, names: KeyNames) -> Ruling | None:
+        """The ruling in force for these keys: a revocation, if there is one under either name."""
+        is_holder = self._has_founding(names.holder, Standing.AUTHORITY)
+        found = [self.in_force(name, founding_only=is_holder) for name in (names.holder, names.fingerprint)]
+        revoked = [ruling for ruling in found if ruling is not None and ruling.standing is Standing.REVOKED]
+        return revoked[0] if revoked else found[0]
+
+    def in_force(self, name: bytes, *, founding_only: bool = False) -> Ruling | None:
+        """The ruling in force among those about keys of this name."""
+        founding_only = founding_only or self._has_founding(name, Standing.AUTHORITY)
+        counted = [
+            signed.ruling
+            for signed in self._about.get(name, {}).values()
+            if signed.signer is None or (not founding_only and self.is_authority(signed.signer))
+        ]
+        return max(counted, key=lambda ruling: (ruling.rank(), ruling.certificate), default=None)
+
+    def in_force_for(self, name: bytes, holder: bytes) -> Ruling | None:
+        """As ``in_force``, for rulings that concern a node under another name: its share protects it from those too."""
+        return self.in_force(name, founding_only=self._has_founding(holder, Standing.AUTHORITY))
+
+    def is_authority(self, names: KeyNames) -> bool:
+        """Whether a node still holds the authority that its certificate gives it, as far as this node knows."""
+        founding = self._about.get(names.holder, {}).get(b"")
+        is_taken_back = founding is not None and founding.ruling.standing is not Standing.AUTHORITY
+        return not is_taken_back and not self._has_founding(names.fingerprint, Standing.REVOKED)
+
+    def _has_founding(self, name: bytes, standing: Standing) -> bool:
+        founding = self._about.get(name, {}).get(b"")
+        return founding is not None and founding.ruling.standing is standing
+
+    def next_number(self, name: bytes) -> int:
+        """The number for a new ruling about keys of this name."""
+        return 1 + max((signed.ruling.number for signed in self._about.get(name, {}).values()), default=0)
+
+    # -- changes -----------------------------------------------------------------------------------------------------
+
+    def add(self, signed: SignedRuling) -> bool:
+        """Add a ruling. Returns whether it is new."""
+        if signed.signer is not None and not self.is_authority(signed.signer):
+            return False
+        known = self._about.get(signed.ruling.subject, {}).get(_signer(signed))
+        if known is not None and _order(known) >= _order(signed):
+            return False
+        if known is not None:
+            self._drop(known)
+        self._put(signed)
+        if signed.signer is None and signed.ruling.standing is not Standing.AUTHORITY:
+            self._drop_void()
+        return self._make_room(signed)
+
+    def _drop_void(self) -> None:
+        for signed in self:
+            if signed.signer is not None and not self.is_authority(signed.signer):
+                self._drop(signed)
+
+    def _make_room(self, added: SignedRuling) -> bool:
+        """Forget the ruling that expires first if there are too many: every node forgets the same one.
+
+        This does not use the clock: a clock that is years ahead for an hour would otherwise cancel all revocations.
+        """
+        is_other = added.signer is not None
+        if self._counts[is_other] <= MAX_RULINGS:
+            return True
+        alike = [signed for signed in self if (signed.signer is not None) is is_other]
+        first = min(alike, key=lambda signed: (signed.ruling.until_ms, signed.data))
+        self._drop(first)
+        return first is not added
+
+    def _put(self, signed: SignedRuling) -> None:
+        self._about.setdefault(signed.ruling.subject, {})[_signer(signed)] = signed
+        self._counts[signed.signer is not None] += 1
+        self.digest = (self.digest + _token(signed)) & DIGEST_MASK
+
+    def _drop(self, signed: SignedRuling) -> None:
+        about = self._about[signed.ruling.subject]
+        del about[_signer(signed)]
+        if not about:
+            del self._about[signed.ruling.subject]
+        self._counts[signed.signer is not None] -= 1
+        self.digest = (self.digest - _token(signed)) & DIGEST_MASK
+
+
+def _signer(signed: SignedRuling) -> bytes:
+    return signed.signer.holder if signed.signer is not None else b""
+
+
+def _order(signed: SignedRuling) -> tuple[int, bool, bytes]:
+    return (*signed.ruling.rank(), signed.data)
+
+
+def _token(signed: SignedRuling) -> int:
+    return int.from_bytes(hashlib.blake2b(signed.data, digest_size=8).digest(), "big")

@@ -1,0 +1,369 @@
+"""The encoding of the authority's rulings, and the file with all rulings and the policy that this machine knows.
+
+``zmesh/security/protocol/rulings.py`` decides which rulings are in force. All nodes and ``zmesh`` commands of a home
+directory share the file, so each of them knows within a second what another one has learnt or decided.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from zmesh.errors import KeystoreError, ProtocolViolation
+from zmesh.security.crypto.certificates import decode_chain, encode_chain, is_genuine, prove
+from zmesh.security.crypto.keys import FileLock, StoredRecord, explained, is_there, load, save
+from zmesh.security.inventory_file import LOCK_TIMEOUT_S
+from zmesh.security.policy.history import PolicyHistory
+from zmesh.security.policy.signed import POLICY_HEADER, SignedPolicy, read_signed_policy
+from zmesh.security.protocol.amendments import Amendment, AmendmentKind, RoleChanges, amendment_in, is_amendment
+from zmesh.security.protocol.chains import AUTHORITY_ROLE, CertificateRefused
+from zmesh.security.protocol.rulings import (
+    DIGEST_MASK,
+    CertifiedKeys,
+    KeyNames,
+    Ruling,
+    RulingBook,
+    SignedRuling,
+    Standing,
+    check_ruling,
+)
+
+# part of what is signed, so that a signature for another purpose is not valid here
+CONTEXT: Final = b"zmesh ruling 1\0"
+MAX_REMEMBERED: Final = 8192  # rulings with genuine signatures, in a cache
+MAX_REFUSED: Final = 16  # invalid rulings, before the rest of a message is ignored
+MAX_MEMBERS: Final = 4096  # machines whose certificates are stored, some 300 bytes each
+MAX_BYTES: Final = 4096  # a ruling with two certificates has about 800
+
+
+class _SignedBody(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
+    body: bytes
+    signature: bytes
+    certificate: bytes  # of the signer; empty for the founding key
+
+
+_decode_signed = msgspec.msgpack.Decoder(_SignedBody).decode
+_decode_ruling = msgspec.msgpack.Decoder(Ruling).decode
+
+
+def encode_ruling(ruling: Ruling, signature: bytes, certificate: bytes) -> bytes:
+    """Encode a signed ruling, to be sent and stored."""
+    return msgspec.msgpack.encode(_SignedBody(msgspec.msgpack.encode(ruling), signature, certificate))
+
+
+def signed_part(ruling: Ruling) -> bytes:
+    """The bytes that the signature covers."""
+    return CONTEXT + msgspec.msgpack.encode(ruling)
+
+
+@lru_cache(maxsize=MAX_REMEMBERED)  # nodes with different rulings send each other all of theirs
+def read_ruling(data: bytes, mesh_id: str, authority_public: bytes) -> SignedRuling:
+    """Decode a ruling, and check that the authority of this mesh has signed it. Raises ``ProtocolViolation``.
+
+    Like a certificate, it has a single encoding, so that every changed bit is noticed.
+    """
+    if len(data) > MAX_BYTES:
+        raise ProtocolViolation("malformed_ruling", f"{len(data)} bytes, {MAX_BYTES} at most are allowed")
+    try:
+        outer = _decode_signed(data)
+        ruling = _decode_ruling(outer.body)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ProtocolViolation("malformed_ruling", str(error)) from None
+    if encode_ruling(ruling, outer.signature, outer.certificate) != data:
+        raise ProtocolViolation("malformed_ruling", "it is not in the one encoding allowed")
+    check_ruling(ruling, mesh_id)
+    signing_public, signer = signer_of(outer.certificate, mesh_id, authority_public)
+    if signer is not None and ruling.standing is Standing.AUTHORITY:
+        raise ProtocolViolation("forged_ruling", f"{ruling.by} cannot pass its share in the authority on")
+    if not is_genuine(signing_public, signed_part(ruling), outer.signature):
+        raise ProtocolViolation("forged_ruling", f"the ruling on {ruling.name or 'a key'} has a false signature")
+    return SignedRuling(ruling, signer, data)
+
+
+def signer_of(certificate: bytes, mesh_id: str, authority_public: bytes) -> tuple[bytes, KeyNames | None]:
+    """The signing key that belongs to this certificate, and the signer's keys, or None for the founding key.
+
+    Raises ``ProtocolViolation`` if the certificate gives no share in the authority.
+    """
+    if not certificate:
+        return authority_public, None
+    try:
+        _, verified, keys = prove(certificate, mesh_id, authority_public)
+    except CertificateRefused as refusal:
+        raise ProtocolViolation("forged_ruling", f"its signer cannot prove who it is: {refusal}") from None
+    if verified.issuer or AUTHORITY_ROLE not in verified.roles:
+        raise ProtocolViolation("forged_ruling", f"{verified.name} has no share in the authority")
+    return verified.signing_public, keys.public_keys[0]
+
+
+class RulingsFile(StoredRecord):
+    """``HOME/MESH/rulings.msgpack``: the signed rulings, as they are sent."""
+
+    file_kind = "rulings"
+
+    rulings: tuple[bytes, ...] = ()
+
+
+def _damaged(violation: ProtocolViolation) -> None:
+    raise KeystoreError(f"the file of rulings is damaged: move it away, and other nodes send them again ({violation})")
+
+
+class MembersFile(StoredRecord):
+    """``HOME/MESH/members.msgpack``: the certificates of known machines, the latest last."""
+
+    file_kind = "members"
+
+    certificates: dict[str, bytes] = msgspec.field(default_factory=dict)
+
+
+class Rulings:
+    """All rulings that this machine knows, and the newest policy. Thread-safe.
+
+    Without a path, they are only kept in memory.
+    """
+
+    def __init__(self, mesh_id: str, authority_public: bytes, path: Path | None = None) -> None:
+        """Reads the file. Raises ``KeystoreError``."""
+        self._mesh_id = mesh_id
+        self._authority_public = authority_public
+        self._path = path
+        self._lock = threading.Lock()
+        self._book = RulingBook()
+        self.policy: SignedPolicy | None = None
+        self.history = PolicyHistory(path.with_name("policies") if path is not None else None)
+        self._members: dict[str, bytes] = {}  # by machine: the certificate that was noted last
+        self._seen: tuple[int, int, int] | None = None  # inode, size and time of the file that was read last
+        self.refresh()
+
+    def __reduce__(self) -> tuple[type[Rulings], tuple[str, bytes, Path | None]]:
+        return type(self), (self._mesh_id, self._authority_public, self._path)
+
+    # -- reading -------------------------------------------------------------------------------------------------------
+
+    @property
+    def digest(self) -> int:
+        """A digest of the rulings and the policy. It is equal on nodes that have the same ones, and never 0."""
+        policy = self.policy
+        return (self._book.digest + policy.token()) & DIGEST_MASK or 1 if policy is not None else self._book.digest
+
+    @property
+    def mesh(self) -> tuple[str, bytes]:
+        """The id of the mesh, and the public key of its authority."""
+        return self._mesh_id, self._authority_public
+
+    def role_changes(self) -> RoleChanges:
+        """The roles that the authority has changed since it certified them."""
+        given, without_share = {}, set()
+        with self._lock:
+            for signed in self._book:
+                ruling, amendment = signed.ruling, amendment_in(signed.ruling)
+                if amendment is not None and amendment.kind is AmendmentKind.ROLES:
+                    if self._book.in_force_for(ruling.subject, amendment.about) is ruling:
+                        given[amendment.about] = amendment.roles
+                elif signed.signer is None and ruling.standing is Standing.MEMBER and not is_amendment(ruling):
+                    without_share.add(ruling.subject)
+        return RoleChanges(given, frozenset(without_share))
+
+    def is_withdrawn(self, label: str) -> bool:
+        """Whether the invitation with this label was withdrawn."""
+        with self._lock:
+            return self._book.in_force(Amendment.withdrawing(label).subject) is not None
+
+    def data(self) -> tuple[bytes, ...]:
+        """All rulings and the policy, encoded to be sent."""
+        with self._lock:
+            rulings = tuple(signed.data for signed in self._book)
+            return rulings if self.policy is None else (*rulings, self.policy.data)
+
+    def objection(self, chain: CertifiedKeys) -> tuple[str, Ruling] | None:
+        """See ``RulingBook.objection``."""
+        if not len(self._book):
+            return None
+        with self._lock:
+            return self._book.objection(chain)
+
+    def evidence_against(self, certificate: bytes) -> tuple[bytes, ...]:
+        """The ruling that makes this chain invalid. The owner of the chain gets no other ruling."""
+        try:
+            chain = prove(certificate, self._mesh_id, self._authority_public)[2]
+        except CertificateRefused:
+            return ()
+        with self._lock:
+            found = self._book.objection(chain)
+            return () if found is None else tuple(each.data for each in self._book if each.ruling is found[1])
+
+    def in_force(self) -> list[Ruling]:
+        """For each key with rulings, the one that is in force, the oldest first."""
+        with self._lock:
+            keys = dict.fromkeys(signed.ruling.subject for signed in self._book)
+            found = [ruling for name in keys if (ruling := self._book.in_force(name)) is not None]
+        return sorted(found, key=lambda ruling: (ruling.at_ms, ruling.subject))
+
+    def signed(self) -> list[SignedRuling]:
+        """All rulings, with their signers."""
+        with self._lock:
+            return list(self._book)
+
+    def ruling_on(self, names: KeyNames) -> Ruling | None:
+        """See ``RulingBook.ruling_on``."""
+        with self._lock:
+            return self._book.ruling_on(names)
+
+    def next_number(self, keys: bytes) -> int:
+        """See ``RulingBook.next_number``."""
+        with self._lock:
+            return self._book.next_number(keys)
+
+    # -- changes -----------------------------------------------------------------------------------------------------
+
+    def merge(self, rulings: Iterable[bytes], refused: Callable[[ProtocolViolation], None]) -> tuple[bytes, ...]:
+        """Add signed rulings. Returns those that are new; ``store`` writes them to the disk.
+
+        ``refused`` is called with the reason for each one that is invalid. After ``MAX_REFUSED`` of them, the rest is
+        ignored: checking a signature takes 0.1 ms, and a member could send thousands of false ones.
+        """
+        news, left = [], MAX_REFUSED
+        for data in rulings:
+            if not left:
+                break
+            try:
+                if self._add(data):
+                    news.append(data)
+            except ProtocolViolation as violation:
+                left -= 1
+                refused(violation)
+        return tuple(news)
+
+    def _add(self, data: bytes) -> bool:
+        if data[:1] == POLICY_HEADER:
+            return self._add_policy(data)
+        signed = read_ruling(data, self._mesh_id, self._authority_public)
+        with self._lock:
+            return self._book.add(signed)
+
+    def _add_policy(self, data: bytes) -> bool:
+        """Add a policy, unless a newer one is known, or its signer has lost its share in the authority."""
+        if self.policy is not None and data == self.policy.data:
+            return False
+        policy = self.read_policy(data)
+        with self._lock:
+            if policy.signer is not None and not self._book.is_authority(policy.signer):
+                return False
+            if self.policy is not None and policy.rank() <= self.policy.rank():
+                return False
+            self.policy = policy
+            self.history.note(policy)
+            return True
+
+    def read_policy(self, data: bytes) -> SignedPolicy:
+        """Decode a signed policy of this mesh, however old. Raises ``ProtocolViolation``."""
+        return read_signed_policy(
+            data, self._mesh_id, lambda certificate: signer_of(certificate, self._mesh_id, self._authority_public)
+        )
+
+    def is_authority(self, signer: KeyNames | None) -> bool:
+        """Whether what this signer signs counts now. None is the founding key."""
+        with self._lock:
+            return signer is None or self._book.is_authority(signer)
+
+    def refresh(self) -> tuple[bytes, ...]:
+        """Read what another process has stored. Returns the new rulings. Costs a ``stat`` if nothing has changed.
+
+        Raises ``KeystoreError``.
+        """
+        if self._path is None:
+            return ()
+        with explained("look at", self._path):
+            try:
+                status = os.stat(self._path)
+            except FileNotFoundError:
+                return ()
+        return () if self._seen == _stamp(status) else self._read()
+
+    def _read(self) -> tuple[bytes, ...]:
+        if self._path is None or not is_there(self._path):
+            return ()
+        seen = _stamp(self._path.stat())  # taken before reading, since the file may be replaced meanwhile
+        stored = load(self._path, RulingsFile)
+        news = self.merge(stored.rulings, _damaged) if stored is not None else ()
+        self._seen = seen
+        return news
+
+    def store(self) -> None:
+        """Write all rulings to the disk, merged with those of other processes. Raises ``KeystoreError``."""
+        if self._path is None:
+            return
+        lock = FileLock(self._path.with_suffix(".lock"))
+        lock.acquire(LOCK_TIMEOUT_S)
+        try:
+            self._read()  # changes that another process has stored meanwhile
+            save(self._path, RulingsFile(self.data()))
+            self._seen = _stamp(self._path.stat())
+            with suppress(KeystoreError):  # tried again with the next ruling; other machines have the history too
+                self.history.store()
+        finally:
+            lock.release()
+
+    # -- known members -------------------------------------------------------------------------------------------------
+
+    def note_members(self, certificates: Mapping[str, bytes]) -> None:
+        """Note that this machine is in contact with these members now, and so knows the rulings of the mesh.
+
+        The certificates of their machines are stored, so that a stolen machine can be revoked by name while it is off.
+        Raises ``KeystoreError``.
+        """
+        if self._path is None:
+            return
+        machines = dict(map(machine_certificate, certificates.items()))
+        with self._lock:
+            is_news = not self._members.items() >= machines.items()
+            self._members |= machines
+        if is_news or not is_there(self._members_path):
+            self._members = {**self._read_members(), **self._members}
+            for name in list(self._members)[:-MAX_MEMBERS]:
+                del self._members[name]
+            save(self._members_path, MembersFile(self._members))
+        else:
+            with explained("write", self._members_path):
+                self._members_path.touch()
+
+    def members(self) -> dict[str, bytes]:
+        """The certificates of the last 4,096 known machines, by name. Raises ``KeystoreError``."""
+        return self._read_members() if self._path is not None else {}
+
+    def away_s(self) -> float:
+        """Seconds since a node of this home directory last was in contact with others; infinite if it never was."""
+        if self._path is None:
+            return 0.0
+        try:
+            return max(0.0, time.time() - self._members_path.stat().st_mtime)
+        except OSError:
+            return float("inf")
+
+    def _read_members(self) -> dict[str, bytes]:
+        stored = load(self._members_path, MembersFile)
+        return stored.certificates if stored is not None else {}
+
+    @property
+    def _members_path(self) -> Path:
+        return (self._path or Path()).with_name("members.msgpack")
+
+
+def _stamp(status: os.stat_result) -> tuple[int, int, int]:
+    """A value that differs for each content of a file, if the file is always replaced as a whole."""
+    return status.st_ino, status.st_size, status.st_mtime_ns
+
+
+def machine_certificate(member: tuple[str, bytes]) -> tuple[str, bytes]:
+    """The name of a member's machine, and its certificate: that of ``desk`` for ``desk/2``."""
+    name, certificate = member
+    machine, _, further = name.partition("/")
+    return machine, encode_chain(decode_chain(certificate)[1:]) if further else certificate

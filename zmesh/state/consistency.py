@@ -1,0 +1,405 @@
+"""How each consistency level reads, writes and deletes versioned bytes. docs/state.md has the guarantees."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager
+from itertools import count
+from typing import Annotated, Final, Protocol
+
+import msgspec
+from msgspec import Meta
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.limits import FRAME_BYTES, MAX_NUMBER
+from zmesh.base.model import ConsistencyLevel, DistributedState
+from zmesh.errors import InternalError, MinorityPartition, ProtocolViolation, UsageError
+from zmesh.state.protocol.anti_entropy import QuorumRefused, ReadAnswer, ReadAnswered, ReadRequest
+from zmesh.state.protocol.crdt import SHARDS, Context, Dot, Shard
+from zmesh.state.protocol.kv_store import Delete, Get, Put, ReadResult, Txn
+from zmesh.state.protocol.placement import QuorumTally
+from zmesh.state.strong.store import StrongStore
+from zmesh.state.values import Versioned
+from zmesh.state.weak.store import QuorumAnswer, ShardUse, WeakStore
+
+Seen = Sequence[DistributedState] | None
+
+
+class Level(Protocol):
+    """The operations of a consistency level. All but those of EVENTUAL can raise ``MinorityPartition``."""
+
+    async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
+        """Write a value. Returns it as it was stored."""
+
+    async def get(self, key: str, timeout_s: float) -> DistributedState | None:
+        """Read a value, or None if there is none. Raises ``ConcurrentWrites``."""
+
+    async def delete(self, key: str, timeout_s: float) -> None:
+        """Remove a value."""
+
+
+class Eventual:
+    """Reads and writes this node's copy, without waiting for other nodes."""
+
+    def __init__(self, store: WeakStore, versioned: Versioned) -> None:
+        self._store, self._versioned = store, versioned
+
+    async def _copy(self, key: str) -> tuple[ShardUse, Shard]:
+        use = self._store.use_of(key)
+        return use, await self._store.readable(use)
+
+    async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
+        _, shard = await self._copy(state.state_id)
+        return self._versioned.put(shard, state.state_id, state, ttl_s=ttl_s, seen=seen)
+
+    async def get(self, key: str, timeout_s: float) -> DistributedState | None:
+        _, shard = await self._copy(key)
+        return self._versioned.get(shard, key)
+
+    async def delete(self, key: str, timeout_s: float) -> None:
+        use, shard = await self._copy(key)
+        shard.delete(key)
+        self._store.wrote(use, key)
+
+
+# -- CAUSAL ------------------------------------------------------------------------------------------------------------
+
+Vectors = dict[int, dict[str, int]]  # by shard, and then by replica: the counter of the last write that was seen
+
+
+class Causal(Eventual):
+    """Reads this node's copy, once it has all writes that this node's agents have seen, and their causes."""
+
+    def __init__(
+        self, store: WeakStore, versioned: Versioned, past: CausalPast, announce: Callable[[Vectors], None]
+    ) -> None:
+        """``announce`` sends newly seen writes to every peer, ahead of all messages on its link."""
+        super().__init__(store, versioned)
+        self._past, self._announce = past, announce
+
+    async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
+        use, shard = await self._caught_up(state.state_id, timeout_s)
+        causes = encode_causes(self._past.vectors)
+        if len(causes) > CAUSES_BYTES:
+            raise UsageError("too many nodes have written CAUSAL keys for a value to name them all: use QUORUM")
+        written = self._versioned.put(shard, state.state_id, state, ttl_s=ttl_s, seen=seen, causes=causes)
+        self._add_seen({use.number: written.vector_clock})
+        return written
+
+    async def get(self, key: str, timeout_s: float) -> DistributedState | None:
+        use, shard = await self._caught_up(key, timeout_s)
+        found = self._versioned.get(shard, key)
+        for causes in self._versioned.causes_of(shard, key):
+            self._add_seen(decode_causes(causes))
+        for state in self._versioned.siblings(shard, key):
+            self._add_seen({use.number: state.vector_clock})
+        return found
+
+    async def delete(self, key: str, timeout_s: float) -> None:
+        use, shard = await self._caught_up(key, timeout_s)
+        shard.delete(key)
+        self._store.wrote(use, key)
+        self._add_seen({use.number: {shard.replica: shard.last_counter}})
+
+    def _add_seen(self, vectors: Vectors) -> None:
+        if news := self._past.add(vectors):
+            self._announce(news)
+
+    async def _caught_up(self, key: str, timeout_s: float) -> tuple[ShardUse, Shard]:
+        use, shard = await self._copy(key)
+        try:
+            async with asyncio.timeout(timeout_s):
+                while not self._past.is_covered(use.number, shard.context):
+                    await self._store.news()
+        except TimeoutError:
+            raise MinorityPartition(
+                f"a write that this node must read first has not arrived within {timeout_s:g} s: the nodes that have "
+                "it cannot be reached; EVENTUAL reads still work"
+            ) from None
+        return use, shard
+
+
+class CausalPast:
+    """The causal history of a node's agents: the writes to CAUSAL keys that they have seen.
+
+    It ensures that no agent sees an effect before its cause. It is a version vector for each shard. A value carries the
+    vectors of its writer, and an agent that reads the value has seen those writes too. When the vectors have grown,
+    they are sent to all peers ahead of the next messages, so the receiver of a message knows all writes that its sender
+    had seen. The vectors grow only with the shards and writers of the CAUSAL keys that are read here. Ladin, Liskov,
+    Shrira, Ghemawat, "Providing high availability using lazy replication", 1992.
+    """
+
+    def __init__(self) -> None:
+        self._seen: Vectors = {}
+
+    @property
+    def vectors(self) -> Mapping[int, Mapping[str, int]]:
+        """The vectors. Callers must not modify them."""
+        return self._seen
+
+    def add(self, vectors: Mapping[int, Mapping[str, int]]) -> Vectors:
+        """Add writes that an agent on this node has seen. Returns those that are new."""
+        news: Vectors = {}
+        for shard, vector in vectors.items():
+            seen = self._seen.setdefault(shard, {})
+            for replica, counter in vector.items():
+                if counter > seen.get(replica, 0):
+                    seen[replica] = counter
+                    news.setdefault(shard, {})[replica] = counter
+        return news
+
+    def is_covered(self, shard: int, context: Context) -> bool:
+        """Whether a copy with this context has all writes to its shard that were seen."""
+        seen = self._seen.get(shard)
+        return not seen or context.includes(Context(seen))
+
+
+CAUSES_BYTES: Final = 60_000  # the most that a value may carry, by the size of the length field
+NOTE_BYTES: Final = FRAME_BYTES - 1  # leaves one byte of the frame for the service
+
+_Shard = Annotated[int, Meta(ge=0, lt=SHARDS)]
+_Index = Annotated[int, Meta(ge=0)]
+_Counter = Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
+_Replica = Annotated[str, Meta(max_length=200)]
+
+_encode = msgspec.msgpack.Encoder().encode
+_decoder = msgspec.msgpack.Decoder(tuple[list[_Replica], dict[_Shard, list[tuple[_Index, _Counter]]]])
+
+
+def encode_causes(vectors: Mapping[int, Mapping[str, int]]) -> bytes:
+    """Encode vectors for a value or a link. Each replica is named once, since most have written to many shards."""
+    names: dict[str, int] = {}
+    shards = {
+        shard: [(names.setdefault(replica, len(names)), counter) for replica, counter in vector.items()]
+        for shard, vector in vectors.items()
+    }
+    return _encode((list(names), shards))
+
+
+def notes_of(vectors: Mapping[int, Mapping[str, int]]) -> Iterator[bytes]:
+    """Encode vectors in parts that each fit into one frame, so that they can be sent ahead of all messages."""
+    data = encode_causes(vectors)
+    if len(data) <= NOTE_BYTES:
+        yield data
+        return
+    seen = [(shard, *pair) for shard, vector in vectors.items() for pair in vector.items()]
+    for half in (seen[::2], seen[1::2]):
+        part: Vectors = {}
+        for shard, replica, counter in half:
+            part.setdefault(shard, {})[replica] = counter
+        yield from notes_of(part)
+
+
+def decode_causes(data: bytes) -> Vectors:
+    """Decode vectors from ``encode_causes``. Raises ``ProtocolViolation``."""
+    try:
+        names, shards = _decoder.decode(data)
+        return {shard: {names[index]: counter for index, counter in pairs} for shard, pairs in shards.items()}
+    except (msgspec.MsgspecError, ValueError, IndexError, RecursionError) as error:
+        raise ProtocolViolation("malformed_causes", str(error)) from None
+
+
+# -- QUORUM ------------------------------------------------------------------------------------------------------------
+
+TICKET_BITS: Final = 20  # an incarnation is a time in ms, and no process needs a million tickets for each
+LOOK_S: Final = 0.1  # between two checks whether enough holders are up
+GONE_S: Final = 0.5  # how long too few holders must have been up before the operation fails
+ASK_AGAIN: Final = Backoff(1.0)  # before the question is sent again to all holders
+
+
+class Quorum(Eventual):
+    """Reads and writes the value that a majority of the holders have on their disks.
+
+    A read merges the holders' copies. If they differ, it writes the result back before it returns, so that no later
+    read returns an older value. Attiya, Bar-Noy, Dolev, "Sharing memory robustly in message-passing systems", 1995.
+    """
+
+    def __init__(self, store: WeakStore, versioned: Versioned, own: str, incarnation: int) -> None:
+        super().__init__(store, versioned)
+        self._own = own
+        self._tickets = count(incarnation << TICKET_BITS)  # late answers to the previous process match no ticket
+
+    async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
+        """See ``Level``. Reads first, so that the new value is later than all earlier ones even if clocks differ."""
+        key = state.state_id
+        use, shard = await self._copy(key)
+        await self._read_from_majority(use, key, timeout_s)
+        before = dict(shard.items(key))
+        written = self._versioned.put(shard, key, state, ttl_s=ttl_s, seen=seen)
+        removed = [dot for dot in before if dot not in shard.items(key)]
+        await self.write_to_majority(use, key, timeout_s, removed)
+        return written
+
+    async def get(self, key: str, timeout_s: float) -> DistributedState | None:
+        use, shard = await self._copy(key)
+        async with self._within(use, timeout_s):
+            answers = await self._read_from_majority(use, key, timeout_s)
+            try:
+                # read it now, since later writes on this node may not be on others yet
+                return self._versioned.get(shard, key)
+            finally:
+                dots = shard.items(key).keys()
+                there = [{item.dot for item in answer.items} for answer in answers]
+                if shard.committed_items(key).keys() != dots or any(found != dots for found in there):
+                    removed = dict.fromkeys(dot for found in there for dot in sorted(found) if dot not in dots)
+                    await self.write_to_majority(use, key, timeout_s, removed)
+
+    async def delete(self, key: str, timeout_s: float) -> None:
+        use, shard = await self._copy(key)
+        await self._read_from_majority(use, key, timeout_s)
+        removed = list(shard.items(key))
+        shard.delete(key)
+        self._store.wrote(use, key)
+        await self.write_to_majority(use, key, timeout_s, removed)
+
+    async def _read_from_majority(self, use: ShardUse, key: str, timeout_s: float) -> list[ReadAnswer]:
+        """Merge the copies that most holders have of a key. Returns their answers. Raises ``MinorityPartition``."""
+
+        async def ask(ticket: int, epoch: int) -> None:
+            self._store.shard(use)  # makes this node's copy if there is none, since the answers are merged into it
+            holders = dict.fromkeys(node for group in self._store.quorum_groups(use.number) for node in group)
+            for node in holders:
+                if node != self._own:
+                    self._store.send(node, ReadRequest(ticket, epoch, use.number, key))
+
+        return await self._ask(use, timeout_s, ask)
+
+    async def write_to_majority(self, use: ShardUse, key: str, timeout_s: float, removed: Iterable[Dot]) -> None:
+        """Wait until most holders have this node's copy of a key. They may get it even after ``MinorityPartition``."""
+        dots = tuple(removed)
+
+        async def ask(ticket: int, _epoch: int) -> None:
+            await self._store.request_acks(ticket, use, key, dots)
+
+        await self._ask(use, timeout_s, ask)
+
+    async def _ask(
+        self, use: ShardUse, timeout_s: float, ask: Callable[[int, int], Awaitable[None]]
+    ) -> list[ReadAnswer]:
+        """Ask the holders, and repeat it with a new ticket until a majority has answered."""
+        store, patience_s = self._store, ASK_AGAIN.first_s
+        async with self._within(use, timeout_s):
+            while True:
+                await store.open()
+                epoch = await store.epochs.wait_for_first(timeout_s)
+                groups = store.quorum_groups(use.number)
+                operation, ticket = QuorumOperation(QuorumTally(groups), epoch), next(self._tickets)
+                store.expect_answers(ticket, operation.take)
+                try:
+                    await ask(ticket, epoch)
+                    if store.counts_own_copy(use.number, epoch):
+                        operation.add(self._own)
+                    if await self._is_done(use, operation, patience_s):
+                        return operation.answers
+                finally:
+                    store.forget(ticket)
+                patience_s = ASK_AGAIN.longer(patience_s)
+
+    @asynccontextmanager
+    async def _within(self, use: ShardUse, timeout_s: float) -> AsyncGenerator[None, None]:
+        try:
+            async with asyncio.timeout(timeout_s):
+                yield
+        except TimeoutError:
+            cause: object = self._store.disk_error or self._store.why_no_quorum(use.number)
+            raise MinorityPartition(f"too few replicas of this key answered within {timeout_s:g} s: {cause}") from None
+
+    async def _is_done(self, use: ShardUse, operation: QuorumOperation, patience_s: float) -> bool:
+        """Wait until a majority has answered. False: ask the holders again. Raises ``MinorityPartition``."""
+        missing_s, looks, epochs = 0.0, 0, self._store.epochs
+        while not operation.tally.is_done:
+            try:
+                async with asyncio.timeout(LOOK_S):
+                    await operation.news.wait()
+            except TimeoutError:
+                missing_s = 0.0 if operation.tally.can_be_done(self._store.is_up) else missing_s + LOOK_S
+                looks += 1
+                if looks * LOOK_S >= patience_s:
+                    return False
+                if missing_s > GONE_S:
+                    why = self._store.why_no_quorum(use.number)
+                    raise MinorityPartition(
+                        f"most replicas of this key are gone, or cut off from here: {why}"
+                    ) from None
+            # a refusal can arrive before the epoch that it names
+            if max(operation.newer_epoch, epochs.number) > operation.epoch:
+                await epochs.wait_for(operation.newer_epoch)
+                return False
+        return True
+
+
+class QuorumOperation:
+    """One request to the holders of a shard, in one epoch."""
+
+    def __init__(self, tally: QuorumTally, epoch: int) -> None:
+        self.tally, self.epoch = tally, epoch
+        self.answers: list[ReadAnswer] = []
+        self.newer_epoch = 0  # the newer epoch that a holder named when it refused the request
+        self.news = asyncio.Event()  # a majority has answered, or there is a newer epoch
+
+    def take(self, answer: QuorumAnswer) -> None:
+        """Handle a holder's answer. It counts if the holder knew an epoch that is not newer than this operation's.
+
+        Released versions also answer if they know no epoch.
+        """
+        epoch = answer.answer.epoch if isinstance(answer, ReadAnswered) else answer.epoch
+        if epoch > self.epoch:
+            self.newer_epoch = max(self.newer_epoch, epoch)
+            self.news.set()
+        # a holder that refuses has lost data, and does not count yet
+        elif epoch and not isinstance(answer, QuorumRefused):
+            if isinstance(answer, ReadAnswered):
+                self.answers.append(answer.answer)
+            self.add(answer.node)
+
+    def add(self, node: str) -> None:
+        """Count a holder that has done what was asked."""
+        if self.tally.add(node):
+            self.news.set()
+
+
+# -- STRONG ------------------------------------------------------------------------------------------------------------
+
+WRITER_PREFIX: Final = "~by/"
+
+
+class Strong:
+    """Reads and writes the strong store, where a key has one value.
+
+    A second key stores the agent that wrote the value, if there is one.
+    """
+
+    def __init__(self, store: StrongStore, members: Callable[[], Sequence[str]]) -> None:
+        self._store, self._members = store, members
+
+    async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
+        if ttl_s is not None or seen is not None:
+            raise UsageError("a strong value has no ttl_s and no siblings: use a lock, or state.strong(key)")
+        key, writer = state.state_id, f"{WRITER_PREFIX}{state.state_id}"
+        note = Put(writer, str(state.agent_id).encode()) if state.agent_id else Delete(writer)
+        txn = Txn((), (Put(key, state.data), note, Get(key), Get(writer)))
+        found = self._state_of((await self._store.transact(txn, timeout_s)).answers[2:])
+        if found is None:
+            raise InternalError("the strong store does not have what was just written")
+        return found
+
+    async def get(self, key: str, timeout_s: float) -> DistributedState | None:
+        return self._state_of((await self._store.read((Get(key), Get(f"{WRITER_PREFIX}{key}")), timeout_s)).answers)
+
+    async def delete(self, key: str, timeout_s: float) -> None:
+        await self._store.transact(Txn((), (Delete(key), Delete(f"{WRITER_PREFIX}{key}"))), timeout_s)
+
+    def _state_of(self, answers: Sequence[int | ReadResult]) -> DistributedState | None:
+        value, writer = (answer.items if isinstance(answer, ReadResult) else () for answer in answers)
+        if not value:
+            return None
+        return DistributedState(
+            state_id=value[0].key,
+            agent_id=int(writer[0].value) if writer else 0,
+            version=value[0].version,
+            vector_clock={"strong": value[0].mod_revision},
+            data=value[0].value,
+            replicas=list(self._members()),
+            consistency_level=ConsistencyLevel.STRONG,
+        )

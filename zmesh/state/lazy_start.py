@@ -1,0 +1,46 @@
+"""The late start of shared state. Its modules are a sixth of a program's start, and most short ones never use them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from zmesh.base.lazy import load
+from zmesh.base.process.threads import in_thread
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.protocol.frames import Kind, Run
+from zmesh.state.channel import Channel
+
+DELAY_S: Final = 1.0  # a node that stays longer must follow the voters, to tell later whether it is in a minority
+
+
+def load_state() -> None:
+    """Import the modules of shared state and coordination."""
+    load("zmesh.state.state")
+    load("zmesh.coordinator.coordination")
+
+
+class LateStart:
+    """Calls ``begin`` when a peer sends a record of shared state, or after ``DELAY_S``."""
+
+    def __init__(self, plane: DataPlane, begin: Callable[[], Channel]) -> None:
+        """``begin`` starts the stores unless they run, and returns their channel, which takes all further records."""
+        self._begin = begin
+        plane.dispatcher.register(self._receive, Kind.STATE)
+        self._dispatcher = plane.dispatcher
+        self._waiting = plane.runtime.tasks.spawn(self._wait(), "start of shared state")
+
+    async def _wait(self) -> None:
+        await asyncio.sleep(DELAY_S)
+        await in_thread(load_state)  # on a busy machine it would block the loop for seconds
+        self._begin()
+
+    def _receive(self, outbox: Outbox, run: Run, share: int, creditor: object) -> int:
+        return self._begin().receive(outbox, run, share, creditor)
+
+    def close(self) -> None:
+        """Begin nothing any more, because the node leaves."""
+        self._waiting.cancel()
+        self._dispatcher.unregister(Kind.STATE)

@@ -1,0 +1,1250 @@
+"""Anti-entropy: how the copies of a shard become equal, whatever messages were lost.
+
+The nodes that the placement assigns to a shard are its **holders**. Another node that uses the shard has a copy too: it
+is an **observer** at one of the holders, its home.
+
+1. **Changes are pushed.** After a commit, a holder sends its own writes to the other holders and to its observers. It
+   forwards an observer's writes to all others, and another holder's writes to its observers. So each copy gets each
+   write once.
+2. **Copies are compared.** Every 2 s, and on each new connection, two nodes exchange a ``Digest``: the context and the
+   hash of each shard that both have. A copy lacks something if the other context has dots that its own has not, or if
+   the contexts are equal and the hashes are not.
+3. **Differences are listed.** The copy that lacks something sends a ``PageRequest`` with its context and the hashes of
+   its 64 buckets. The other one answers with a ``ShardPage`` that lists all items in the buckets that differ: in full
+   if the context does not cover them, else only their dots. A local item that the other copy has seen and does not list
+   was removed there. The next page is requested when this one is on the disk. An interrupted transfer starts again: the
+   context then covers the items that have arrived, so they are not sent twice.
+4. **Quorums ask.** A ``Push`` with tickets is answered by an ``Ack`` when it is on the disk, a ``ReadRequest`` by the
+   holder's items of a key.
+
+A node tells others only about data on its disk. The caller writes the result of ``begin_commits`` there, reports
+``committed`` or ``failed``, and carries out effects in order. Users read and write the shards that ``shard`` returns.
+
+docs/spec/10-anti-entropy.md has the rules for other implementations. Demers et al., "Epidemic algorithms for replicated
+database maintenance", 1987.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from types import MappingProxyType
+from typing import Annotated, Any, Final, NamedTuple, TypeVar
+
+from msgspec import Meta, Struct, field
+from msgspec.structs import replace
+
+from zmesh.errors import check
+from zmesh.state.protocol.crdt import (
+    BUCKETS,
+    SHARDS,
+    Commit,
+    Context,
+    Count,
+    Delta,
+    Dot,
+    Item,
+    ItemKind,
+    Key,
+    KeyDelta,
+    Shard,
+    total_of,
+    with_siblings,
+)
+
+__all__ = [
+    "NOBODY",
+    "Ack",
+    "Acked",
+    "AntiEntropy",
+    "AntiEntropySettings",
+    "Cursor",
+    "Digest",
+    "Dropped",
+    "Effect",
+    "KeepCopy",
+    "KeyListing",
+    "KeysChanged",
+    "Message",
+    "Observe",
+    "PageRequest",
+    "Push",
+    "QuorumRefusal",
+    "QuorumRefused",
+    "ReadAnswer",
+    "ReadAnswered",
+    "ReadRequest",
+    "ReplicaTransfer",
+    "Send",
+    "ShardDigest",
+    "ShardPage",
+    "Synchronised",
+    "Unobserve",
+]
+
+# -- messages, in their wire format ------------------------------------------------------------------------------------
+
+ShardNumber = Annotated[int, Meta(ge=0, lt=SHARDS)]
+BucketNumber = Annotated[int, Meta(ge=0, lt=BUCKETS)]
+Hash = Annotated[int, Meta(ge=0)]  # of 64 bits: MessagePack has no larger integers
+
+
+class ShardDigest(Struct, array_like=True, frozen=True, gc=False):
+    """The dots that a copy has seen, and the hash of its items."""
+
+    shard: ShardNumber
+    context: Context
+    total: Hash
+
+
+class Digest(Struct, array_like=True, frozen=True, gc=False, tag=0):
+    """The state of shards that both nodes have, under the sender's ``epoch``. The receiver answers with its own."""
+
+    epoch: Count
+    shards: tuple[ShardDigest, ...]
+    is_answer: bool
+
+
+class Cursor(Struct, array_like=True, frozen=True, order=True, gc=False):
+    """A position in the order in which items are listed."""
+
+    bucket: BucketNumber
+    key: Key
+    dot: Dot
+
+
+class PageRequest(Struct, array_like=True, frozen=True, gc=False, tag=1):
+    """Asks for the items and removals that the sender lacks. ``buckets`` are the hashes of its buckets."""
+
+    shard: ShardNumber
+    context: Context
+    buckets: Annotated[tuple[Hash, ...], Meta(min_length=BUCKETS, max_length=BUCKETS)]
+    after: Cursor | None  # list only items after this position
+
+
+class KeyListing(Struct, array_like=True, frozen=True, gc=False):
+    """All of the sender's items of a key; of those that the receiver has seen, only the dots."""
+
+    key: Key
+    items: tuple[Item, ...]
+    seen: tuple[Dot, ...]
+
+
+class ShardPage(Struct, array_like=True, frozen=True, gc=False, tag=2):
+    """All items in these buckets between two cursors: an item that is not listed does not exist there.
+
+    ``total`` is the hash of the requesting copy at the time of the request. If that has changed, the page is outdated.
+    """
+
+    shard: ShardNumber
+    total: Hash
+    context: Context
+    buckets: Annotated[tuple[BucketNumber, ...], Meta(max_length=BUCKETS)]  # those that differ
+    keys: tuple[KeyListing, ...]
+    after: Cursor | None
+    until: Cursor | None  # None: up to the end
+
+
+class Push(Struct, array_like=True, frozen=True, gc=False, tag=3):
+    """Changes. A holder answers each ticket with an ``Ack`` after its commit, or with a ``QuorumRefusal``."""
+
+    shard: ShardNumber
+    delta: Delta
+    epoch: Count
+    tickets: tuple[Count, ...]
+
+
+class Ack(Struct, array_like=True, frozen=True, gc=False, tag=4):
+    """The changes pushed with these tickets are on the sender's disk."""
+
+    tickets: tuple[Count, ...]
+    epoch: Count
+
+
+class ReadRequest(Struct, array_like=True, frozen=True, gc=False, tag=5):
+    """Asks a holder for its items of a key. The answer is a ``ReadAnswer`` or a ``QuorumRefusal``."""
+
+    ticket: Count
+    epoch: Count
+    shard: ShardNumber
+    key: Key
+
+
+class ReadAnswer(Struct, array_like=True, frozen=True, gc=False, tag=6):
+    """All items of a key. An item that is missing, although the context covers its dot, was removed."""
+
+    ticket: Count
+    epoch: Count
+    shard: ShardNumber
+    key: Key
+    items: tuple[Item, ...]
+    context: Context
+
+
+class QuorumRefusal(Struct, array_like=True, frozen=True, gc=False, tag=7):
+    """The sender does not hold that shard, or knows a later epoch than the request's."""
+
+    tickets: tuple[Count, ...]
+    epoch: Count
+
+
+class Observe(Struct, array_like=True, frozen=True, gc=False, tag=8):
+    """Asks a holder to exchange changes of a shard with the sender. ``is_new``: see ``ReplicaTransfer``."""
+
+    shard: ShardNumber
+    is_new: bool
+
+
+class Unobserve(Struct, array_like=True, frozen=True, gc=False, tag=9):
+    """Ends ``Observe``, from either side. It also says that the sender has no copy to answer from."""
+
+    shard: ShardNumber
+
+
+class ReplicaTransfer(Struct, array_like=True, frozen=True, gc=False, tag=10):
+    """Transfers the right to write as a replica whose last write in this shard is ``last``. The sender gives it up.
+
+    A client has no file, so its replica would end with it, and contexts would grow with every program that ever ran.
+    Instead the client leaves its replica to a holder, and the next new client there (``Observe.is_new``) continues as
+    that replica: contexts, clocks and counters have one entry for both.
+    """
+
+    shard: ShardNumber
+    last: Dot
+
+
+class KeepCopy(Struct, array_like=True, frozen=True, gc=False, tag=11):
+    """Asks the receiver to keep a copy until the holders have everything: no holder can take it now."""
+
+    shard: ShardNumber
+
+
+Message = (
+    Digest
+    | PageRequest
+    | ShardPage
+    | Push
+    | Ack
+    | ReadRequest
+    | ReadAnswer
+    | QuorumRefusal
+    | Observe
+    | Unobserve
+    | ReplicaTransfer
+    | KeepCopy
+)
+
+
+# -- effects -----------------------------------------------------------------------------------------------------------
+
+
+class Send(NamedTuple):
+    """Send a message, over a new connection if there is none. It may be lost. A user is waiting for an urgent one."""
+
+    node: str
+    message: Message
+    is_urgent: bool = False
+
+
+class KeysChanged(NamedTuple):
+    """Writes of other nodes to these keys have arrived: notify the watchers, and commit soon."""
+
+    shard: int
+    keys: tuple[str, ...]
+    stamp: int  # the highest stamp among these writes
+
+
+class Synchronised(NamedTuple):
+    """All data of another node is committed here. ``epoch`` is the one that it knew then."""
+
+    shard: int
+    node: str
+    epoch: int
+
+
+class Dropped(NamedTuple):
+    """This node no longer needs its copy. Delete its rows, but keep ``last_counter``, or dots will be used twice."""
+
+    shard: int
+    last_counter: int
+
+
+class Acked(NamedTuple):
+    """The data that was here when this ticket was taken is on that node's disk."""
+
+    ticket: int
+    node: str
+    epoch: int
+
+
+class ReadAnswered(NamedTuple):
+    """A node has answered a read; its items have been joined with the local ones."""
+
+    ticket: int
+    node: str
+    answer: ReadAnswer
+
+
+class QuorumRefused(NamedTuple):
+    """The node's answer does not count for this ticket."""
+
+    ticket: int
+    node: str
+    epoch: int
+
+
+Effect = Send | KeysChanged | Synchronised | Dropped | Acked | ReadAnswered | QuorumRefused
+
+
+# -- a node's copies ---------------------------------------------------------------------------------------------------
+
+
+class PeerCopy(Struct):
+    """The state of another node's copy, by its last digest over the present connection."""
+
+    context: Context
+    epoch: int
+    # one of the two may have missed a removal although its context covers it: only a listing shows that
+    may_differ: bool
+
+
+class Download(Struct):
+    """A transfer of items and removals that this copy lacks."""
+
+    node: str
+    deadline: float | None  # for the next page; None while the last one is being committed
+    total: int = 0  # this copy's hash when the page was requested
+    context: Context | None = None  # of the first page: joined when all pages have arrived
+    after: Cursor | None = None
+    is_exact: bool = True  # the other copy has listed no item that is known here to be removed
+
+
+class Copy(Struct):
+    """A shard on this node, and the known state of its copies on other nodes."""
+
+    number: int
+    shard: Shard
+    is_holder: bool = False
+    # the others: of this epoch, of the previous one while shards are moving, and stand-ins
+    holders: tuple[str, ...] = ()
+    placed_on: tuple[str, ...] = ()  # the holders of this epoch
+    uses: int = 0  # users on this node
+    used_until: float = 0.0
+    home: str = ""  # the holder that this copy observes
+    turn: int = 0  # determines the next holder to compare with
+    observers: dict[str, None] = field(default_factory=dict)  # nodes whose home is this node
+    free_replicas: list[Dot] = field(default_factory=list)  # last writes of replicas as which no node writes any more
+    peers: dict[str, PeerCopy] = field(default_factory=dict)
+    # by node whose writes are all committed here: its epoch then
+    synchronised: dict[str, int] = field(default_factory=dict)
+    download: Download | None = None
+    download_at: float | None = None  # when to fetch missing data if it has not arrived
+
+    def recipients(self, source: str, *, needs_acks: bool = False) -> list[str]:
+        """The nodes to which changes from ``source`` must be sent; "" is this node.
+
+        An observer sends its own changes to its home, which forwards them, or to all holders if they must acknowledge
+        them.
+        """
+        if not self.is_holder and not needs_acks:
+            return [] if source else [self.home]
+        is_from_holder = source != "" and source not in self.observers
+        nodes = dict.fromkeys(self.observers if is_from_holder else (*self.holders, *self.observers))
+        nodes.pop(source, None)
+        return list(nodes)
+
+    def lacks(self, node: str) -> bool:
+        """Whether that node has data that is missing here."""
+        peer = self.peers.get(node)
+        return peer is not None and (peer.may_differ or not self.shard.context.includes(peer.context))
+
+    def is_known_by(self, node: str) -> bool:
+        """Whether that node has reported that it has all data committed here."""
+        peer = self.peers.get(node)
+        return peer is not None and not peer.may_differ and peer.context.includes(self.shard.committed_context)
+
+    def next_peers(self, now: float, connected: Mapping[str, None]) -> list[str]:
+        """The nodes to compare this copy with now: for a holder one of the others in turn, for an observer its home.
+
+        A copy that is about to be dropped is compared with all holders of the shard: they must have everything.
+        """
+        if not self.is_holder and self._is_used(now):
+            return [self.home] if self.home else []
+        there = [node for node in (self.holders if self.is_holder else self.placed_on) if node in connected]
+        return [there[self.turn % len(there)]] if there and self.is_holder else there
+
+    def is_needed(self, now: float, epoch: int) -> bool:
+        """Whether to keep the copy: for the placement, for users, or because a holder may lack some of its data.
+
+        A holder's report counts only if it was made in this epoch: a node that has become a holder since may have
+        dropped its copy in between. In epoch 0 there is no agreement on the holders, and nothing is dropped.
+        """
+        if self.is_holder or self._is_used(now) or not self.placed_on or not self.shard.is_clean or not epoch:
+            return True
+        return not all(self.is_safe_with(node, epoch) for node in self.placed_on)
+
+    def _is_used(self, now: float) -> bool:
+        return self.uses > 0 or now < self.used_until
+
+    def is_safe_with(self, node: str, epoch: int) -> bool:
+        return self.is_known_by(node) and self.peers[node].epoch == epoch
+
+    def holders_lacking_data(self, is_there: Callable[[str], bool]) -> list[str]:
+        """The holders that may still lack data. This node waits for them before it leaves.
+
+        A holder waits for all other holders, since another one may be about to leave too. For an observer, one holder
+        with all its data is enough, except that it also waits for each one that may still have an item that was removed
+        here.
+        """
+        there = [node for node in self.holders if is_there(node)]
+        lacking = [node for node in there if not self.is_known_by(node)]
+        if not self.shard.committed_context:
+            return []
+        if not self.is_holder and len(lacking) < len(there):
+            return [node for node in lacking if node in self.peers and self.peers[node].may_differ]
+        return lacking
+
+    def take_free_replica(self) -> Dot | None:
+        """Remove and return one of ``free_replicas`` whose writes are all here, to give it away or write as it.
+
+        A node that writes as a replica must have all its writes: others rely on that (``state/protocol/crdt.py``).
+        """
+        last = next(filter(self.shard.committed_context.ends_with, self.free_replicas), None)
+        if last is not None:
+            self.free_replicas.remove(last)
+        return last
+
+
+# Notes that ``Shard.committed`` returns: see ``Shard.after_commit``.
+
+
+class Forward(NamedTuple):
+    """Changes from another node can now be forwarded."""
+
+    source: str
+    delta: Delta
+
+
+class NextPage(NamedTuple):
+    """The next page can be requested."""
+
+    download: Download
+
+
+class AckDue(NamedTuple):
+    """A node waits for the acknowledgement of these tickets, requested under that epoch."""
+
+    node: str
+    tickets: tuple[int, ...]
+    epoch: int
+
+
+class AckRequest(NamedTuple):
+    """A request that all holders acknowledge the local items of a key. ``removed`` are dots known to have no item."""
+
+    ticket: int
+    shard: int
+    key: str
+    removed: tuple[Dot, ...]
+
+
+class AntiEntropySettings(Struct, frozen=True):
+    """Limits that a simulation sets lower."""
+
+    linger_s: float = 60.0  # how long a copy is kept after its last use
+    piece_bytes: int = 192 * 1024  # with a context, a message stays below 256 KiB; a single larger value is sent alone
+
+
+DEFAULTS: Final = AntiEntropySettings()
+NOBODY: Final[Mapping[int, tuple[str, ...]]] = MappingProxyType({})
+COMPARE_S: Final = 2.0
+LAG_S: Final = 0.1  # data that a digest shows to be missing is probably on its way
+PAGE_PATIENCE_S: Final = 5.0
+MAX_DOWNLOADS: Final = 8  # at once: 2 MiB in transit to this node
+MAX_FREE_REPLICAS: Final = 64  # per shard: enough for the clients that write to it at once
+MAX_EARLY: Final = 1000  # requests that wait until the epoch is known; their senders repeat them
+MAX_SPANS: Final = 1000  # of a context's cloud in a message; a longer cloud is left out
+
+
+class AntiEntropy:
+    """A node's copies of shards. Every input returns effects, to be carried out in order."""
+
+    def __init__(
+        self,
+        node: str,
+        replica: str,
+        settings: AntiEntropySettings = DEFAULTS,
+        *,
+        is_ephemeral: bool = False,
+        may_forward: Callable[[str], bool] = lambda _node: True,
+    ) -> None:
+        """``is_ephemeral``: this node stores nothing on disk, so it leaves its ``replica`` to another one.
+
+        ``may_forward`` tells the holders whose forwarded writes others accept: an observer prefers them as its home.
+        """
+        self._may_forward = may_forward
+        self.node = node
+        self.copies: dict[int, Copy] = {}
+        self._settings = settings
+        self._replica = replica
+        self._is_ephemeral = is_ephemeral
+        self._replicas_used = 1  # by this process, of its own names
+        self._last_dots: dict[int, Dot] = {}  # of dropped shards: the next write continues after that dot
+        self.epoch = 0  # unknown
+        self._holders: Sequence[tuple[str, ...]] = [()] * SHARDS  # of each shard, in this epoch
+        self._holders_before: Sequence[tuple[str, ...]] = ()  # in the previous epoch, while shards are moving
+        self._stand_ins = NOBODY  # for shards without a reachable holder
+        self._connected: dict[str, None] = {}
+        self._compare_at = 0.0
+        self._downloads = 0
+        self.ack_requests: dict[int, AckRequest] = {}  # by ticket
+        self._announced: dict[int, dict[str, None]] = {}  # by sent ticket: the nodes that had no copy then
+        # arrived before an epoch was known
+        self._early: deque[tuple[str, Push | ReadRequest]] = deque(maxlen=MAX_EARLY)
+        self._effects: list[Effect] = []
+        self._receivers: Mapping[type, Callable[[float, str, Any], None]] = {
+            Digest: self._receive_digest,
+            PageRequest: self._receive_page_request,
+            ShardPage: self._receive_page,
+            Push: self._receive_push,
+            Ack: self._receive_ack,
+            ReadRequest: self._receive_read,
+            ReadAnswer: self._receive_answer,
+            QuorumRefusal: self._receive_refusal,
+            Observe: self._receive_observe,
+            Unobserve: self._receive_unobserve,
+            ReplicaTransfer: self._receive_replica,
+            KeepCopy: self._receive_keep,
+        }
+
+    def restore(self, shards: Mapping[int, Shard], last_counters: Mapping[int, int]) -> None:
+        """Load the disk's contents: copies, and the last counters of dropped shards."""
+        self._last_dots.update({number: Dot(self._replica, counter) for number, counter in last_counters.items()})
+        for number, shard in shards.items():
+            self.copies[number] = Copy(number, shard)
+
+    def shard(self, number: int) -> Shard | None:
+        copy = self.copies.get(number)
+        return copy.shard if copy is not None else None
+
+    @property
+    def partners(self) -> list[str]:
+        """The nodes to keep connections to."""
+        return list(dict.fromkeys(node for copy in self.copies.values() for node in (*copy.holders, *copy.observers)))
+
+    # -- inputs --------------------------------------------------------------------------------------------------------
+
+    def place(
+        self,
+        now: float,
+        epoch: int,
+        holders: Sequence[tuple[str, ...]],
+        before: Sequence[tuple[str, ...]] = (),
+        stand_ins: Mapping[int, tuple[str, ...]] = NOBODY,
+    ) -> list[Effect]:
+        """Set the holders of each shard, and those ``before`` while shards are moving.
+
+        ``stand_ins`` hold the shards that have no reachable holder, as long as that lasts.
+        """
+        is_new = epoch > self.epoch
+        self.epoch, self._holders, self._holders_before, self._stand_ins = epoch, holders, before, stand_ins
+        for copy in list(self.copies.values()):
+            self._place(copy)
+        for number in range(SHARDS):
+            if number not in self.copies and self.node in self._holders_of(number):
+                copy = self._open(number)
+                for node in copy.holders:
+                    self._send_digest(node, [copy])
+        self._drop_unneeded(now)
+        if is_new:
+            self.report_again()
+            while self._early:
+                sender, question = self._early.popleft()
+                self._receivers[type(question)](now, sender, question)
+        return self._take_effects()
+
+    def connected(self, now: float, node: str) -> list[Effect]:
+        """Note a new connection to this node. Messages sent over the last one may be lost."""
+        self._connected[node] = None
+        copies = self.copies.values()
+        for copy in copies:
+            self._forget_peer(now, copy, node)
+            self.share_replicas(copy, node)
+        self._send_digest(node, [copy for copy in copies if node in copy.holders or node in copy.observers])
+        for ticket in self._announced:
+            request = self.ack_requests[ticket]
+            asking = self.copies.get(request.shard)
+            if asking is not None and node in asking.holders:
+                self._announce(asking, request, (node,))
+        return self._take_effects()
+
+    def lost(self, now: float, node: str) -> list[Effect]:
+        """Note that the connection to this node is lost, and there is no newer one."""
+        self._connected.pop(node, None)
+        for copy in self.copies.values():
+            copy.observers.pop(node, None)
+            self._forget_peer(now, copy, node)
+        return self._take_effects()
+
+    def observe(self, number: int) -> list[Effect]:
+        """Open the shard for a user on this node. Call ``release`` once for each call."""
+        copy = self._open(number)
+        copy.uses += 1
+        self._find_home(copy)
+        return self._take_effects()
+
+    def release(self, now: float, number: int) -> None:
+        """End one user's use of the shard."""
+        copy = self.copies[number]
+        check(copy.uses, f"shard {number} is released more often than it was observed")
+        copy.uses -= 1
+        copy.used_until = now + self._settings.linger_s
+
+    def request_acks(self, ticket: int, number: int, key: str, removed: tuple[Dot, ...] = ()) -> list[Effect]:
+        """Ask each holder to acknowledge the local items of a key: there is an ``Acked`` for each, until ``forget``.
+
+        Call it right after the write. ``removed`` are dots that are known here to have no item. Never use a ticket
+        twice, not even after a restart: a late answer to the last process would count for the new request.
+        """
+        request = AckRequest(ticket, number, key, removed)
+        self.ack_requests[ticket] = request
+        copy = self.copies[number]
+        if copy.shard.after_commit(request):
+            self._announce(copy, request, copy.holders)
+        return self._take_effects()
+
+    def forget(self, ticket: int) -> None:
+        """End a request for acknowledgements."""
+        self.ack_requests.pop(ticket, None)
+        self._announced.pop(ticket, None)
+
+    def hand_over(self, is_there: Callable[[str], bool]) -> list[Effect]:
+        """Before this node leaves, ask holders to fetch data that they may lack. Repeat it until it returns nothing."""
+        asked: dict[str, list[Copy]] = {}
+        for copy in self.copies.values():
+            for node in copy.holders_lacking_data(is_there):
+                if node in self._stand_ins.get(copy.number, ()):
+                    self._send(node, KeepCopy(copy.number))  # it may not know yet that it is a stand-in
+                asked.setdefault(node, []).append(copy)
+        for node, copies in asked.items():
+            self._send_digest(node, copies)
+        return self._take_effects()
+
+    def leave(self) -> list[Effect]:
+        """Give away this node's replicas after the handover. Writes from now on reach no other node."""
+        for copy in self.copies.values():
+            self._leave_replicas(copy)
+        return self._take_effects()
+
+    def receive(self, now: float, sender: str, message: Message) -> list[Effect]:
+        self._receivers[type(message)](now, sender, message)
+        return self._take_effects()
+
+    def describe(self, node: str, digest: Digest) -> list[Effect]:
+        """Answer a digest without taking anything from it, so that its sender knows which of its data is here."""
+        copies = [self.copies[told.shard] for told in digest.shards if told.shard in self.copies]
+        self._send_digest(node, copies, is_answer=True)
+        return self._take_effects()
+
+    def handle_timeout(self, now: float) -> list[Effect]:
+        """Compare each copy with its next peer, and continue downloads."""
+        if now >= self._compare_at:
+            self._compare_at = now + COMPARE_S
+            due: dict[str, list[Copy]] = {}
+            for copy in self.copies.values():
+                copy.turn += 1
+                self._find_home(copy, is_reminder=True)
+                for node in copy.next_peers(now, self._connected):
+                    due.setdefault(node, []).append(copy)
+            for node, copies in due.items():
+                self._send_digest(node, copies)
+            self._drop_unneeded(now)
+        self._continue_downloads(now)
+        return self._take_effects()
+
+    def next_deadline(self) -> float:
+        copies = self.copies.values()
+        times = [copy.download.deadline for copy in copies if copy.download is not None]
+        if self._downloads < MAX_DOWNLOADS:
+            times += [copy.download_at for copy in copies]
+        return min((self._compare_at, *(at for at in times if at is not None)))
+
+    # -- commits -------------------------------------------------------------------------------------------------------
+
+    def begin_commits(self) -> dict[int, Commit]:
+        """The data to write to the disk, by shard, in one transaction or several."""
+        begun = {number: copy.shard.begin_commit() for number, copy in self.copies.items()}
+        return {number: commit for number, commit in begun.items() if commit is not None}
+
+    def failed(self, number: int) -> None:
+        """Note that a shard's commit has failed. The next one will contain its changes."""
+        self.copies[number].shard.failed()
+
+    def committed(self, now: float, number: int) -> list[Effect]:
+        """Note that a shard's commit is on the disk, so that others may be told about it."""
+        copy = self.copies[number]
+        delta, notes = copy.shard.committed()
+        changes = {change.key: change for change in delta}
+        carried = []  # tickets sent together with the delta
+        for note in notes:
+            if isinstance(note, AckDue):
+                self._acknowledge(number, note)
+            elif isinstance(note, AckRequest) and note.ticket in self.ack_requests:
+                if _covers_request(changes.get(note.key), copy, note):
+                    self._announced.setdefault(note.ticket, {})
+                    carried.append(note.ticket)
+                else:
+                    self._announce(copy, note, copy.holders)
+        self._push(copy, "", delta, carried)
+        for note in notes:
+            if isinstance(note, Forward):
+                self._push(copy, note.source, note.delta)
+            elif isinstance(note, NextPage):
+                self._request_page(now, copy, note.download)
+        self._note_synchronised(copy)
+        return self._take_effects()
+
+    # -- pushing changes -----------------------------------------------------------------------------------------------
+
+    def _push(self, copy: Copy, source: str, delta: Delta, tickets: Sequence[int] = ()) -> None:
+        """Send committed changes from ``source`` to all nodes that get them from this one."""
+        audience = copy.recipients(source, needs_acks=bool(tickets))
+        if audience and delta:
+            self._send_delta(copy, with_siblings(copy.shard, delta), audience, tickets)
+
+    def _send_delta(self, copy: Copy, delta: Delta, nodes: Iterable[str], tickets: Sequence[int] = ()) -> None:
+        """Send a delta in pieces, the tickets with the last one: a connection delivers messages in order.
+
+        If there are several pieces, none is urgent: a small last one could overtake the others, and be acknowledged
+        without them.
+        """
+        pieces = list(cut(delta, self._settings.piece_bytes)) or [()]
+        last = len(pieces) - 1
+        for node in nodes:
+            for at, piece in enumerate(pieces):
+                message = Push(copy.number, piece, self.epoch, tuple(tickets) if at == last else ())
+                self._send(node, message, is_urgent=bool(tickets) and not last)
+
+    def _receive_push(self, _now: float, sender: str, push: Push) -> None:
+        copy = self.copies.get(push.shard)
+        if copy is not None:
+            self._joined(copy, sender, copy.shard.join(push.delta))
+        else:
+            self._reply(sender, Unobserve(push.shard), is_urgent=True)  # before the next piece is acknowledged
+        if push.tickets and not self.is_early(sender, replace(push, delta=())):
+            due = AckDue(sender, push.tickets, push.epoch)
+            copy = self.quorum_copy(push.shard, push.epoch)
+            if copy is None or copy.shard.after_commit(due):
+                self._acknowledge(push.shard, due)
+
+    def _acknowledge(self, number: int, due: AckDue) -> None:
+        """Confirm that data is on this disk. Refuse if a newer epoch has begun: the shard may have moved without it."""
+        counts = self.quorum_copy(number, due.epoch) is not None
+        self._reply(due.node, (Ack if counts else QuorumRefusal)(due.tickets, self.epoch), is_urgent=True)
+
+    def _joined(self, copy: Copy, source: str, news: Delta) -> None:
+        """Process newly joined changes: users see them at once, other nodes after the commit."""
+        if news:
+            stamps = [item.stamp for change in news for item in change.added if item.kind != ItemKind.COUNTER]
+            keys = dict.fromkeys(change.key for change in news)
+            self._effects.append(KeysChanged(copy.number, tuple(keys), max(stamps, default=0)))
+            copy.shard.after_commit(Forward(source, news))
+
+    # -- comparing copies ----------------------------------------------------------------------------------------------
+
+    def _send_digest(self, node: str, copies: Iterable[Copy], *, is_answer: bool = False) -> None:
+        digests = (
+            ShardDigest(copy.number, copy.shard.committed_context.shortened(MAX_SPANS), copy.shard.hashes.total())
+            for copy in copies
+        )
+        send = self._reply if is_answer else self._send
+        for piece in pack(digests, self._settings.piece_bytes):
+            send(node, Digest(self.epoch, piece, is_answer))
+
+    def _receive_digest(self, now: float, sender: str, digest: Digest) -> None:
+        here = []
+        for told in digest.shards:
+            copy = self.copies.get(told.shard)
+            if copy is None:
+                self._reply(sender, Unobserve(told.shard))
+                continue
+            copy.peers[sender] = PeerCopy(told.context, digest.epoch, needs_listing(copy, copy.peers.get(sender), told))
+            self._note_synchronised(copy)
+            here.append(copy)
+            if copy.lacks(sender) and copy.download is None and copy.download_at is None:
+                copy.download_at = now + LAG_S if copy.synchronised else now
+        if not digest.is_answer:
+            self._send_digest(sender, here, is_answer=True)
+
+    def _note_synchronised(self, copy: Copy) -> None:
+        """Report each node whose writes are now all committed here."""
+        for node, peer in copy.peers.items():
+            is_told = copy.synchronised.get(node) == peer.epoch
+            if not is_told and not peer.may_differ and copy.shard.committed_context.includes(peer.context):
+                copy.synchronised[node] = peer.epoch
+                self._adopt_replica(copy)
+                self._effects.append(Synchronised(copy.number, node, peer.epoch))
+
+    def report_again(self) -> None:
+        """Repeat reports in a new epoch, because some nodes knew it before this one did."""
+        for copy in self.copies.values():
+            copy.synchronised = {node: epoch for node, epoch in copy.synchronised.items() if epoch < self.epoch}
+            self._note_synchronised(copy)
+
+    def _forget_peer(self, now: float, copy: Copy, node: str) -> None:
+        """Forget the reports made over an earlier connection."""
+        self._forget_digest(now, copy, node)
+        if copy.home == node:
+            copy.home = ""
+        if not copy.home:
+            self._find_home(copy)
+
+    def _forget_digest(self, now: float, copy: Copy, node: str) -> None:
+        copy.peers.pop(node, None)
+        copy.synchronised.pop(node, None)
+        if copy.download is not None and copy.download.node == node:
+            self._end_download(copy)
+            copy.download_at = now
+
+    # -- downloads of missing data -------------------------------------------------------------------------------------
+
+    def _continue_downloads(self, now: float) -> None:
+        """Begin downloads that are due, and abandon those without progress."""
+        for copy in self.copies.values():
+            download = copy.download
+            if download is not None and download.deadline is not None and download.deadline <= now:
+                self._forget_digest(now, copy, download.node)
+            if copy.download_at is not None and copy.download_at <= now and self._downloads < MAX_DOWNLOADS:
+                copy.download_at = None
+                node = next((node for node in copy.peers if copy.lacks(node)), None)
+                if node is not None and copy.download is None:
+                    copy.download = Download(node, None)
+                    self._downloads += 1
+                    self._request_page(now, copy, copy.download)
+
+    def _end_download(self, copy: Copy) -> None:
+        if copy.download is not None:
+            copy.download = None
+            self._downloads -= 1
+
+    def _request_page(self, now: float, copy: Copy, download: Download) -> None:
+        """Request the next page, unless the download has ended."""
+        if copy.download is download:
+            download.deadline = now + PAGE_PATIENCE_S
+            buckets = copy.shard.hashes.buckets()
+            download.total = total_of(buckets)
+            context = copy.shard.committed_context.shortened(MAX_SPANS)
+            self._send(download.node, PageRequest(copy.number, context, buckets, download.after))
+
+    def _receive_page_request(self, _now: float, sender: str, request: PageRequest) -> None:
+        copy = self.copies.get(request.shard)
+        if copy is None:
+            self._reply(sender, Unobserve(request.shard))
+        else:
+            self._reply(sender, list_page(copy.shard, request, self._settings.piece_bytes))
+
+    def _receive_page(self, now: float, sender: str, page: ShardPage) -> None:
+        copy = self.copies.get(page.shard)
+        download = copy.download if copy is not None else None
+        if copy is None or download is None:
+            return
+        if (download.node, download.total, download.after) != (sender, page.total, page.after):
+            return
+        if download.context is not None and not page.context.includes(download.context):
+            self._end_download(copy)  # the other copy has lost data that it had listed
+            copy.download_at = now
+            return
+        self._joined(copy, sender, read_page(copy.shard, page))
+        gone = removed_since(copy.shard, page)
+        if gone:
+            self._send_delta(copy, gone, [sender])
+            download.is_exact = False
+        download.context = download.context or page.context
+        download.after, download.deadline = page.until, None
+        if page.until is None:
+            self._finish_download(now, copy, download)
+        elif copy.shard.after_commit(NextPage(download)):
+            self._request_page(now, copy, download)
+
+    def _finish_download(self, now: float, copy: Copy, download: Download) -> None:
+        """End a download: all buckets have been compared.
+
+        Only now is it certain that dots which the other copy has seen, and for which this one has no item, were
+        removed.
+        """
+        if download.context is not None:
+            copy.shard.join_context(download.context)
+        if download.node in copy.peers and download.is_exact:
+            copy.peers[download.node].may_differ = False
+        self._end_download(copy)
+        if any(copy.lacks(node) for node in copy.peers):
+            # the other copy must first commit the removals that it was sent
+            copy.download_at = now if download.is_exact else now + LAG_S
+
+    # -- quorums -------------------------------------------------------------------------------------------------------
+
+    def _announce(self, copy: Copy, request: AckRequest, nodes: Iterable[str]) -> None:
+        """Send all committed items of a key, with the ticket."""
+        self._announced.setdefault(request.ticket, {})
+        items = copy.shard.committed_items(request.key)
+        removed = tuple(dot for dot in request.removed if dot not in items)
+        change = KeyDelta(request.key, tuple([items[dot] for dot in sorted(items)]), removed)
+        self._send_delta(copy, (change,), nodes, (request.ticket,))
+
+    def _receive_read(self, _now: float, sender: str, read: ReadRequest) -> None:
+        if self.is_early(sender, read):
+            return
+        copy = self.quorum_copy(read.shard, read.epoch)
+        if copy is None:
+            self._reply(sender, QuorumRefusal((read.ticket,), self.epoch), is_urgent=True)
+            return
+        items = tuple(copy.shard.committed_items(read.key).values())
+        context = copy.shard.committed_context.shortened(MAX_SPANS)
+        answer = ReadAnswer(read.ticket, self.epoch, read.shard, read.key, items, context)
+        self._reply(sender, answer, is_urgent=True)
+
+    def _receive_ack(self, _now: float, sender: str, ack: Ack) -> None:
+        """Ignore an ack if its sender had no copy when the first piece arrived: it may lack that piece."""
+        tickets = [ticket for ticket in ack.tickets if sender not in self._announced.get(ticket, ())]
+        self._effects += [Acked(ticket, sender, ack.epoch) for ticket in tickets]
+
+    def _receive_answer(self, _now: float, sender: str, answer: ReadAnswer) -> None:
+        copy = self.copies.get(answer.shard)
+        if copy is not None:
+            self._joined(copy, sender, copy.shard.join_key(answer.key, answer.items, answer.context))
+        self._effects.append(ReadAnswered(answer.ticket, sender, answer))
+
+    def _receive_refusal(self, _now: float, sender: str, refusal: QuorumRefusal) -> None:
+        self._effects += [QuorumRefused(ticket, sender, refusal.epoch) for ticket in refusal.tickets]
+
+    def is_early(self, sender: str, question: Push | ReadRequest) -> bool:
+        """Whether the epoch is still unknown here. If so, and if there is a copy, the request waits for the epoch.
+
+        Before a restart, this node may have known a later epoch than the sender does, and others rely on it to refuse
+        requests of earlier epochs (``MoveProgress``).
+        """
+        if self.epoch or question.shard not in self.copies:
+            return False
+        self._early.append((sender, question))
+        return True
+
+    def quorum_copy(self, number: int, epoch: int) -> Copy | None:
+        """This node's copy, if it counts for the sender: the node is a holder, and knows an epoch, but no later one."""
+        copy = self.copies.get(number)
+        return copy if copy is not None and copy.is_holder and 0 < self.epoch <= epoch else None
+
+    # -- opening and dropping copies -----------------------------------------------------------------------------------
+
+    def _holders_of(self, number: int) -> dict[str, None]:
+        """The nodes that hold the shard and push changes to each other, whether or not they count for quorums."""
+        before = self._holders_before[number] if self._holders_before else ()
+        return dict.fromkeys((*self._holders[number], *before, *self._stand_ins.get(number, ())))
+
+    def _open(self, number: int) -> Copy:
+        """This node's copy of a shard; a new, empty one if there was none."""
+        copy = self.copies.get(number)
+        if copy is None:
+            last = self._last_dots.pop(number, None)
+            shard = Shard(self._replica) if last is None else Shard(last.replica, last.counter)
+            copy = self.copies[number] = Copy(number, shard)
+            self._set_holders(copy)
+        return copy
+
+    def _set_holders(self, copy: Copy) -> list[str]:
+        """Set the copy's holders. Returns the new ones among the other nodes."""
+        before, holders = copy.holders, self._holders_of(copy.number)
+        copy.placed_on = self._holders[copy.number]
+        copy.is_holder = self.node in holders
+        copy.holders = tuple(node for node in holders if node != self.node)
+        return [node for node in copy.holders if node not in before]
+
+    def _place(self, copy: Copy) -> None:
+        new = self._set_holders(copy)
+        for node in [node for node in copy.observers if node in copy.holders or not copy.is_holder]:
+            self._send(node, Unobserve(copy.number))
+            del copy.observers[node]
+        self._find_home(copy)
+        for node in new if copy.is_holder else ():
+            self._send_digest(node, [copy])
+
+    def _find_home(self, copy: Copy, *, is_reminder: bool = False) -> None:
+        """Ensure that an observer's copy has a home. ``is_reminder``: ask the home again, as it may have forgotten."""
+        if copy.is_holder:
+            self._leave_home(copy)
+            return
+        observe = Observe(copy.number, self._is_ephemeral and not copy.shard.last_counter and not copy.free_replicas)
+        there = [node for node in copy.holders if node in self._connected]
+        there = list(filter(self._may_forward, there)) or there
+        if copy.home in there:
+            if is_reminder:
+                self._send(copy.home, observe)
+            return
+        self._leave_home(copy)
+        if there:
+            copy.home = there[(copy.turn + copy.number) % len(there)]
+            self._send(copy.home, observe)
+            self._send_digest(copy.home, [copy])
+
+    def _leave_home(self, copy: Copy) -> None:
+        if copy.home:
+            self._send(copy.home, Unobserve(copy.number))
+            copy.home = ""
+
+    def _receive_observe(self, _now: float, sender: str, observe: Observe) -> None:
+        copy = self.copies.get(observe.shard)
+        if copy is None or not copy.is_holder:
+            self._reply(sender, Unobserve(observe.shard))
+        elif sender not in copy.holders:
+            copy.observers[sender] = None
+            if observe.is_new:
+                self._give_replica(copy, sender)
+
+    def _receive_unobserve(self, _now: float, sender: str, unobserve: Unobserve) -> None:
+        for ticket, without_copy in self._announced.items():
+            if self.ack_requests[ticket].shard == unobserve.shard:
+                without_copy[sender] = None
+        copy = self.copies.get(unobserve.shard)
+        if copy is not None:
+            copy.observers.pop(sender, None)
+            copy.peers.pop(sender, None)
+            if copy.home == sender:
+                copy.home = ""  # the next comparison chooses another one
+
+    def _receive_keep(self, now: float, _sender: str, keep: KeepCopy) -> None:
+        self._open(keep.shard).used_until = now + self._settings.linger_s
+
+    def _drop_unneeded(self, now: float) -> None:
+        for copy in [copy for copy in self.copies.values() if not copy.is_needed(now, self.epoch)]:
+            self._end_download(copy)
+            self._leave_replicas(copy)
+            self._leave_home(copy)
+            del self.copies[copy.number]
+            self._last_dots[copy.number] = Dot(copy.shard.replica, copy.shard.last_counter)
+            self._effects.append(Dropped(copy.number, copy.shard.last_counter))
+
+    # -- replicas that change hands: see ``ReplicaTransfer`` -----------------------------------------------------------
+
+    def _receive_replica(self, _now: float, _sender: str, transfer: ReplicaTransfer) -> None:
+        copy = self.copies.get(transfer.shard)
+        if copy is not None:
+            copy.free_replicas = [*copy.free_replicas[1 - MAX_FREE_REPLICAS :], transfer.last]
+            self._adopt_replica(copy)
+
+    def _adopt_replica(self, copy: Copy) -> None:
+        """Continue as a replica that was left to this copy, if this node has written nothing yet."""
+        if self._is_ephemeral and not copy.shard.last_counter:
+            last = copy.take_free_replica()
+            if last is not None:
+                copy.shard.continue_as(last)
+
+    def _give_replica(self, copy: Copy, node: str) -> None:
+        last = copy.take_free_replica()
+        if last is not None:
+            self._reply(node, ReplicaTransfer(copy.number, last))
+
+    def share_replicas(self, copy: Copy, node: str) -> None:
+        """Give a newly connected holder one of several free replicas: the next client may ask there."""
+        if node in copy.holders and len(copy.free_replicas) > 1:
+            self._give_replica(copy, node)
+
+    def _leave_replicas(self, copy: Copy) -> None:
+        """Give the replicas to a holder with all data, preferably the home, where the next client may ask.
+
+        A replica is given away, never lent: if the message is lost, no node writes as that replica any more.
+        """
+        shard = copy.shard
+        heir = next((node for node in (copy.home, *copy.holders) if copy.is_known_by(node)), None)
+        if heir is None or not shard.is_clean:
+            return
+        if self._is_ephemeral and shard.last_counter:
+            copy.free_replicas.append(Dot(shard.replica, shard.last_counter))
+            self._replicas_used += 1
+            shard.continue_as(Dot(f"{self._replica}.{self._replicas_used}", 0))
+        for last in copy.free_replicas:
+            self._send(heir, ReplicaTransfer(copy.number, last))
+        copy.free_replicas.clear()
+
+    # -- effects -------------------------------------------------------------------------------------------------------
+
+    def _send(self, node: str, message: Message, *, is_urgent: bool = False) -> None:
+        """Send only if the node is connected: its next connection begins with digests."""
+        if node in self._connected:
+            self._effects.append(Send(node, message, is_urgent))
+
+    def _reply(self, node: str, message: Message, *, is_urgent: bool = False) -> None:
+        """Send whether or not the node is connected: it may not be a partner of this one."""
+        self._effects.append(Send(node, message, is_urgent))
+
+    def _take_effects(self) -> list[Effect]:
+        effects, self._effects = self._effects, []
+        return effects
+
+
+def needs_listing(copy: Copy, before: PeerCopy | None, told: ShardDigest) -> bool:
+    """Whether only a listing can show what one of the two copies has missed.
+
+    Messages of an earlier connection may be lost, and later messages may hide that. A write that was replaced in the
+    meantime is sent as a dot without an item, which does not tell what that write itself had replaced.
+    """
+    if told.context == copy.shard.committed_context:
+        return told.total != copy.shard.hashes.total()
+    return bool(told.context) if before is None else before.may_differ
+
+
+def _covers_request(change: KeyDelta | None, copy: Copy, request: AckRequest) -> bool:
+    """Whether a change contains everything to be acknowledged, which may include writes of others to the key."""
+    if change is None or any(dot not in change.removed for dot in request.removed):
+        return False
+    told = {item.dot for item in change.added}
+    return all(dot in told for dot in copy.shard.committed_items(request.key))
+
+
+# -- pages: the sender keeps no state, and each page has all that the receiver needs -----------------------------------
+
+
+def list_page(shard: Shard, request: PageRequest, piece_bytes: int) -> ShardPage:
+    """The next page of items that the other copy may lack."""
+    after = request.after
+    buckets = tuple(
+        bucket
+        for bucket, (ours, theirs) in enumerate(zip(shard.hashes.buckets(), request.buckets, strict=True))
+        if ours != theirs and (after is None or bucket >= after.bucket)
+    )
+    found: dict[str, tuple[list[Item], list[Dot]]] = {}
+    size, until = 0, None
+    for cursor, item in _walk(shard, buckets, after):
+        is_seen = request.context.covers(item.dot)
+        cost = 4 * len(cursor.key) + (dot_bytes(item.dot) if is_seen else item_bytes(item))
+        if size and size + cost > piece_bytes:
+            break
+        size, until = size + cost, cursor
+        items, seen = found.setdefault(cursor.key, ([], []))
+        if is_seen:
+            seen.append(item.dot)
+        else:
+            items.append(item)
+    else:
+        until = None
+    keys = tuple(KeyListing(key, tuple(items), tuple(seen)) for key, (items, seen) in found.items())
+    context = shard.committed_context.shortened(MAX_SPANS)
+    return ShardPage(request.shard, total_of(request.buckets), context, buckets, keys, after, until)
+
+
+def _walk(shard: Shard, buckets: Sequence[int], after: Cursor | None) -> Iterator[tuple[Cursor, Item]]:
+    for bucket in buckets:
+        for key in shard.hashes.keys(bucket):
+            if after is not None and (bucket, key) < (after.bucket, after.key):
+                continue
+            items = shard.committed_items(key)
+            for dot in sorted(items):
+                cursor = Cursor(bucket, key, dot)
+                if after is None or cursor > after:
+                    yield cursor, items[dot]
+
+
+def read_page(shard: Shard, page: ShardPage) -> Delta:
+    """Join a page. Returns the changes that were new."""
+    news = [change for listed in page.keys for change in shard.join((KeyDelta(listed.key, listed.items, ()),))]
+    there = {listed.key: {*listed.seen, *(item.dot for item in listed.items)} for listed in page.keys}
+    for bucket in page.buckets:
+        for key in shard.hashes.keys(bucket):
+            named = there.get(key, ())
+            removed = tuple(
+                dot
+                for dot in shard.items(key)
+                if dot not in named and page.context.covers(dot) and _is_on(page, Cursor(bucket, key, dot))
+            )
+            news += shard.join((KeyDelta(key, (), removed),)) if removed else ()
+    return tuple(news)
+
+
+def _is_on(page: ShardPage, cursor: Cursor) -> bool:
+    return (page.after is None or cursor > page.after) and (page.until is None or cursor <= page.until)
+
+
+def removed_since(shard: Shard, page: ShardPage) -> Delta:
+    """Removals for the items that the other copy still lists, although they are known here to be removed."""
+    changes = []
+    for listed in page.keys:
+        ours = shard.committed_items(listed.key)
+        dots = (*listed.seen, *(item.dot for item in listed.items))
+        removed = tuple(dot for dot in dots if dot not in ours and shard.committed_context.covers(dot))
+        changes += [KeyDelta(listed.key, (), removed)] if removed else []
+    return tuple(changes)
+
+
+# -- sizes: messages are split without encoding them, by the maximum size of each part ---------------------------------
+
+NUMBER_BYTES: Final = 9
+HEAD_BYTES: Final = 5  # of a string or a list
+
+T = TypeVar("T")
+
+
+def dot_bytes(dot: Dot) -> int:
+    """The maximum size of a dot."""
+    return len(dot.replica) + NUMBER_BYTES + 2 * HEAD_BYTES
+
+
+def item_bytes(item: Item) -> int:
+    """The maximum size of an item."""
+    value = len(item.value) if isinstance(item.value, bytes) else NUMBER_BYTES
+    dots = dot_bytes(item.dot) + sum(map(dot_bytes, item.clock))
+    return dots + value + len(item.name) + 5 * NUMBER_BYTES + 5 * HEAD_BYTES
+
+
+def context_bytes(context: Context) -> int:
+    """The maximum size of a context."""
+    replicas = sum(len(replica) + NUMBER_BYTES + 3 * HEAD_BYTES for replica in (*context.vector, *context.cloud))
+    return replicas + sum(map(len, context.cloud.values())) * (2 * NUMBER_BYTES + HEAD_BYTES)
+
+
+def _change_bytes(change: KeyDelta) -> int:
+    added = sum(map(item_bytes, change.added))
+    return added + sum(map(dot_bytes, change.removed)) + 4 * len(change.key) + 3 * HEAD_BYTES
+
+
+def cut(delta: Delta, piece_bytes: int) -> Iterator[Delta]:
+    """Split a delta into pieces that each fit into a message, in order."""
+    return _batches((part for change in delta for part in _parts(change, piece_bytes)), _change_bytes, piece_bytes)
+
+
+def pack(digests: Iterable[ShardDigest], piece_bytes: int) -> Iterator[tuple[ShardDigest, ...]]:
+    """Group digests so that each group fits into a message."""
+    return _batches(digests, lambda each: context_bytes(each.context) + 2 * NUMBER_BYTES + HEAD_BYTES, piece_bytes)
+
+
+def _batches(parts: Iterable[T], size_of: Callable[[T], int], piece_bytes: int) -> Iterator[tuple[T, ...]]:
+    piece: list[T] = []
+    size = 0
+    for part in parts:
+        cost = size_of(part)
+        if piece and size + cost > piece_bytes:
+            yield tuple(piece)
+            piece, size = [], 0
+        piece.append(part)
+        size += cost
+    if piece:
+        yield tuple(piece)
+
+
+def _parts(change: KeyDelta, piece_bytes: int) -> Iterator[KeyDelta]:
+    """Split a change that is too large for a message.
+
+    The last part has a new dot, so a node that has not received all parts lacks that dot, and asks for the rest.
+    Removals travel with the item that replaces the removed ones, as far as there is room. Otherwise the key would be
+    empty for a moment.
+    """
+    if _change_bytes(change) <= piece_bytes:
+        yield change
+        return
+    key, added, removed = change.key, change.added, change.removed
+    for item in added[:-1]:
+        yield KeyDelta(key, (item,), ())
+    last, a_dot = added[-1:], max(map(dot_bytes, removed), default=1)
+    room = piece_bytes - sum(map(item_bytes, last))
+    at_once, in_last = max(piece_bytes // a_dot, 1), max(room // a_dot, 1)
+    before = max(len(removed) - in_last, 0)
+    for at in range(0, before, at_once):
+        yield KeyDelta(key, (), removed[at : min(at + at_once, before)])
+    yield KeyDelta(key, last, removed[before:])

@@ -1,0 +1,386 @@
+"""Encoding for the strong store: Raft's messages, the log's commands, and requests to the group that holds the store.
+
+The specifications are docs/spec/09-raft.md, 11-strong-store.md and 12-shared-state.md.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Mapping
+from typing import Annotated, Final, TypeVar
+
+import msgspec
+from msgspec import Meta
+
+from zmesh.base.decoders import LateDecoder
+from zmesh.errors import MessageTooLarge, ProtocolViolation, UsageError
+from zmesh.state.protocol.kv_store import (
+    KEY_CHARACTERS,
+    MAX_OPERATIONS,
+    MAX_TTL_MS,
+    VALUE_BYTES,
+    Command,
+    Compare,
+    CompareTarget,
+    ExpireLeases,
+    GrantLease,
+    KeyValue,
+    Number,
+    Operation,
+    Piece,
+    Put,
+    Range,
+    Result,
+    SessionCommand,
+    Txn,
+)
+from zmesh.state.protocol.raft import Append, Configuration, EntryKind, RaftMessage
+from zmesh.state.protocol.raft.rollback_detection import History, HistoryTable
+
+T = TypeVar("T")
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_raft_decoder: Final = LateDecoder(RaftMessage)
+
+
+def encode_raft(message: RaftMessage) -> bytes:
+    return _encode(message)
+
+
+def decode_raft(data: bytes) -> RaftMessage:
+    """Decode a message between the members of the group. Raises ``ProtocolViolation``."""
+    try:
+        message: RaftMessage = _raft_decoder.decode(data)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ProtocolViolation("malformed_raft", str(error)) from None
+    if isinstance(message, Append):
+        _check_entries(message)
+    return message
+
+
+_SHORT_ARRAY: Final = 0x90  # MessagePack's head of an array of up to 15 elements, plus their number
+_elements_decoder: Final = LateDecoder(list[msgspec.Raw])
+_histories_decoder: Final = LateDecoder(HistoryTable)
+
+
+def with_histories(data: bytes, table: Mapping[str, History]) -> bytes:
+    """Append the histories of members to an encoded message, as an element that earlier versions ignore."""
+    return b"".join((bytes((data[0] + 1,)), memoryview(data)[1:], _encode(table)))
+
+
+def histories_in(data: bytes, message: RaftMessage) -> dict[str, History] | None:
+    """The histories that were appended to a message, which ``data`` decodes to. Raises ``ProtocolViolation``."""
+    known = 1 + len(message.__struct_fields__)
+    if data[0] == _SHORT_ARRAY + known:
+        return None
+    try:
+        elements = _elements_decoder.decode(data)
+        return _histories_decoder.decode(elements[known]) if len(elements) > known else None
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ProtocolViolation("malformed_raft", str(error)) from None
+
+
+def _check_entries(message: Append) -> None:
+    """Check that terms never decrease in the log, and do not exceed the leader's."""
+    term = message.previous_term
+    for run in message.runs:
+        if not term <= run.term <= message.term:
+            reason = f"an entry of term {run.term} after {term}, in term {message.term}"
+            raise ProtocolViolation("malformed_raft", reason)
+        term = run.term
+        if run.kind is EntryKind.CONFIGURATION:
+            for payload in run.payloads:
+                Configuration.from_bytes(payload)
+
+
+# -- commands: the entries of the strong store's log -------------------------------------------------------------------
+#
+# Encoding a command also checks it, so that its caller learns of errors. The leader decodes every request before it
+# appends it to the log, since every replica must be able to read the log.
+
+COMMAND_BYTES: Final = 1024 * 1024  # one entry of the log
+
+_command_decoder: Final[LateDecoder[Command]] = LateDecoder(Command)
+
+
+def encode_command(command: Command) -> bytes:
+    """Encode a command. Raises ``MessageTooLarge`` or ``UsageError`` if it exceeds a limit."""
+    try:
+        data = _encode(command)
+        decode_command(data)
+    except (ProtocolViolation, UnicodeEncodeError) as error:
+        _explain(command)
+        raise UsageError(f"the strong store takes no such command: {error}") from None
+    return data
+
+
+def decode_command(data: bytes) -> Command:
+    """Decode an entry of the log. Raises only ``ProtocolViolation``."""
+    if len(data) > COMMAND_BYTES:
+        raise ProtocolViolation("malformed_strong", f"{len(data)} bytes, {COMMAND_BYTES} at most are allowed")
+    try:
+        command = _command_decoder.decode(data)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ProtocolViolation("malformed_strong", str(error)) from None
+    inner = command.command if isinstance(command, SessionCommand) else command
+    if isinstance(inner, Txn) and inner.compares:
+        _check_operands(inner.compares)
+    return command
+
+
+def decode_request(data: bytes) -> Command:
+    """Decode a client's command. Clients may not expire leases. Raises like ``decode_command``."""
+    command = decode_command(data)
+    if isinstance(command, ExpireLeases):
+        raise ProtocolViolation("malformed_strong", "only the leader says that a lease has expired")
+    return command
+
+
+def _check_operands(compares: tuple[Compare, ...]) -> None:
+    for compare in compares:
+        if (compare.target is CompareTarget.VALUE) is not isinstance(compare.operand, bytes):
+            wrong = f"a {compare.target.name} is not compared with {type(compare.operand).__name__}"
+            raise ProtocolViolation("malformed_strong", wrong)
+
+
+def _explain(command: Command) -> None:
+    """Raise ``MessageTooLarge`` or ``UsageError`` if the command exceeds a limit, and name that limit."""
+    inner = command.command if isinstance(command, SessionCommand) else command
+    if isinstance(inner, GrantLease) and not 1 <= inner.ttl_ms <= MAX_TTL_MS:
+        raise UsageError(f"a lease lasts from 1 to {MAX_TTL_MS} ms, not {inner.ttl_ms}")
+    if isinstance(inner, Txn):
+        for operations in (inner.compares, inner.then, inner.else_):
+            if len(operations) > MAX_OPERATIONS:
+                raise UsageError(f"{len(operations)} operations in a transaction, {MAX_OPERATIONS} at most are allowed")
+        for operation in (*inner.compares, *inner.then, *inner.else_):
+            _explain_operation(operation)
+    if (size := len(_encode(command))) > COMMAND_BYTES:
+        raise MessageTooLarge(f"a transaction of {size} bytes exceeds the limit of {COMMAND_BYTES} bytes: cut it")
+
+
+def _explain_operation(operation: Compare | Operation) -> None:
+    key = operation.prefix if isinstance(operation, Range) else operation.key
+    if not key and not isinstance(operation, Range):
+        raise UsageError("a key needs at least one character")
+    if len(key) > KEY_CHARACTERS:
+        raise UsageError(f"a key of {len(key)} characters exceeds the limit of {KEY_CHARACTERS}: {key[:40]!r}...")
+    try:
+        key.encode()
+    except UnicodeEncodeError as error:
+        raise UsageError(f"a key must be text that UTF-8 can encode: {error}") from None
+    if isinstance(operation, Put) and len(operation.value) > VALUE_BYTES:
+        raise MessageTooLarge(f"a value of {len(operation.value)} bytes exceeds the limit of {VALUE_BYTES} bytes")
+
+
+# -- messages between a node and the group -----------------------------------------------------------------------------
+#
+# They contain commands and results as bytes, as in the log, so that the leader need not encode them again.
+
+MAX_COMMANDS: Final = 4096  # in one message
+_Parts = Annotated[list[bytes], Meta(min_length=1, max_length=MAX_COMMANDS)]
+_Leases = Annotated[list[Number], Meta(max_length=MAX_COMMANDS)]
+
+
+class SubmitCommands(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
+    """Append these commands to the log, in order. The answer is ``CommandResults`` with the same ticket."""
+
+    ticket: Number
+    commands: _Parts
+
+
+class SubmitReads(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
+    """Carry out transactions that only read. They see everything that was acknowledged before this request."""
+
+    ticket: Number
+    reads: _Parts
+
+
+class CommandResults(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):
+    """The results, one for each command or read transaction."""
+
+    ticket: Number
+    results: _Parts
+
+
+class NotLeader(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
+    """The sender is not the leader, or no longer: ask ``leader``, or another voter if that is "".
+
+    The commands may or may not have taken effect. If most of the ``voters`` are gone, there is no leader. A sender
+    outside the group does not know the voters. A node that asks to found the store is told the founder's name, if the
+    founder is gone.
+    """
+
+    ticket: Number
+    leader: str
+    voters: list[str]
+
+
+class RenewLeases(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4):
+    ticket: Number
+    leases: _Leases
+
+
+class LeasesRenewed(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
+    """These leases were renewed, counted from before the request. The others have ended."""
+
+    ticket: Number
+    leases: _Leases
+
+
+class WatchKeys(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
+    """Send ``KeyEvents`` for each change of a key, or of all keys with a prefix, from revision ``since`` on."""
+
+    watch: Number
+    key: str
+    is_prefix: bool
+    since: Number
+
+
+class CancelWatch(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7):
+    watch: Number
+
+
+class KeyEvents(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=8):
+    """All changes up to ``revision``, in order."""
+
+    watch: Number
+    revision: Number
+    events: list[KeyValue]
+
+
+class WatchBroken(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=9):
+    """The watch has ended: changes before ``oldest`` are no longer available, or the sender knows of none (0)."""
+
+    watch: Number
+    oldest: Number
+
+
+class DescribeGroup(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=10):
+    ticket: Number
+
+
+class MemberDescription(msgspec.Struct, frozen=True, kw_only=True):
+    """One member from the leader's view. The leader last heard from it ``heard_s`` ago."""
+
+    name: str
+    is_voter: bool
+    match: int = 0
+    heard_s: float = 0.0
+
+
+class GroupDescription(msgspec.Struct, array_like=True, frozen=True, tag=11):
+    """A member's knowledge of the group and of itself."""
+
+    ticket: Number
+    role: str
+    term: Number
+    leader: str
+    first_index: Number
+    last_index: Number
+    commit: Number
+    snapshot_index: Number
+    revision: Number
+    keys: Number
+    members: list[MemberDescription]
+
+
+class GroupAction(enum.IntEnum):
+    """The requested action of ``ManageGroup``."""
+
+    SNAPSHOT = 0
+    TRANSFER = 1
+    FOUND = 2  # create the strong store, unless there is one
+
+
+class ManageGroup(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
+    """Carry out the action. The answer is a ``GroupDescription`` or ``NotLeader``."""
+
+    ticket: Number
+    action: GroupAction
+    argument: str = ""
+
+
+class MemberDamaged(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=13):
+    """The sender's file is damaged, so it does not vote. The leader removes it from the group and readmits it."""
+
+    group_id: bytes
+
+
+class Readmit(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=14):
+    """The receiver has been out of the group since ``term``, and must start with an empty file."""
+
+    group_id: bytes
+    term: Number
+
+
+WRITE_FAILED: Final = 0  # no request that can be refused has this ticket
+
+
+class StrongRefused(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
+    """The mesh's policy forbids a request. Only nodes that support policies get this; others get no answer.
+
+    With the ticket ``WRITE_FAILED`` it refuses nothing, and explains the ``NotLeader`` that follows.
+    """
+
+    ticket: Number
+    reason: str
+
+
+StrongMessage = (
+    SubmitCommands
+    | SubmitReads
+    | CommandResults
+    | NotLeader
+    | RenewLeases
+    | LeasesRenewed
+    | WatchKeys
+    | CancelWatch
+    | KeyEvents
+    | WatchBroken
+    | DescribeGroup
+    | GroupDescription
+    | ManageGroup
+    | MemberDamaged
+    | Readmit
+    | StrongRefused
+)
+
+_strong_decoder: Final[LateDecoder[StrongMessage]] = LateDecoder(StrongMessage)
+_result_decoder: Final[LateDecoder[Result]] = LateDecoder(Result)
+_piece_decoder: Final = LateDecoder(Piece)
+
+
+def encode_strong(message: StrongMessage) -> bytes:
+    return _encode(message)
+
+
+def decode_strong(data: bytes) -> StrongMessage:
+    """Decode a message between a node and the group. Raises only ``ProtocolViolation``."""
+    return _decoded(_strong_decoder.decode, data)
+
+
+def encode_result(result: Result) -> bytes:
+    """Encode the result of a command, for ``CommandResults``."""
+    return _encode(result)
+
+
+def decode_result(data: bytes) -> Result:
+    """Decode the result of a command. Raises only ``ProtocolViolation``."""
+    return _decoded(_result_decoder.decode, data)
+
+
+def encode_piece(piece: Piece) -> bytes:
+    """Encode a piece of a snapshot, which is below 1 MiB."""
+    return _encode(piece)
+
+
+def decode_piece(data: bytes) -> Piece:
+    """Decode a piece of a snapshot. Raises only ``ProtocolViolation``."""
+    return _decoded(_piece_decoder.decode, data)
+
+
+def _decoded(decode: Callable[[bytes], T], data: bytes) -> T:
+    try:
+        return decode(data)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ProtocolViolation("malformed_strong", str(error)) from None

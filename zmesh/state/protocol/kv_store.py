@@ -1,0 +1,926 @@
+"""The strong store: a key-value store that every member of the group builds from the same log, as etcd does.
+
+The commands in the log and the store's answers come first, then ``KeyValueStore`` and its snapshots. The rest is not
+part of the replicated state: the lease clocks of the leader and of the holder, and an index of watchers
+(docs/design/10-shared-state.md).
+"""
+
+from __future__ import annotations
+
+import enum
+import operator
+from bisect import bisect_left, bisect_right, insort
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from heapq import heapify, heappop, heappush
+from operator import attrgetter
+from typing import Annotated, Any, Final
+
+from msgspec import Meta, Struct
+
+from zmesh.errors import check
+
+# -- commands: the contents of the log ---------------------------------------------------------------------------------
+#
+# These structures are also the stored format and the wire format, with the limits and tags of
+# docs/spec/11-strong-store.md. Every replica reads every write, so there is no conversion between them and the bytes
+# (docs/design/13-the-package.md).
+
+KIB: Final = 1024
+KEY_CHARACTERS: Final = 512
+VALUE_BYTES: Final = 512 * KIB  # a follower's answers have to wait while it is sent
+MAX_OPERATIONS: Final = 128  # in a branch, and as many comparisons: under a millisecond of every replica's loop
+RANGE_LIMIT: Final = 1000  # keys in one answer
+MAX_TTL_MS: Final = (1 << 32) - 1  # 49 days
+MAX_EXPIRED: Final = 1024  # leases in one entry
+
+Number = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+Counted = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
+_Key = Annotated[str, Meta(min_length=1, max_length=KEY_CHARACTERS)]
+_Prefix = Annotated[str, Meta(max_length=KEY_CHARACTERS)]
+_Value = Annotated[bytes, Meta(max_length=VALUE_BYTES)]
+
+
+class CompareTarget(enum.IntEnum):
+    """The part of a key that is compared. An absent key has version, revisions and lease 0."""
+
+    VALUE = 0  # compared with bytes; no comparison with the value of an absent key is true
+    VERSION = 1
+    CREATE_REVISION = 2
+    MOD_REVISION = 3
+    LEASE = 4
+
+
+class Relation(enum.IntEnum):
+    """The required relation between the key's part and the operand."""
+
+    EQUAL = 0
+    NOT_EQUAL = 1
+    LESS = 2
+    GREATER = 3
+
+
+class Compare(Struct, array_like=True, frozen=True, gc=False):
+    """A condition on one key. ``Compare("k", CompareTarget.VERSION, Relation.EQUAL, 0)`` holds if the key is absent."""
+
+    key: _Key
+    target: CompareTarget
+    relation: Relation
+    operand: bytes | Number
+
+
+class Put(Struct, array_like=True, frozen=True, gc=False, tag=0):
+    """Write a key; the answer is its new version. The key is deleted when its ``lease`` ends; 0 means no lease."""
+
+    key: _Key
+    value: _Value
+    lease: Number = 0
+
+
+class Delete(Struct, array_like=True, frozen=True, gc=False, tag=1):
+    """Delete a key; the answer is its last version, or 0 if it was absent."""
+
+    key: _Key
+
+
+class Get(Struct, array_like=True, frozen=True, gc=False, tag=2):
+    """Read a key; the answer is a ``ReadResult``."""
+
+    key: _Key
+
+
+class Range(Struct, array_like=True, frozen=True, gc=False, tag=3):
+    """Read the keys with a prefix that are greater than ``after``, in order; the answer is a ``ReadResult``."""
+
+    prefix: _Prefix
+    after: _Prefix = ""
+    limit: Annotated[int, Meta(ge=1, le=RANGE_LIMIT)] = RANGE_LIMIT
+
+
+Read = Get | Range
+Operation = Put | Delete | Get | Range
+
+
+class Txn(Struct, array_like=True, frozen=True, gc=False, tag=0):
+    """Carry out ``then`` if all ``compares`` hold, else ``else_``: in order, atomically, under one revision."""
+
+    compares: Annotated[tuple[Compare, ...], Meta(max_length=MAX_OPERATIONS)]
+    then: Annotated[tuple[Operation, ...], Meta(max_length=MAX_OPERATIONS)]
+    else_: Annotated[tuple[Operation, ...], Meta(max_length=MAX_OPERATIONS)] = ()
+
+
+class GrantLease(Struct, array_like=True, frozen=True, gc=False, tag=1):
+    """Begin a lease. Its holder renews it at the leader, without the log."""
+
+    ttl_ms: Annotated[int, Meta(ge=1, le=MAX_TTL_MS)]
+
+
+class RevokeLease(Struct, array_like=True, frozen=True, gc=False, tag=2):
+    """End a lease at its holder's request. All keys attached to it are deleted."""
+
+    lease: Number
+
+
+class ExpireLeases(Struct, array_like=True, frozen=True, gc=False, tag=3):
+    """End leases that were not renewed. Only the leader may propose this; clients may not."""
+
+    leases: Annotated[tuple[Number, ...], Meta(max_length=MAX_EXPIRED)]
+
+
+class SessionCommand(Struct, array_like=True, frozen=True, gc=False, tag=4):
+    """A command that takes effect once, however often it arrives: it has the number ``sequence`` under this lease.
+
+    The client has received, or no longer wants, the answers to all numbers below ``answered``. The store forgets them.
+    """
+
+    lease: Number
+    sequence: Counted
+    answered: Counted
+    command: Txn | GrantLease | RevokeLease
+
+
+Command = Txn | GrantLease | RevokeLease | ExpireLeases | SessionCommand
+
+
+# -- results: the store's answers --------------------------------------------------------------------------------------
+
+
+class KeyValue(Struct, array_like=True, frozen=True, gc=False):
+    """A key's state after a transaction. In an event, version 0 means that the key was deleted."""
+
+    key: str  # its name
+    value: bytes  # what it holds
+    create_revision: Number  # the store's revision at its creation
+    mod_revision: Number  # the store's revision at its last change
+    version: Number  # 1 at its creation, one more with each put
+    lease: Number  # 0: none
+
+
+class ReadResult(Struct, array_like=True, frozen=True, gc=False):
+    """The keys that a read found. If ``more`` is set, some did not fit: read again, after the last key."""
+
+    items: tuple[KeyValue, ...]
+    more: bool
+
+
+class TxnDone(Struct, array_like=True, frozen=True, gc=False, tag=0):
+    """A transaction was carried out: ``answers`` has one answer for each operation of the chosen branch."""
+
+    succeeded: bool  # whether all comparisons held
+    revision: Number  # of the store, after the transaction
+    answers: tuple[int | ReadResult, ...]
+
+
+class LeaseGranted(Struct, array_like=True, frozen=True, gc=False, tag=1):
+    """A lease began. Leases are numbered from 1, and no number is used twice."""
+
+    lease: Counted
+
+
+class LeasesEnded(Struct, array_like=True, frozen=True, gc=False, tag=2):
+    """These leases ended, and their keys are deleted. Leases that had ended earlier are not listed."""
+
+    leases: tuple[int, ...]
+
+
+class Reason(enum.IntEnum):
+    """Why a command had no effect."""
+
+    NO_LEASE = 0  # a put names a lease that has ended or never existed
+    SESSION_ENDED = 1  # the lease has ended; whether the command took effect before that is unknown
+    ANSWERED = 2  # the client has confirmed the answer
+    TOO_MANY_UNANSWERED = 3  # the number is ``WINDOW`` or more above the first unanswered one
+
+
+class CommandRefused(Struct, array_like=True, frozen=True, gc=False, tag=3):
+    """The command had no effect this time."""
+
+    reason: Reason
+
+
+Result = TxnDone | LeaseGranted | LeasesEnded | CommandRefused
+
+
+# -- the store ---------------------------------------------------------------------------------------------------------
+
+WINDOW: Final = 1024  # unconfirmed commands under one lease: a client that never confirms must not fill the memory
+ITEM_BYTES: Final = 64  # upper limit for what a key needs in an answer beside its name and value
+# For all reads of one transaction together. The largest value fits in with its key, so every key can be read.
+ANSWER_BYTES: Final = 640 * KIB
+
+
+class KeyValueStore:
+    """The state of one replica, with revisions, transactions, leases and sessions as in etcd.
+
+    All replicas apply the same log in the same order, and no result depends on the replica or the time, so all have the
+    same state. That is why there is no clock here: a lease ends when the log says so, and the leader, which has a
+    clock, proposes that entry (``LeaseTimers``).
+
+    Only ``apply`` changes the state. Reads are possible at any time. A revision is the number of a transaction that
+    changed something; revisions have no gaps.
+    """
+
+    __slots__ = ("_items", "_leases", "applied", "last_lease")
+
+    def __init__(self, applied: int = 0, revision: int = 0, last_lease: int = 0) -> None:
+        self.applied = applied  # the index of the last entry
+        self.last_lease = last_lease
+        self._items = Items(revision)
+        self._leases: dict[int, Lease] = {}
+
+    def apply(self, index: int, command: Command) -> Result:
+        """Apply the log's entry ``index``. The same log gives the same answers on every replica."""
+        if index <= self.applied:
+            check(False, f"entry {index} is applied after {self.applied}")
+        self.applied = index
+        result: Result = _APPLY[type(command)](self, command)
+        return result
+
+    # -- reads ---------------------------------------------------------------------------------------------------------
+
+    def read(self, reads: tuple[Read, ...]) -> TxnDone:
+        """Answer reads as a transaction would, without the log. The caller ensures that this replica is up to date."""
+        answers, room = [], ANSWER_BYTES
+        for read in reads:
+            found, room = self._items.find(read, room)
+            answers.append(found)
+        return TxnDone(True, self.revision, tuple(answers))
+
+    def events(self, since: int, watched: Read) -> tuple[KeyValue, ...] | Compacted:
+        """The changes of a key, or of the keys with a prefix, from revision ``since`` on."""
+        return self._items.history.since(since, watched)
+
+    @property
+    def revision(self) -> int:
+        """The number of the last transaction that changed something."""
+        return self._items.revision
+
+    @property
+    def leases(self) -> Mapping[int, int]:
+        """The leases that have not ended, each with its ttl in ms."""
+        return {number: lease.ttl_ms for number, lease in self._leases.items()}
+
+    def __len__(self) -> int:
+        return len(self._items.now)
+
+    # -- snapshots -----------------------------------------------------------------------------------------------------
+
+    def freeze(self) -> StoreSnapshot:
+        """A copy of the present state, which later commands do not change.
+
+        This copies one list of references, and no values: about a millisecond for 100,000 keys.
+        """
+        leases = tuple(LeaseState(number, lease.ttl_ms, lease.answered) for number, lease in self._leases.items())
+        answers = tuple(
+            SessionAnswer(number, sequence, answer)
+            for number, lease in self._leases.items()
+            for sequence, answer in lease.answers.items()
+        )
+        items = list(self._items.now.values())
+        return StoreSnapshot(self.applied, self.revision, self.last_lease, leases, answers, items)
+
+    def restore(
+        self, leases: tuple[LeaseState, ...], answers: tuple[SessionAnswer, ...], items: tuple[KeyValue, ...]
+    ) -> None:
+        """Add a part of a snapshot. ``SnapshotLoader`` ensures that all parts are added, in order."""
+        for state in leases:
+            self._leases[state.lease] = Lease(state.ttl_ms, state.answered)
+        for answer in answers:
+            self._leases[answer.lease].answers[answer.sequence] = answer.result
+        self._items.restore(items)
+
+    # -- commands ------------------------------------------------------------------------------------------------------
+
+    def _apply_in_session(self, call: SessionCommand) -> Result:
+        lease = self._leases.get(call.lease)
+        if lease is None:
+            return CommandRefused(Reason.SESSION_ENDED)
+        answer = lease.answer_to(call)
+        if answer is None:
+            answer = lease.answers[call.sequence] = _APPLY[type(call.command)](self, call.command)
+        return answer
+
+    def _transact(self, txn: Txn) -> TxnDone | CommandRefused:
+        now = self._items.now
+        succeeded = True
+        for compare in txn.compares:
+            if not holds(compare, now.get(compare.key)):
+                succeeded = False
+                break
+        operations = txn.then if succeeded else txn.else_
+        for operation in operations:
+            if isinstance(operation, Put) and operation.lease and operation.lease not in self._leases:
+                return CommandRefused(Reason.NO_LEASE)
+        return self._carry_out(succeeded, operations)
+
+    def _carry_out(self, succeeded: bool, operations: tuple[Operation, ...]) -> TxnDone:
+        items = self._items
+        revision, room = items.revision + 1, ANSWER_BYTES
+        answers: list[int | ReadResult] = []
+        for operation in operations:
+            if isinstance(operation, Put):
+                answers.append(items.put(operation, revision))
+            elif isinstance(operation, Delete):
+                answers.append(items.delete(operation.key, revision))
+            else:
+                found, room = items.find(operation, room)
+                answers.append(found)
+        return TxnDone(succeeded, items.revision, tuple(answers))
+
+    def _grant(self, grant: GrantLease) -> LeaseGranted:
+        self.last_lease += 1
+        self._leases[self.last_lease] = Lease(grant.ttl_ms)
+        return LeaseGranted(self.last_lease)
+
+    def keys_of(self, lease: int) -> list[str]:
+        """The keys that are deleted when this lease ends."""
+        return list(self._items.attached.get(lease, ()))
+
+    def _revoke(self, revoke: RevokeLease) -> LeasesEnded:
+        return self._end((revoke.lease,))
+
+    def _expire(self, expire: ExpireLeases) -> LeasesEnded:
+        return self._end(expire.leases)
+
+    def _end(self, leases: tuple[int, ...]) -> LeasesEnded:
+        """End leases, and delete their keys under one revision. The order is the same with and without snapshots."""
+        ended, revision = [], self.revision + 1
+        for number in leases:
+            if self._leases.pop(number, None) is not None:
+                for key in sorted(self._items.attached.get(number, ())):
+                    self._items.delete(key, revision)
+                ended.append(number)
+        return LeasesEnded(tuple(ended))
+
+
+_APPLY: Final[Mapping[type, Callable[[KeyValueStore, Any], Any]]] = {
+    SessionCommand: KeyValueStore._apply_in_session,
+    Txn: KeyValueStore._transact,
+    GrantLease: KeyValueStore._grant,
+    RevokeLease: KeyValueStore._revoke,
+    ExpireLeases: KeyValueStore._expire,
+}
+
+
+class Lease:
+    """One lease, which is also a session: it stores the answers that its holder may still ask for.
+
+    A client that gets no answer sends its command again, perhaps to another leader, although the log may already have
+    it. So commands are numbered under a lease, and each answer is kept until the client has received it (Ongaro,
+    "Consensus: bridging theory and practice", 2014, section 6.3).
+    """
+
+    __slots__ = ("answered", "answers", "ttl_ms")
+
+    def __init__(self, ttl_ms: int, answered: int = 1) -> None:
+        self.ttl_ms = ttl_ms
+        self.answered = answered  # the client has the answers to all numbers below this
+        self.answers: dict[int, Result] = {}
+
+    def answer_to(self, call: SessionCommand) -> Result | None:
+        """The earlier answer to this command, or its refusal. None if the command is new."""
+        self.forget_answers(call.answered)
+        if call.sequence < self.answered:
+            return CommandRefused(Reason.ANSWERED)
+        if call.sequence >= self.answered + WINDOW:
+            return CommandRefused(Reason.TOO_MANY_UNANSWERED)
+        return self.answers.get(call.sequence)
+
+    def forget_answers(self, answered: int) -> None:
+        if answered <= self.answered:
+            return
+        if answered - self.answered > len(self.answers):
+            self.answers = {number: answer for number, answer in self.answers.items() if number >= answered}
+        else:
+            for number in range(self.answered, answered):
+                self.answers.pop(number, None)
+        self.answered = answered
+
+
+class Items:
+    """The present state of each key. Entries are immutable, so a copy of ``now`` is a snapshot."""
+
+    __slots__ = ("_order", "attached", "history", "now", "revision")
+
+    def __init__(self, revision: int = 0) -> None:
+        self.revision = revision  # of the last change
+        self.now: dict[str, KeyValue] = {}
+        self.attached: dict[int, dict[str, None]] = {}  # by lease: its keys; leases without keys have no entry
+        self.history = EventHistory(revision)
+        self._order = OrderedKeys()
+
+    def restore(self, items: Iterable[KeyValue]) -> None:
+        """Add a part of a snapshot."""
+        for item in items:
+            self.now[item.key] = item
+            self._order.add(item.key)
+            self._attach(item.key, 0, item.lease)
+
+    def put(self, put: Put, revision: int) -> int:
+        """Write a key under a new revision. Returns its new version."""
+        key, value, lease = put.key, put.value, put.lease
+        before = self.now.get(key)
+        if before is None:
+            self._order.add(key)
+            created, version, held_by = revision, 1, 0
+        else:
+            created, version, held_by = before.create_revision, before.version + 1, before.lease
+        item = KeyValue(key, value, created, revision, version, lease)
+        self.now[key] = item
+        self.history.add(item)
+        self.revision = revision
+        if lease != held_by:
+            self._attach(key, held_by, lease)
+        return version
+
+    def delete(self, key: str, revision: int) -> int:
+        """Delete a key under a new revision. Returns its last version, or 0 if it was absent."""
+        before = self.now.pop(key, None)
+        if before is None:
+            return 0
+        self._order.remove(key)
+        self.history.add(KeyValue(key, b"", 0, revision, 0, 0))
+        self.revision = revision
+        self._attach(key, before.lease, 0)
+        return before.version
+
+    def _attach(self, key: str, from_lease: int, to_lease: int) -> None:
+        if from_lease:
+            keys = self.attached[from_lease]
+            del keys[key]
+            if not keys:
+                del self.attached[from_lease]
+        if to_lease:
+            self.attached.setdefault(to_lease, {})[key] = None
+
+    def find(self, read: Read, room: int) -> tuple[ReadResult, int]:
+        """Carry out a read, with ``room`` bytes for its answer. Returns the answer and the remaining room."""
+        if isinstance(read, Range):
+            return self._find_all(read, room)
+        item = self.now.get(read.key)
+        if item is None:
+            return ReadResult((), False), room
+        left = room - _item_size(item)
+        return (ReadResult((item,), False), left) if left >= 0 else (ReadResult((), True), room)
+
+    def _find_all(self, read: Range, room: int) -> tuple[ReadResult, int]:
+        found: list[KeyValue] = []
+        for item in map(self.now.__getitem__, self._order.under(read.prefix, read.after)):
+            size = _item_size(item)
+            if size > room or len(found) >= read.limit:
+                return ReadResult(tuple(found), True), room
+            found.append(item)
+            room -= size
+        return ReadResult(tuple(found), False), room
+
+
+def _item_size(item: KeyValue) -> int:
+    return len(item.value) + len(item.key.encode()) + ITEM_BYTES
+
+
+_FIELDS: Final[Mapping[CompareTarget, Callable[[KeyValue], bytes | int]]] = {
+    CompareTarget.VALUE: attrgetter("value"),
+    CompareTarget.VERSION: attrgetter("version"),
+    CompareTarget.CREATE_REVISION: attrgetter("create_revision"),
+    CompareTarget.MOD_REVISION: attrgetter("mod_revision"),
+    CompareTarget.LEASE: attrgetter("lease"),
+}
+_RELATIONS: Final[Mapping[Relation, Callable[[Any, Any], bool]]] = {
+    Relation.EQUAL: operator.eq,
+    Relation.NOT_EQUAL: operator.ne,
+    Relation.LESS: operator.lt,
+    Relation.GREATER: operator.gt,
+}
+
+
+def holds(compare: Compare, item: KeyValue | None) -> bool:
+    """Whether a comparison is true for a key with the state ``item`` (None: absent)."""
+    if item is not None:
+        return _RELATIONS[compare.relation](_FIELDS[compare.target](item), compare.operand)
+    return compare.target is not CompareTarget.VALUE and _RELATIONS[compare.relation](0, compare.operand)
+
+
+BLOCK_KEYS: Final = 1024  # a block of this size is split in half
+
+
+class OrderedKeys:
+    """A set of strings in the order of their code points, which is also the order of their UTF-8 bytes.
+
+    It is a list cut into blocks, so that a new key moves hundreds of others instead of all. A tree would do less work
+    in theory; in Python, moving a block of pointers costs less than one step in a tree.
+    """
+
+    __slots__ = ("_blocks", "_firsts")
+
+    def __init__(self) -> None:
+        self._blocks: list[list[str]] = []  # none is empty
+        self._firsts: list[str] = []  # the first key of each block
+
+    def add(self, key: str) -> None:
+        """Add a key that is not here yet."""
+        if not self._blocks:
+            self._blocks.append([key])
+            self._firsts.append(key)
+            return
+        number = max(0, bisect_right(self._firsts, key) - 1)
+        block = self._blocks[number]
+        insort(block, key)
+        self._firsts[number] = block[0]
+        if len(block) >= BLOCK_KEYS:
+            half = block[BLOCK_KEYS // 2 :]
+            del block[BLOCK_KEYS // 2 :]
+            self._blocks.insert(number + 1, half)
+            self._firsts.insert(number + 1, half[0])
+
+    def remove(self, key: str) -> None:
+        """Remove a key that is here."""
+        number = bisect_right(self._firsts, key) - 1
+        block = self._blocks[number]
+        del block[bisect_left(block, key)]
+        if block:
+            self._firsts[number] = block[0]
+        else:
+            del self._blocks[number], self._firsts[number]
+
+    def under(self, prefix: str, after: str = "") -> Iterator[str]:
+        """The keys with this prefix, in order; with ``after``, only those greater than it."""
+        start, find = (after, bisect_right) if after >= prefix and after else (prefix, bisect_left)
+        number = max(0, bisect_right(self._firsts, start) - 1)
+        for block in self._blocks[number : number + 1]:
+            for key in block[find(block, start) :]:
+                if not key.startswith(prefix):
+                    return
+                yield key
+        for following in range(number + 1, len(self._blocks)):
+            for key in self._blocks[following]:
+                if not key.startswith(prefix):
+                    return
+                yield key
+
+
+HISTORY_EVENTS: Final = 10_000  # seconds of a busy store: a lost connection is back by then
+HISTORY_BYTES: Final = 64 * KIB * KIB  # of values: 128 of the largest
+SEARCHED_EVENTS: Final = 5 * HISTORY_EVENTS  # to look at so many, one by one, takes as long as to sort the history
+
+
+class Compacted(Struct, frozen=True, gc=False):
+    """Events before revision ``oldest`` are gone. Read the keys, and continue with the events after that read."""
+
+    oldest: int  # all events from this revision on are available
+
+
+class EventHistory:
+    """The latest events in order, so that a watcher that was away for a moment need not read all keys again.
+
+    The events of a revision are stored completely or not at all. Each replica has its own history: snapshots contain
+    none, so a store made from a snapshot begins its history there.
+    """
+
+    __slots__ = ("_by_key", "_events", "_searched", "_size", "_sorted_to", "oldest")
+
+    def __init__(self, revision: int) -> None:
+        """``revision`` is the last one whose events are not stored here."""
+        self.oldest = revision + 1
+        self._events: deque[KeyValue] = deque()
+        self._size = 0
+        # Thousands of watches move at once when a member is lost, and each asks for its changes. For these:
+        self._by_key: list[tuple[str, int, KeyValue]] = []  # events with their keys and places, sorted,
+        self._sorted_to = 0  # up to this revision
+        self._searched = 0  # events that were looked at in vain since then
+
+    def __len__(self) -> int:
+        return len(self._events)
+
+    def add(self, event: KeyValue) -> None:
+        """Add a change. Its ``mod_revision`` is not lower than that of the last event."""
+        events = self._events
+        events.append(event)
+        self._size += len(event.value)
+        while len(events) > HISTORY_EVENTS or self._size > HISTORY_BYTES:
+            gone = events.popleft()
+            self._size -= len(gone.value)
+            self.oldest = gone.mod_revision + 1
+            if self._by_key and self.oldest > self._sorted_to:
+                self._by_key = []
+
+    def since(self, revision: int, watched: Read) -> tuple[KeyValue, ...] | Compacted:
+        """The changes of a key, or of the keys with a prefix, from this revision on. Older events are not looked at."""
+        if revision < self.oldest:
+            return Compacted(self.oldest)
+        if self._searched > SEARCHED_EVENTS and self._events:
+            self._by_key = sorted([(event.key, place, event) for place, event in enumerate(self._events)])
+            self._sorted_to, self._searched = self._events[-1].mod_revision, 0
+        found, first, searched = [], max(revision, self._sorted_to + 1), 0
+        for event in reversed(self._events):
+            if event.mod_revision < first:
+                break
+            if _covers(watched, event.key):
+                found.append(event)
+            else:
+                searched += 1
+        self._searched += searched
+        found.reverse()
+        return tuple(found if revision == first else self._sorted_since(revision, watched) + found)
+
+    def _sorted_since(self, revision: int, watched: Read) -> list[KeyValue]:
+        found = []
+        start = bisect_left(self._by_key, (watched.key if isinstance(watched, Get) else watched.prefix,))
+        for key, place, event in map(self._by_key.__getitem__, range(start, len(self._by_key))):
+            if not _covers(watched, key):
+                break
+            if event.mod_revision >= revision:
+                found.append((place, event))
+        return [event for _, event in sorted(found)]
+
+
+def _covers(watched: Read, key: str) -> bool:
+    return key == watched.key if isinstance(watched, Get) else key.startswith(watched.prefix)
+
+
+# -- snapshots ---------------------------------------------------------------------------------------------------------
+
+PIECE_BYTES: Final = 256 * KIB  # a piece ends with the entry that reaches this, so the largest is below 1 MiB
+PIECE_ENTRIES: Final = 4096  # some milliseconds of work
+ENTRY_BYTES: Final = 64  # upper limit for what an entry needs beside strings and values
+
+
+class LeaseState(Struct, array_like=True, frozen=True, gc=False):
+    """A lease. Each attached key contains the lease's number."""
+
+    lease: int
+    ttl_ms: int
+    answered: int
+
+
+class SessionAnswer(Struct, array_like=True, frozen=True, gc=False):
+    """An answer that a client may still ask for."""
+
+    lease: int
+    sequence: int
+    result: Result
+
+
+class Piece(Struct, array_like=True, frozen=True, gc=False):
+    """Piece ``number``, from 0, of the state after the entry ``applied``."""
+
+    applied: Number
+    revision: Number
+    last_lease: Number
+    number: Number
+    is_last: bool
+    leases: tuple[LeaseState, ...]
+    answers: tuple[SessionAnswer, ...]
+    items: tuple[KeyValue, ...]
+
+
+class StoreSnapshot(Struct, frozen=True):
+    """A frozen state. The caller can split it into pieces, small enough for a log, a disk or a link, at any time."""
+
+    applied: int
+    revision: int
+    last_lease: int
+    leases: tuple[LeaseState, ...]
+    answers: tuple[SessionAnswer, ...]
+    items: list[KeyValue]
+
+    def pieces(self) -> Iterator[Piece]:
+        """The whole state in order: leases, answers, keys. There is at least one piece."""
+        parts: tuple[list[Any], ...] = ([], [], [])
+        size = count = number = 0
+        whole: tuple[Iterable[LeaseState | SessionAnswer | KeyValue], ...] = self.leases, self.answers, self.items
+        for part, entries in zip(parts, whole, strict=True):
+            for entry in entries:
+                if size >= PIECE_BYTES or count >= PIECE_ENTRIES:
+                    yield self._piece(number, False, parts)
+                    size, count, number = 0, 0, number + 1
+                part.append(entry)
+                size += _size(entry)
+                count += 1
+        yield self._piece(number, True, parts)
+
+    def _piece(self, number: int, is_last: bool, parts: tuple[list[Any], ...]) -> Piece:
+        """Move the entries of ``parts`` into a piece."""
+        leases, answers, items = map(tuple, parts)
+        for part in parts:
+            part.clear()
+        return Piece(self.applied, self.revision, self.last_lease, number, is_last, leases, answers, items)
+
+
+def _size(entry: LeaseState | SessionAnswer | KeyValue) -> int:
+    if isinstance(entry, KeyValue):
+        return len(entry.value) + len(entry.key.encode()) + ENTRY_BYTES
+    if isinstance(entry, SessionAnswer) and isinstance(entry.result, TxnDone):
+        found = [item for answer in entry.result.answers if isinstance(answer, ReadResult) for item in answer.items]
+        return ENTRY_BYTES * (1 + len(entry.result.answers)) + sum(map(_size, found))
+    return ENTRY_BYTES
+
+
+class SnapshotLoader:
+    """Builds a store from the pieces of a snapshot, in order. An incomplete store is never returned."""
+
+    def __init__(self) -> None:
+        self._store: KeyValueStore | None = None
+        self._next = 0
+        self._is_whole = False
+
+    def add(self, piece: Piece) -> None:
+        if self._store is None:
+            self._store = KeyValueStore(piece.applied, piece.revision, piece.last_lease)
+        check(piece.number == self._next and not self._is_whole, f"piece {piece.number} comes in place of {self._next}")
+        check(piece.applied == self._store.applied, "pieces of two snapshots are mixed")
+        self._next += 1
+        self._is_whole = piece.is_last
+        self._store.restore(piece.leases, piece.answers, piece.items)
+
+    @property
+    def store(self) -> KeyValueStore:
+        """The finished store. Requires that the last piece was added."""
+        check(self._is_whole, "the snapshot has more pieces")
+        store = self._store
+        if store is None:
+            raise LookupError  # never: a whole snapshot has a piece
+        return store
+
+
+def load_snapshot(pieces: Iterable[Piece]) -> KeyValueStore:
+    """Build a store from all pieces at once."""
+    loader = SnapshotLoader()
+    for piece in pieces:
+        loader.add(piece)
+    return loader.store
+
+
+# -- clocks for leases -------------------------------------------------------------------------------------------------
+
+MAX_CLOCK_DRIFT: Final = 0.01  # how wrong a monotonic clock's rate may be; NTP slews by 0.0005 at most
+GRACE: Final = (1 + MAX_CLOCK_DRIFT) / (1 - MAX_CLOCK_DRIFT)  # covers a fast clock here and a slow one at the holder
+AGAIN_S: Final = 1.0  # an ``ExpireLeases`` that is not applied by then is proposed again
+DUE_AT_ONCE: Final = 256  # leases in one ``ExpireLeases``
+RENEWALS: Final = 3  # within a lease's ttl, so that two may be lost
+
+
+class LeaseTimers:
+    """The leader's clock for leases: it decides which leases to end through the log. Times are in seconds.
+
+    A new leader knows the leases but not their last renewals, so each gets its full ttl again. A lease may last longer
+    than its ttl, but must never end earlier. The holder counts the ttl from before it sent its request (Gray, Cheriton,
+    "Leases", 1989).
+
+    The driver has to follow three rules:
+
+    1. Create this object when an entry of this leader's own term has been applied, not before: an ``ExpireLeases`` of
+       the last leader may still be in the log, and would end leases that are renewed here.
+    2. Answer a renewal only after a majority of the voters has confirmed, since the call of ``renew``, that this node
+       is the leader (``ReadsReady``): a leader that was replaced without knowing it would renew leases that its
+       successor ends.
+    3. Discard the object when this node is no longer the leader.
+    """
+
+    def __init__(self, now: float, ttls_ms: Mapping[int, int]) -> None:
+        """``ttls_ms`` is ``KeyValueStore.leases``. Each lease gets its full ttl from now on."""
+        self._ttl_s = {lease: ttl_ms / 1000 for lease, ttl_ms in ttls_ms.items()}
+        self._due_at = {lease: now + ttl_s * GRACE for lease, ttl_s in self._ttl_s.items()}
+        self._ending: dict[int, None] = {}
+        self._heap = [(due_at, lease) for lease, due_at in self._due_at.items()]
+        heapify(self._heap)
+
+    def granted(self, now: float, lease: int, ttl_ms: int) -> None:
+        """Start the clock of a lease whose ``GrantLease`` was applied."""
+        self._ttl_s[lease] = ttl_ms / 1000
+        self._due_at[lease] = now + self._ttl_s[lease] * GRACE
+        heappush(self._heap, (self._due_at[lease], lease))
+
+    def ended(self, leases: tuple[int, ...]) -> None:
+        """Remove leases whose ``RevokeLease`` or ``ExpireLeases`` was applied."""
+        for lease in leases:
+            self._ttl_s.pop(lease, None)
+            self._due_at.pop(lease, None)
+            self._ending.pop(lease, None)
+
+    def renew(self, now: float, lease: int) -> bool:
+        """Renew a lease for its holder. Returns False if it has ended, or its end is proposed already."""
+        if lease not in self._due_at or lease in self._ending:
+            return False
+        self._due_at[lease] = now + self._ttl_s[lease] * GRACE  # ``due`` corrects the heap when the old time is reached
+        return True
+
+    def due(self, now: float) -> tuple[int, ...]:
+        """The leases for which to propose an ``ExpireLeases``. They cannot be renewed from now on."""
+        due: list[int] = []
+        while self._heap and self._heap[0][0] <= now and len(due) < DUE_AT_ONCE:
+            _, lease = heappop(self._heap)
+            due_at = self._due_at.get(lease)
+            if due_at is None:
+                continue
+            if due_at <= now:
+                due.append(lease)
+                self._ending[lease] = None
+                due_at = self._due_at[lease] = now + AGAIN_S
+            heappush(self._heap, (due_at, lease))
+        return tuple(due)
+
+    def next_deadline(self) -> float | None:
+        """The earliest time at which ``due`` may return leases."""
+        return self._heap[0][0] if self._heap else None
+
+
+class HeldLease:
+    """The holder's clock for a lease: how long the holder may rely on it. Times are in seconds.
+
+    The holder counts from before it sent the request, the leader from the later moment at which it granted it.
+    """
+
+    __slots__ = ("_asked_at", "_promised_until", "lease_id", "trust_s", "ttl_s")
+
+    def __init__(self, lease_id: int, ttl_s: float, asked_at: float) -> None:
+        """``asked_at`` is when the ``GrantLease`` was first sent."""
+        self.lease_id = lease_id
+        self.ttl_s = self.trust_s = ttl_s
+        self._asked_at = asked_at
+        self._promised_until = 0.0
+
+    def trust(self, for_s: float, *, is_in_use: bool = False) -> None:
+        """Rely on the lease for only ``for_s`` after each renewal, and renew it correspondingly more often.
+
+        If the lease ``is_in_use``, a shorter time applies from the next renewal on.
+        """
+        self._promised_until = self.trusted_until if is_in_use else 0.0
+        self.trust_s = min(for_s, self.ttl_s)
+
+    def renewed(self, asked_at: float) -> None:
+        """Note a granted renewal, whose request was sent at ``asked_at``. Answers may arrive in any order."""
+        self._asked_at = max(self._asked_at, asked_at)
+
+    def is_held(self, now: float) -> bool:
+        """Whether it is certain that the lease has not ended."""
+        return now < self.ends_at
+
+    @property
+    def ends_at(self) -> float:
+        """The time from which the lease may have ended: work that needs it must be finished before."""
+        return self._asked_at + self.ttl_s
+
+    @property
+    def trusted_until(self) -> float:
+        """As ``ends_at``, but with the shorter time set by ``trust``."""
+        return max(self._asked_at + self.trust_s, self._promised_until)
+
+    @property
+    def renew_at(self) -> float:
+        return self._asked_at + self.trust_s / RENEWALS
+
+
+# -- watchers ----------------------------------------------------------------------------------------------------------
+
+
+class Watchers:
+    """Finds the watchers of a key. The cost of an event depends on the key's own watchers, not on the number of all.
+
+    The caller numbers the watchers.
+    """
+
+    __slots__ = ("_keys", "_lengths", "_prefixes", "_watched")
+
+    def __init__(self) -> None:
+        self._watched: dict[int, Read] = {}
+        self._keys: dict[str, dict[int, None]] = {}
+        self._prefixes: dict[str, dict[int, None]] = {}
+        # lengths of the watched prefixes, with the number of prefixes of each length
+        self._lengths: dict[int, int] = {}
+
+    def __len__(self) -> int:
+        return len(self._watched)
+
+    def add(self, watcher: int, watched: Read) -> None:
+        """Add a watcher of a key, or of all keys with a prefix."""
+        self._watched[watcher] = watched
+        if isinstance(watched, Get):
+            self._keys.setdefault(watched.key, {})[watcher] = None
+            return
+        if watched.prefix not in self._prefixes:
+            length = len(watched.prefix)
+            self._prefixes[watched.prefix] = {}
+            self._lengths[length] = self._lengths.get(length, 0) + 1
+        self._prefixes[watched.prefix][watcher] = None
+
+    def remove(self, watcher: int) -> None:
+        """Remove a watcher. Unknown numbers are ignored."""
+        watched = self._watched.pop(watcher, None)
+        if watched is None:
+            return
+        table, name = (self._keys, watched.key) if isinstance(watched, Get) else (self._prefixes, watched.prefix)
+        del table[name][watcher]
+        if table[name]:
+            return
+        del table[name]
+        if table is self._prefixes:
+            self._lengths[len(name)] -= 1
+            if not self._lengths[len(name)]:
+                del self._lengths[len(name)]
+
+    def of(self, key: str) -> list[int]:
+        found = list(self._keys.get(key, ()))
+        for length in self._lengths:
+            if length <= len(key):
+                found += self._prefixes.get(key[:length], ())
+        return found

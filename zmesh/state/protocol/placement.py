@@ -1,0 +1,288 @@
+"""The placement of shards on nodes, and quorums of their holders (docs/design/10-shared-state.md).
+
+All nodes agree on **epochs**: an epoch names the nodes that hold the shards. ``EpochPlanner`` decides when the next
+epoch is due, ``Placement`` assigns the shards to its nodes, and ``MoveProgress`` tells when a node has received its
+shards. ``QuorumTally`` counts the answers of a shard's holders.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from hashlib import blake2b
+from typing import Final, NamedTuple
+
+from msgspec import Struct
+
+from zmesh.state.protocol.crdt import SHARDS
+
+__all__ = [
+    "FEWEST",
+    "REPLICAS",
+    "Epoch",
+    "EpochPlanner",
+    "EpochPlannerSettings",
+    "MoveProgress",
+    "Moves",
+    "NodePlace",
+    "Placement",
+    "QuorumTally",
+    "holders_in",
+    "lose_majority",
+    "majority",
+]
+
+REPLICAS: Final = 3
+FEWEST: Final = 2  # a majority of them
+
+
+class NodePlace(NamedTuple):
+    """A node and its zone. Nodes of one zone may fail together."""
+
+    node: str
+    zone: str = ""
+
+
+class Epoch(NamedTuple):
+    """The nodes that hold the shards. ``before`` are the previous holders, while shards are moving from them."""
+
+    number: int
+    nodes: tuple[NodePlace, ...]
+    before: tuple[NodePlace, ...] = ()
+
+
+class EpochPlannerSettings(Struct, frozen=True):
+    """How long to wait before shards move, so that a short absence moves nothing."""
+
+    settle_s: float = 2.0  # how long a node must be up before it gets shards
+    gone_s: float = 10.0  # how long a node must be gone before others replace it: a restart moves nothing
+    fewest: int = FEWEST  # the nodes that must stay, for shards to move at once when others leave
+
+
+class EpochPlanner:
+    """Plans the next epoch. One node of the mesh does so at a time; the strong store puts epochs in order."""
+
+    def __init__(self, settings: EpochPlannerSettings) -> None:
+        self._settings = settings
+        self._there_since: dict[str, float] = {}
+        self._gone_since: dict[str, float] = {}
+
+    def next_epoch(
+        self,
+        now: float,
+        epoch: Epoch | None,
+        there: Iterable[NodePlace],
+        ready: Mapping[str, int],
+        leaving: Container[str] = (),
+        barred: Container[str] = (),
+    ) -> Epoch | None:
+        """The next epoch if one is due, else None.
+
+        ``there`` are the nodes that are up, ``leaving`` those that are about to stop. ``ready`` has for each node the
+        last epoch in which it had all its shards. Nodes in ``barred`` may no longer hold shards: they are replaced at
+        once, since waiting does not bring them back.
+        """
+        places = {place.node: place for place in there}
+        self._there_since = {node: self._there_since.get(node, now) for node in places}
+        if epoch is None:
+            return Epoch(1, tuple(sorted(places.values()))) if places else None
+        nodes = self._next_nodes(now, epoch, places, leaving, barred)
+        if nodes and nodes != epoch.nodes:
+            # Shards that are still moving come from their previous holders.
+            return Epoch(epoch.number + 1, nodes, epoch.before or epoch.nodes)
+        if epoch.before and all(ready.get(place.node, 0) >= epoch.number for place in epoch.nodes):
+            return Epoch(epoch.number + 1, epoch.nodes)
+        return None
+
+    def _next_nodes(
+        self, now: float, epoch: Epoch, places: Mapping[str, NodePlace], leaving: Container[str], barred: Container[str]
+    ) -> tuple[NodePlace, ...]:
+        named = {place.node: place for place in epoch.nodes}
+        self._gone_since = {node: self._gone_since.get(node, now) for node in named if node not in places}
+        staying = [places[node] for node in named if node in places and node not in leaving]
+        is_shrinking = len(staying) < len(named)
+        if len(staying) < self._settings.fewest:  # there is no time for new nodes to settle
+            staying = [place for node, place in places.items() if node not in leaving]
+        if (
+            is_shrinking
+            and len(staying) >= self._settings.fewest
+            and lose_majority(holders_in(epoch.nodes), places, leaving)
+        ):
+            return tuple(sorted(staying))  # now, while enough of the old holders can still be asked
+        kept = [
+            places.get(node, place)
+            for node, place in named.items()
+            if node not in barred and now - self._gone_since.get(node, now) < self._settings.gone_s
+        ]
+        settled = [
+            place
+            for node, place in places.items()
+            if node not in named and node not in leaving and now - self._there_since[node] >= self._settings.settle_s
+        ]
+        return tuple(sorted(kept + settled))
+
+
+SCORE_BYTES: Final = 8
+SCORES_IN_DIGEST: Final = blake2b.MAX_DIGEST_SIZE // SCORE_BYTES
+
+
+class Placement:
+    """The holders of each shard: the nodes with the highest hashes of (node, shard), by rendezvous hashing.
+
+    A new node takes over at most one replica of each shard, and when a node goes, only its replicas move. Each zone
+    gets one replica of a shard before any zone gets two. Thaler, Ravishankar, "A name-based mapping scheme for
+    rendezvous", 1998.
+    """
+
+    def __init__(self, places: Iterable[NodePlace] = (), replicas: int = REPLICAS) -> None:
+        self._replicas = replicas
+        self._zones: dict[str, str] = {}
+        self._scores: dict[str, tuple[bytes, ...]] = {}  # by node: its score for each shard
+        self._holders: list[tuple[str, ...]] = [()] * SHARDS
+        self.move_to(places)
+
+    def holders(self, shard: int) -> tuple[str, ...]:
+        """The nodes that hold a shard, best first; fewer than ``replicas`` if there are not enough nodes."""
+        return self._holders[shard]
+
+    def all_holders(self) -> list[tuple[str, ...]]:
+        """The holders of each shard."""
+        return list(self._holders)
+
+    def move_to(self, places: Iterable[NodePlace]) -> list[int]:
+        """Place the shards on these nodes. Returns the shards whose holders have changed."""
+        zones = {place.node: place.zone for place in places}
+        gone = {node: None for node, zone in self._zones.items() if zones.get(node) != zone}
+        come = {node: None for node, zone in zones.items() if self._zones.get(node) != zone}
+        for node in gone:
+            del self._scores[node]
+        for node in come:
+            self._scores[node] = _scores_of(node)
+        self._zones = zones
+        return [shard for shard in range(SHARDS) if self._place(shard, gone, come)]
+
+    def _place(self, shard: int, gone: Mapping[str, None], come: Mapping[str, None]) -> bool:
+        """Place one shard. All nodes are candidates only if a holder has gone, else just the holders and new nodes."""
+        before = self._holders[shard]
+        is_whole = len(before) == self._replicas and not any(node in gone for node in before)
+        candidates: Mapping[str, object] = dict.fromkeys((*before, *come)) if is_whole else self._scores
+        self._holders[shard] = self.choose(shard, candidates)
+        return self._holders[shard] != before
+
+    def choose(self, shard: int, candidates: Mapping[str, object]) -> tuple[str, ...]:
+        """Choose the best node of each zone, in rounds, until there are enough."""
+        chosen: dict[str, None] = {}
+        while len(chosen) < self._replicas:
+            best: dict[str, tuple[bytes, str]] = {}
+            for node in candidates:
+                zone, score = self._zones[node], (self._scores[node][shard], node)
+                if node not in chosen and (zone not in best or score > best[zone]):
+                    best[zone] = score
+            if not best:
+                break
+            ranking = sorted(best.values(), reverse=True)
+            chosen |= dict.fromkeys(node for _, node in ranking[: self._replicas - len(chosen)])
+        return tuple(chosen)
+
+
+def _scores_of(node: str) -> tuple[bytes, ...]:
+    """A node's score for each shard. The bytes compare like numbers, and one digest contains eight scores."""
+    name = node.encode()
+    digests = b"".join(blake2b(name, salt=bytes([part])).digest() for part in range(SHARDS // SCORES_IN_DIGEST))
+    return tuple(digests[at : at + SCORE_BYTES] for at in range(0, len(digests), SCORE_BYTES))
+
+
+def holders_in(places: Iterable[NodePlace]) -> list[tuple[str, ...]]:
+    """The holders of each shard if the shards are placed on these nodes."""
+    return Placement(places).all_holders()
+
+
+# -- quorums -----------------------------------------------------------------------------------------------------------
+
+
+def majority(nodes: Sequence[object]) -> int:
+    """The smallest number of nodes that is more than half."""
+    return len(nodes) // 2 + 1
+
+
+def lose_majority(groups: Iterable[tuple[str, ...]], there: Container[str], leaving: Container[str]) -> bool:
+    """Whether a group has a majority that is up, and would lose it when the nodes that are leaving have gone."""
+    for group in groups:
+        up = [node for node in group if node in there]
+        if len(up) >= majority(group) > sum(node not in leaving for node in up):
+            return True
+    return False
+
+
+class QuorumTally:
+    """Counts the holders that have answered an operation. R + W > N, so every read asks a holder with the last write.
+
+    ``groups`` are the present holders and, while the shard moves, the previous ones: both need a majority. Gifford,
+    "Weighted voting for replicated data", 1979.
+    """
+
+    def __init__(self, groups: Sequence[tuple[str, ...]]) -> None:
+        self._groups = [group for group in groups if group]
+        self._answered: dict[str, None] = {}
+
+    def add(self, node: str) -> bool:
+        """Count a node's answer. Returns whether there are enough now."""
+        self._answered[node] = None
+        return self.is_done
+
+    @property
+    def is_done(self) -> bool:
+        """Whether enough holders have answered. Never true for a shard without holders."""
+        return bool(self._groups) and self._is_reached(self._answered.__contains__)
+
+    def can_be_done(self, is_there: Callable[[str], bool]) -> bool:
+        """Whether the nodes that are up, together with those that have answered, are enough."""
+        return bool(self._groups) and self._is_reached(lambda node: node in self._answered or is_there(node))
+
+    def _is_reached(self, counts: Callable[[str], bool]) -> bool:
+        return all(sum(map(counts, group)) >= majority(group) for group in self._groups)
+
+
+Moves = Sequence[tuple[tuple[str, ...], tuple[str, ...]]]  # for each shard, its previous and its present holders
+
+
+class MoveProgress:
+    """Tells when a node has received the shards that it holds from an epoch on.
+
+    A new holder must not count for quorums before two conditions are met: it has everything that a quorum of the old
+    holders had acknowledged, *and* no old holder acknowledges anything more to nodes that do not know the new epoch. So
+    it synchronises with enough old holders that every quorum of theirs includes one of them. Only old holders that know
+    the new epoch count: they refuse requests under the old one.
+
+    A node that also held the shard before needs the same if the shard has so few holders now that a quorum may consist
+    of that node alone.
+    """
+
+    def __init__(self, own: str, epoch: int, moves: Moves) -> None:
+        self._epoch = epoch
+        self._missing: dict[int, dict[str, None]] = {}  # by moving shard: old holders to synchronise with
+        self._needed: dict[int, int] = {}
+        for shard, (before, now) in enumerate(moves):
+            if own not in now or not before:
+                continue
+            needed = len(before) - majority(before) + 1
+            if own in before:  # it has its own acknowledged writes
+                needed = needed - 1 if majority(now) < needed else 0
+            if needed:
+                self._missing[shard] = dict.fromkeys(node for node in before if node != own)
+                self._needed[shard] = needed
+
+    @property
+    def is_done(self) -> bool:
+        """Whether the node has all its shards."""
+        return not self._needed
+
+    def synchronised(self, shard: int, node: str, epoch: int) -> bool:
+        """Note that all of another node's data is here. It knew ``epoch``. Returns whether the move is now complete."""
+        missing = self._missing.get(shard)
+        if missing is None or node not in missing or epoch < self._epoch:
+            return False
+        del missing[node]
+        self._needed[shard] -= 1
+        if self._needed[shard] <= 0:
+            del self._needed[shard], self._missing[shard]
+        return self.is_done

@@ -1,0 +1,543 @@
+"""The leader's role: it accepts entries, replicates its log to the others, and decides what is committed."""
+
+from __future__ import annotations
+
+import enum
+from collections import deque
+from typing import Final
+
+from zmesh.errors import ProtocolViolation, UsageError
+from zmesh.state.protocol.raft.log import Replica
+from zmesh.state.protocol.raft.messages import (
+    Append,
+    Configuration,
+    EntryKind,
+    PeerStatus,
+    PieceStored,
+    ReadPiece,
+    ReadsReady,
+    Rejected,
+    SnapshotPiece,
+    SnapshotPoint,
+    TimeoutNow,
+)
+
+NEVER: Final = float("-inf")  # a time for events that have not happened
+
+
+class ChangeResult(enum.Enum):
+    """A leader's answer to a request to change the members."""
+
+    STARTED = "started"  # the change is complete when ``configuration`` is the requested one and committed
+    DONE = "done"  # these are already the members
+    NOT_LEADING = "not leading"
+    BUSY = "busy"  # another change is not complete, or this leader has committed nothing yet
+    BEHIND = "behind"  # a new voter is no learner yet, or lacks much of the log
+
+
+class Leader:
+    """One term as leader. If ``is_over``, the node must become a follower."""
+
+    def __init__(self, replica: Replica, now: float, ticket: int) -> None:
+        """``ticket`` is the last one that this node gave to a read, in any term."""
+        self.leader = replica.name
+        self.is_over = False
+        self.reads = PendingReads(ticket)
+        self.peers: dict[str, Peer] = {}  # all other nodes that get the log
+        self.round = 1  # increases with each question whether this node still leads
+        self.replica = replica
+        # with the end of its entries, and the log's end at that time
+        self._last_append: tuple[Append, int, int] | None = None
+        self._uncommitted_bytes = 0
+        self._update_peers(now)
+        self.first_index = replica.log.last_index + 1  # of this term
+        self._heartbeat_at = now + replica.settings.heartbeat_s
+        self._catch_up_at: float | None = None  # when to send all peers the entries and the commit index that they lack
+        self._released = 0  # spare peers get the log up to here
+        self._successor = ""  # the next leader,
+        self._successor_until = 0.0  # if it has the whole log by then
+        replica.append(replica.term, EntryKind.NO_OP, [b""])
+        self._replicate()
+
+    @property
+    def deadline(self) -> float:
+        return self._heartbeat_at if self._catch_up_at is None else min(self._heartbeat_at, self._catch_up_at)
+
+    def handle_timeout(self, now: float) -> None:
+        """Send heartbeats. Give up leading after as long without a majority as followers wait before an election."""
+        if self._catch_up_at is not None and now >= self._catch_up_at:
+            self._catch_up_at = None
+            self._replicate()
+            self._tell_commit()
+        if now < self._heartbeat_at:
+            return
+        self._heartbeat_at = now + self.replica.settings.heartbeat_s
+        if self._successor and now >= self._successor_until:
+            self._successor = ""
+        self.send_heartbeats(now)
+        self._hand_over()
+        self.is_over = not self.hears_majority(now)
+
+    def hears_majority(self, now: float) -> bool:
+        peers, patience_s = self.peers, self.replica.settings.election_timeout_s[0]
+        return self.replica.configuration.has_majority(
+            lambda name: name == self.replica.name or (name in peers and now - peers[name].heard_at < patience_s)
+        )
+
+    # -- entries and commits -------------------------------------------------------------------------------------------
+
+    @property
+    def accepts_proposals(self) -> bool:
+        """False while it hands over, after it was removed, or while too much is uncommitted."""
+        replica = self.replica
+        is_staying = not self._successor and replica.configuration.is_voter(replica.name)
+        return is_staying and self._uncommitted_bytes <= replica.settings.max_uncommitted_bytes
+
+    def propose(self, now: float, payloads: list[bytes]) -> range:
+        """Append commands to the log, and send them to as many voters as a majority needs. Returns their indexes.
+
+        The spare peers get all new commands together, within ``catch_up_s``. That saves them most of their writes.
+        """
+        first = self.replica.log.last_index + 1
+        self.replica.append(self.replica.term, EntryKind.COMMAND, payloads)
+        self._uncommitted_bytes += sum(map(len, payloads))
+        self._choose_spares()
+        for peer in self.peers.values():
+            self._replicate_to(peer)
+        if self.peers:
+            self._catch_up_soon(now)
+        return range(first, first + len(payloads))
+
+    def _choose_spares(self) -> None:
+        """The voters with most of the log are needed, so one that is slow or gone becomes a spare by itself."""
+        configuration = self.replica.configuration
+        needed = len(configuration.voters) // 2
+        for peer in sorted(self.peers.values(), key=lambda peer: (-peer.match, peer.is_spare)):
+            is_needed = needed > 0 and peer.name in configuration.voters
+            needed -= is_needed
+            peer.is_spare = not is_needed and not configuration.outgoing
+
+    def _catch_up_soon(self, now: float) -> None:
+        if self._catch_up_at is None:
+            self._catch_up_at = now + self.replica.settings.catch_up_s
+
+    @property
+    def has_committed(self) -> bool:
+        """Whether an entry of this term is committed. Before that, the leader does not know all committed entries."""
+        return self.replica.commit >= self.first_index
+
+    def advance_commit(self, now: float) -> None:
+        """Commit the entries that a majority has on its disks.
+
+        Only entries of this term are committed by counting, and all earlier ones with them (the paper, 5.4.2).
+        """
+        replica = self.replica
+        matches = {name: peer.match for name, peer in self.peers.items()}
+        matches[replica.name] = replica.disk.stable
+        reached = replica.configuration.majority_value(matches)
+        if reached <= replica.commit or reached < self.first_index:
+            return
+        self._uncommitted_bytes = max(self._uncommitted_bytes - replica.commit_to(reached), 0)
+        if self.peers:
+            self._catch_up_soon(now)
+        self._finish_change(now)
+        self._confirm_leadership()
+
+    # -- sending the log -----------------------------------------------------------------------------------------------
+
+    def _replicate(self) -> None:
+        self._released = self.replica.log.last_index
+        for peer in self.peers.values():
+            self._replicate_to(peer)
+
+    def _replicate_to(self, peer: Peer) -> None:
+        """Send the entries that a peer lacks, within its window."""
+        replica, log = self.replica, self.replica.log
+        last = self._released if peer.is_spare else log.last_index
+        while peer.next <= last and peer.has_room(replica.settings.window_messages):
+            if peer.next <= log.base_index:
+                peer.send_snapshot(replica.snapshot)
+                self._continue_snapshot(peer.heard_at, peer)
+                return
+            message, end = self._append_from(peer.next)
+            peer.sent(end)
+            peer.commit = message.commit
+            replica.send(peer.name, message)
+
+    def _append_from(self, first: int) -> tuple[Append, int]:
+        """A message with entries from ``first`` on, and the index after them. Peers at the same index share one."""
+        replica, log = self.replica, self.replica.log
+        if self._last_append is not None:
+            message, end, last = self._last_append
+            is_equal = (message.previous_index, message.commit, message.round) == (
+                first - 1,
+                replica.commit,
+                self.round,
+            )
+            if is_equal and last == log.last_index:
+                return message, end
+        end = log.end_within(first, replica.settings.append_bytes)
+        previous_term = log.term_at(first - 1) or 0
+        runs = log.runs(first, end)
+        message = Append(replica.group_id, replica.term, self.round, first - 1, previous_term, replica.commit, runs)
+        self._last_append = message, end, log.last_index
+        return message, end
+
+    def send_heartbeats(self, now: float) -> None:
+        last_change = self.replica.configurations[-1][0]
+        for peer in list(self.peers.values()):
+            if peer.leaves_at is not None and (now >= peer.leaves_at or peer.commit >= last_change):
+                del self.peers[peer.name]
+                continue
+            if peer.state is PeerState.REPLICATE and peer.next <= self.replica.log.base_index:
+                peer.probe(peer.match + 1)  # it was away for long, and its window would never open again
+            self._send_heartbeat(peer)
+            if peer.state is PeerState.SNAPSHOT:
+                self._continue_snapshot(now, peer)
+
+    def _send_heartbeat(self, peer: Peer) -> None:
+        """Send a heartbeat. The peer rejects it if an earlier message was lost."""
+        replica, log = self.replica, self.replica.log
+        previous = peer.next - 1
+        term = log.term_at(previous) if peer.state is not PeerState.SNAPSHOT else None
+        if term is None:
+            previous, term = 0, 0  # every log has this entry
+        peer.commit = replica.commit
+        replica.send(peer.name, Append(replica.group_id, replica.term, self.round, previous, term, replica.commit, ()))
+
+    def _tell_commit(self) -> None:
+        """Send the commit index to peers that have not received it with entries."""
+        for peer in self.peers.values():
+            if peer.commit < min(peer.match, self.replica.commit):
+                self._send_heartbeat(peer)
+
+    # -- answers -------------------------------------------------------------------------------------------------------
+
+    def heard(self, now: float, sender: str, round_number: int) -> Peer | None:
+        """Note a peer's answer in this term. None if it is no peer, or an earlier process of that name has answered."""
+        peer = self.peers.get(sender)
+        if peer is None or round_number < peer.first_round:
+            return None
+        peer.heard_at = now
+        peer.round = max(peer.round, round_number)
+        if self.reads.are_asked:
+            self._answer_reads()
+        return peer
+
+    def peer_lost(self, name: str) -> None:
+        """React to a peer whose process seems to have ended. The next one may have an older disk: ask how far it is."""
+        before = self.peers.get(name)
+        if before is not None:
+            self.round += 1
+            peer = self.peers[name] = Peer(name, before.heard_at, self.replica.log.last_index + 1, self.round)
+            peer.leaves_at = before.leaves_at
+
+    def appended(self, now: float, peer: Peer, match: int) -> None:
+        """Note that a peer's disk has the log up to ``match``. Raises ``ProtocolViolation``."""
+        if match > self.replica.log.last_index:
+            raise ProtocolViolation("impossible_match", f"{peer.name} has {match} of {self.replica.log.last_index}")
+        if peer.matched(match):
+            self.advance_commit(now)
+        self._replicate_to(peer)
+        if peer.name == self._successor:
+            self._hand_over()
+
+    def rejected(self, peer: Peer, message: Rejected) -> None:
+        """Go back to where the logs can agree: the peer lacks the entry before those that it was sent.
+
+        Late answers to earlier messages are ignored.
+        """
+        is_late = message.previous_index <= peer.match or (
+            peer.state is PeerState.PROBE and message.previous_index != peer.next - 1
+        )
+        if is_late or peer.state is PeerState.SNAPSHOT:
+            return
+        shared, term = self.replica.log.find_conflict_by_term(message.hint_index, message.hint_term)
+        shared -= term > message.hint_term  # the logs differ before this one begins: only the snapshot helps
+        next_index = max(min(shared, message.hint_index), peer.match) + 1
+        if next_index < peer.next:
+            peer.probe(next_index)
+            self._replicate_to(peer)
+
+    # -- snapshots -----------------------------------------------------------------------------------------------------
+
+    def is_sending_snapshot(self, now: float) -> bool:
+        """Whether a responsive peer is receiving the present snapshot."""
+        patience_s = self.replica.settings.election_timeout_s[1]
+        return any(
+            peer.state is PeerState.SNAPSHOT and now - peer.heard_at < patience_s for peer in self.peers.values()
+        )
+
+    def piece_read(self, now: float, to: str, point: SnapshotPoint, number: int, data: bytes, *, is_last: bool) -> None:
+        """Send a piece if the peer still needs it."""
+        peer, replica = self.peers.get(to), self.replica
+        if peer is not None and peer.point == point and peer.piece == number:
+            peer.piece_at = now
+            replica.send(to, SnapshotPiece(replica.group_id, replica.term, self.round, point, number, is_last, data))
+
+    def piece_stored(self, now: float, peer: Peer, message: PieceStored) -> None:
+        """Send the next piece that the peer needs."""
+        if peer.point is not None and peer.point.index == message.index and peer.piece != message.next_number:
+            peer.piece = message.next_number
+            self._read_piece(now, peer, peer.point)
+
+    def _continue_snapshot(self, now: float, peer: Peer) -> None:
+        """Start again if there is a later snapshot. Repeat a piece that was not answered."""
+        if peer.point != self.replica.snapshot:
+            peer.send_snapshot(self.replica.snapshot)
+        if peer.point is not None and now - peer.piece_at >= self.replica.settings.election_timeout_s[0]:
+            self._read_piece(now, peer, peer.point)
+
+    def _read_piece(self, now: float, peer: Peer, point: SnapshotPoint) -> None:
+        peer.piece_at = now
+        self.replica.effects.append(ReadPiece(peer.name, point, peer.piece))
+
+    # -- members -------------------------------------------------------------------------------------------------------
+
+    @property
+    def is_changing_members(self) -> bool:
+        """Whether a change of the members is incomplete."""
+        index, configuration = self.replica.configurations[-1]
+        return configuration.is_joint or index > self.replica.commit
+
+    def change(self, now: float, voters: tuple[str, ...], learners: tuple[str, ...]) -> ChangeResult:
+        """Begin a change of the members if that is possible now. Raises ``UsageError`` for impossible members."""
+        present, names = self.replica.configuration, voters + learners
+        if not voters or len(dict.fromkeys(names)) != len(names) or any(name.split() != [name] for name in names):
+            raise UsageError(
+                f"no members of a group: voters {voters}, learners {learners}; give each name once, one voter"
+            )
+        if self.is_changing_members or not self.has_committed:
+            return ChangeResult.BUSY
+        if (sorted(voters), sorted(learners)) == (sorted(present.voters), sorted(present.learners)):
+            return ChangeResult.DONE
+        if not all(name in present.voters or self._is_ready_to_vote(name) for name in voters):
+            return ChangeResult.BEHIND
+        self._append_configuration(now, present.changed_to(voters, learners))
+        return ChangeResult.STARTED
+
+    def _is_ready_to_vote(self, name: str) -> bool:
+        """Whether a learner has nearly all of the log. One that has none would refuse every vote."""
+        peer = self.peers.get(name)
+        if peer is None or not peer.match:
+            return False
+        return self.replica.log.last_index - peer.match <= self.replica.settings.behind_entries
+
+    def _append_configuration(self, now: float, configuration: Configuration) -> None:
+        """Append a configuration. It takes effect at once on each node that appends it."""
+        self.replica.append(self.replica.term, EntryKind.CONFIGURATION, [configuration.to_bytes()])
+        self._update_peers(now)
+        self._replicate()
+
+    def _finish_change(self, now: float) -> None:
+        """Leave a joint configuration once it is committed. Stop leading once a configuration without this node is."""
+        index, configuration = self.replica.configurations[-1]
+        if index > self.replica.commit:
+            return
+        if configuration.is_joint:
+            self._append_configuration(now, Configuration(configuration.voters, configuration.learners))
+        elif not configuration.is_voter(self.replica.name):
+            self._tell_commit()
+            self._successor = self.most_advanced()
+            self._hand_over()
+            self.is_over = True
+
+    def _update_peers(self, now: float) -> None:
+        """Replicate to the members of the present configuration.
+
+        Removed members get the log for another election timeout, so that they learn of their removal.
+        """
+        replica = self.replica
+        members = replica.configuration.members
+        for name in members:
+            peer = self.peers.get(name)
+            if name != replica.name and (peer is None or peer.leaves_at is not None):
+                self.round += 1
+                self.peers[name] = Peer(name, now, replica.log.last_index + 1, self.round)
+        for peer in self.peers.values():
+            if peer.name not in members and peer.leaves_at is None:
+                peer.leaves_at = now + replica.settings.election_timeout_s[1]
+
+    def status(self, now: float) -> tuple[PeerStatus, ...]:
+        return tuple(
+            PeerStatus(peer.name, peer.match, now - peer.heard_at, self._is_ready_to_vote(peer.name))
+            for peer in self.peers.values()
+        )
+
+    # -- reads ---------------------------------------------------------------------------------------------------------
+
+    def read(self) -> int:
+        """Begin a read. Returns its ticket."""
+        self.reads.ticket += 1
+        self._confirm_leadership()
+        return self.reads.ticket
+
+    def _confirm_leadership(self) -> None:
+        """Ask all peers whether they still follow, if reads wait for that."""
+        if self.reads.are_waiting and self.has_committed:
+            self.round += 1
+            for peer in self.peers.values():
+                self._send_heartbeat(peer)
+            self.reads.asked(self.round)
+            self._answer_reads()
+
+    def _answer_reads(self) -> None:
+        """Release the reads whose question a majority has answered."""
+        rounds = {name: peer.round for name, peer in self.peers.items()}
+        rounds[self.replica.name] = self.round
+        ready = self.reads.confirmed(self.replica.configuration.majority_value(rounds))
+        if ready is not None:
+            self.replica.effects.append(ready)
+            self._confirm_leadership()
+
+    # -- handing over --------------------------------------------------------------------------------------------------
+
+    def transfer(self, now: float, successor: str) -> None:
+        """Hand over to another voter as soon as it has the whole log. Until then no proposals are accepted."""
+        self._successor, self._successor_until = successor, now + self.replica.settings.election_timeout_s[0]
+        self._replicate()
+        self._hand_over()
+
+    def most_advanced(self) -> str:
+        """The voter with most of the log, which is the best successor; "" if there is no other voter."""
+        peers, configuration = self.peers.values(), self.replica.configuration
+        voters = [peer for peer in peers if peer.name in configuration.voters]
+        return max(voters, key=lambda peer: (peer.match, peer.heard_at)).name if voters else ""
+
+    def _hand_over(self) -> None:
+        peer = self.peers.get(self._successor)
+        if peer is not None and peer.match == self.replica.log.last_index:
+            self.replica.send(peer.name, TimeoutNow(self.replica.group_id, self.replica.term))
+
+
+class PeerState(enum.Enum):
+    """How the log is sent to a peer."""
+
+    PROBE = "probe"  # one message at a time, until it is known where the logs differ
+    REPLICATE = "replicate"  # messages are sent before earlier ones are answered, within the window
+    SNAPSHOT = "snapshot"  # it needs entries that are no longer in the log
+
+
+class Peer:
+    """A follower or learner. Its disk has the log up to ``match``; ``next`` is the next entry to send."""
+
+    __slots__ = (
+        "commit",
+        "first_round",
+        "heard_at",
+        "in_flight",
+        "is_probed",
+        "is_spare",
+        "leaves_at",
+        "match",
+        "name",
+        "next",
+        "piece",
+        "piece_at",
+        "point",
+        "round",
+        "state",
+    )
+
+    def __init__(self, name: str, now: float, next_index: int, first_round: int) -> None:
+        self.name = name
+        self.match = 0
+        self.next = next_index
+        self.round = 0  # the last one that it has answered
+        # earlier answers are from another process of that name, perhaps with another disk
+        self.first_round = first_round
+        self.commit = 0  # the last commit index sent to it
+        self.heard_at = now
+        self.state = PeerState.PROBE
+        self.is_probed = False  # a message is unanswered
+        self.is_spare = False  # a majority does not need it, so new commands may wait for it
+        self.in_flight: deque[int] = deque()  # the last index of each message with entries
+        self.point: SnapshotPoint | None = None  # the snapshot that is being sent to it,
+        self.piece = 0  # its next piece,
+        self.piece_at = 0.0  # and when that was last sent
+        self.leaves_at: float | None = None  # it is no longer a member, and gets the log until then
+
+    def has_room(self, window: int) -> bool:
+        """Whether entries may be sent to it now."""
+        if self.state is PeerState.REPLICATE:
+            return len(self.in_flight) < window
+        return self.state is PeerState.PROBE and not self.is_probed
+
+    def sent(self, end: int) -> None:
+        """Note that entries up to ``end`` (exclusive) were sent."""
+        if self.state is PeerState.REPLICATE:
+            self.in_flight.append(end - 1)
+            self.next = end
+        else:
+            self.is_probed = True
+
+    def matched(self, match: int) -> bool:
+        """Note that its disk has the log up to ``match``, which never decreases. Returns whether that is new."""
+        is_news = match > self.match
+        if is_news:
+            self.match = match
+            while self.in_flight and self.in_flight[0] <= match:
+                self.in_flight.popleft()
+        has_snapshot = self.state is PeerState.SNAPSHOT and self.point is not None and match >= self.point.index
+        if self.state is PeerState.PROBE or has_snapshot:
+            self._become(PeerState.REPLICATE, self.match + 1)
+        self.next = max(self.next, self.match + 1)
+        return is_news
+
+    def probe(self, next_index: int) -> None:
+        """Search from ``next_index`` on, because the peer lacks an entry before ``next``."""
+        self._become(PeerState.PROBE, next_index)
+
+    def send_snapshot(self, point: SnapshotPoint) -> None:
+        """Switch to sending the snapshot."""
+        self._become(PeerState.SNAPSHOT, point.index + 1)
+        self.point, self.piece, self.piece_at = point, 0, NEVER
+
+    def _become(self, state: PeerState, next_index: int) -> None:
+        self.state, self.next = state, next_index
+        self.is_probed = False
+        self.point = None
+        self.in_flight.clear()
+
+
+class PendingReads:
+    """Reads that see everything acknowledged before them, without an entry in the log (ReadIndex; the thesis, 6.4).
+
+    A read waits until a majority has answered a question that was sent after the read began. So no other node was
+    leader at that moment, and this state machine has everything acknowledged by then. Reads that begin while a question
+    is unanswered wait together for the next one.
+
+    There are no leader leases, which would save the question: when a leader's process seems to have ended, it is
+    replaced before such a lease would expire, even if that was an error.
+    """
+
+    def __init__(self, ticket: int) -> None:
+        self.ticket = ticket  # the last one given
+        self._round = 0  # the question for which the reads up to ``_asked`` wait
+        self._asked = self._ready = ticket
+
+    @property
+    def are_open(self) -> bool:
+        """Whether any read is unanswered."""
+        return self.ticket > self._ready
+
+    @property
+    def are_asked(self) -> bool:
+        """Whether a question is unanswered."""
+        return self._asked != self._ready
+
+    @property
+    def are_waiting(self) -> bool:
+        """Whether reads wait for the next question, and it can be sent."""
+        return self.ticket > self._asked and self._asked == self._ready
+
+    def asked(self, round_number: int) -> None:
+        """Note a question that was sent after all present reads began."""
+        self._round, self._asked = round_number, self.ticket
+
+    def confirmed(self, round_number: int) -> ReadsReady | None:
+        """Process a majority's answers to the questions up to this one."""
+        if not self.are_asked or round_number < self._round:
+            return None
+        self._ready = self._asked
+        return ReadsReady(self._ready)

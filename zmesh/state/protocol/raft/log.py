@@ -1,0 +1,416 @@
+"""The state that all roles of a node share: ``Replica``, with the log in memory and the state of the disk."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import deque
+from itertools import accumulate
+from typing import TYPE_CHECKING, Final
+
+from zmesh.base.backoff import Backoff
+from zmesh.errors import check
+from zmesh.state.protocol.raft.messages import (
+    Apply,
+    Compact,
+    Configuration,
+    EntryKind,
+    EntryRun,
+    HardState,
+    LogEnd,
+    Persist,
+    RaftEffect,
+    RaftMessage,
+    RaftSettings,
+    Restore,
+    Send,
+    SnapshotPoint,
+    StoredState,
+)
+
+if TYPE_CHECKING:
+    import random
+
+ENTRY_BYTES: Final = 5  # an entry's header in a message, at most
+SLICE_ENTRIES: Final = 4096  # in one message, at most
+
+
+class Replica:
+    """One node's part of the replicated log: its term, vote, log and members, and the effects of the present input.
+
+    The roles change it. At the end of each input, one ``Persist`` writes all changes.
+    """
+
+    def __init__(
+        self, name: str, group_id: bytes, stored: StoredState, settings: RaftSettings, rng: random.Random
+    ) -> None:
+        self.name = name
+        self.group_id = group_id
+        self.settings = settings
+        self.term, self.vote = stored.hard_state
+        self.snapshot = stored.point
+        self.commit = stored.point.index
+        self.configurations = [(stored.point.index, stored.point.configuration)]  # those in the log, by index
+        self.log = Log(stored.point.index, stored.point.term)
+        self.effects: list[RaftEffect] = []
+        self.urgent_attempts = 0  # to elect a leader since the last one's process ended; 0: it has not
+        self.floor = LogEnd(0, 0)  # see ``Raft.set_floor``
+        self._rng = rng
+        self._unpersisted_sends: list[Send] = []
+        self._load(stored)
+        self.disk = DiskState(stored.hard_state, self.log.last_index)
+
+    def _load(self, stored: StoredState) -> None:
+        first = stored.first
+        for run in stored.runs:
+            end = first + len(run.payloads)
+            known = max(self.log.last_index + 1 - first, 0)  # entries that the snapshot contains
+            if known < len(run.payloads):
+                check(first <= self.log.last_index + 1, f"the file lacks what is before entry {first}")
+                self.append(run.term, run.kind, run.payloads[known:])
+            first = end
+
+    @property
+    def configuration(self) -> Configuration:
+        """The last one in the log. It takes effect when it is appended, committed or not."""
+        return self.configurations[-1][1]
+
+    @property
+    def may_lead(self) -> bool:
+        """Whether this node is a voter, or was one before a change that it does not know to be committed.
+
+        Without this node that change might never be committed (Ongaro, "Consensus: bridging theory and practice", 2014,
+        section 4.2.2).
+        """
+        if (self.log.last_term, self.log.last_index) < self.floor:
+            return False
+        for index, configuration in reversed(self.configurations):
+            if configuration.is_voter(self.name):
+                return True
+            if index <= self.commit:
+                break
+        return False
+
+    # -- the log -------------------------------------------------------------------------------------------------------
+
+    def append(self, term: int, kind: EntryKind, payloads: list[bytes]) -> None:
+        if kind is EntryKind.CONFIGURATION:
+            first = self.log.last_index + 1
+            self.configurations += [(i, Configuration.from_bytes(data)) for i, data in enumerate(payloads, first)]
+        self.log.append(term, kind, payloads)
+
+    def merge(self, first: int, run: EntryRun) -> None:
+        """Add the leader's entries from ``first`` on. The message may be old: only another term truncates the log."""
+        log = self.log
+        known = log.count_known(first, run) if first <= log.last_index else 0
+        if known == len(run.payloads):
+            return
+        if first + known <= log.last_index:
+            self.truncate(first + known)
+        self.append(run.term, run.kind, run.payloads[known:] if known else run.payloads)
+
+    def truncate(self, first: int) -> None:
+        """Drop entries that the leader does not have, including their configurations."""
+        check(first > self.commit, f"entry {first} is committed, and another leader has another one")
+        self.log.truncate(first)
+        self.disk.truncated(first)
+        while self.configurations[-1][0] >= first:
+            self.configurations.pop()
+
+    def commit_to(self, index: int) -> int:
+        """Apply everything up to ``index``. Returns its size in bytes.
+
+        New entries are given to the disk first, so that their write does not wait for the state machine.
+        """
+        self._write()
+        runs = self.log.runs(self.commit + 1, index + 1)
+        self.effects.append(Apply(self.commit + 1, runs))
+        self.commit = index
+        return sum([sum(map(len, run.payloads)) for run in runs])
+
+    def is_up_to_date(self, last_index: int, last_term: int) -> bool:
+        """Whether a log that ends there has everything that this node may know to be committed (the paper, 5.4.1)."""
+        end = last_term, last_index
+        return end >= (self.log.last_term, self.log.last_index) and end >= self.floor
+
+    # -- snapshots -----------------------------------------------------------------------------------------------------
+
+    def snapshot_point(self) -> SnapshotPoint:
+        """The position of the state machine."""
+        configuration = next(found for index, found in reversed(self.configurations) if index <= self.commit)
+        return SnapshotPoint(self.commit, self.log.term_at(self.commit) or 0, *configuration)
+
+    def snapshot_stored(self, point: SnapshotPoint, *, needs_room: bool) -> None:
+        """Note this node's new snapshot on the disk, and drop earlier entries that no follower is likely to need."""
+        if point.index <= self.snapshot.index:
+            return
+        self.snapshot = point
+        self.disk.covered(point.index)
+        kept = self.settings.kept_entries if self.log.size_bytes <= self.settings.kept_bytes and not needs_room else 0
+        end = max(point.index - kept, self.log.base_index)
+        if end > self.log.base_index:
+            self.log.compact(end)
+            self.effects.append(Compact(end))
+        while len(self.configurations) > 1 and self.configurations[1][0] <= point.index:
+            del self.configurations[0]
+
+    def restore(self, point: SnapshotPoint) -> None:
+        """Continue from the leader's snapshot, which has replaced everything on the disk."""
+        self.snapshot = point
+        self.log.restart(point.index, point.term)
+        self.disk.restarted(point.index)
+        self.configurations = [(point.index, point.configuration)]
+        self.commit = point.index
+        self.effects.append(Restore(point))
+
+    # -- effects -------------------------------------------------------------------------------------------------------
+
+    def send(self, to: str, message: RaftMessage) -> None:
+        """Send a message that stays true if this node loses power now."""
+        self.effects.append(Send(to, message))
+
+    def send_when_persisted(self, to: str, message: RaftMessage) -> None:
+        """Send a message as soon as everything decided so far is on the disk."""
+        self._unpersisted_sends.append(Send(to, message))
+
+    def take_effects(self) -> list[RaftEffect]:
+        """Finish an input: write its changes, and return the effects."""
+        self._write()
+        if self._unpersisted_sends:
+            self.effects += self.disk.hold(self._unpersisted_sends)
+            self._unpersisted_sends = []
+        effects, self.effects = self.effects, []
+        return effects
+
+    def _write(self) -> None:
+        write = self.disk.write(self.term, self.vote, self.log)
+        if write is not None:
+            self.effects.append(write)
+
+    def draw_timeout_s(self) -> float:
+        """How long to wait for a leader or for votes."""
+        timeout_s = self._rng.uniform(*self.settings.election_timeout_s)
+        if self.urgent_attempts:
+            return Backoff(self._rng.uniform(*self.settings.urgent_timeout_s), timeout_s).pause_s(self.urgent_attempts)
+        return timeout_s
+
+
+class Log:
+    """The entries from ``base_index`` + 1 to ``last_index``. A snapshot replaces the earlier ones.
+
+    All payloads are in one list; separate lists tell where each section of one term and kind begins. So an entry costs
+    only its place in the list, and messages, files and the state machine get slices of it.
+    """
+
+    __slots__ = ("_firsts", "_kinds", "_payloads", "base_index", "base_term", "last_index", "last_term", "size_bytes")
+
+    def __init__(self, base_index: int = 0, base_term: int = 0) -> None:
+        self.restart(base_index, base_term)
+
+    def restart(self, base_index: int, base_term: int) -> None:
+        """Start an empty log after a snapshot."""
+        self.base_index = self.last_index = base_index
+        self.base_term = self.last_term = base_term
+        self.size_bytes = 0
+        self._payloads: list[bytes] = []
+        self._firsts: list[int] = []  # the first index of each section,
+        self._kinds: list[tuple[int, EntryKind]] = []  # and its term and kind
+
+    def append(self, term: int, kind: EntryKind, payloads: list[bytes]) -> None:
+        if not self._kinds or self._kinds[-1] != (term, kind):
+            check(term >= self.last_term, f"term {term} after term {self.last_term}")
+            self._firsts.append(self.last_index + 1)
+            self._kinds.append((term, kind))
+        self._payloads += payloads
+        self.last_index += len(payloads)
+        self.last_term = term
+        self.size_bytes += sum(map(len, payloads))
+
+    def truncate(self, first: int) -> None:
+        """Drop the entries from ``first`` on."""
+        check(self.base_index < first <= self.last_index, f"no entry {first} to cut the log at")
+        at = first - self.base_index - 1
+        self.size_bytes -= sum(map(len, self._payloads[at:]))
+        del self._payloads[at:]
+        while self._firsts and self._firsts[-1] >= first:
+            self._firsts.pop()
+            self._kinds.pop()
+        self.last_index = first - 1
+        self.last_term = self._kinds[-1][0] if self._kinds else self.base_term
+
+    def compact(self, index: int) -> None:
+        """Drop the entries up to ``index``: a snapshot has them."""
+        term = self.term_at(index)
+        check(term is not None, f"the log has no entry {index} to begin after")
+        gone = index - self.base_index
+        self.size_bytes -= sum(map(len, self._payloads[:gone]))
+        del self._payloads[:gone]
+        stale = bisect_right(self._firsts, index + 1) - 1  # sections that end at or before ``index``
+        if stale > 0:
+            del self._firsts[:stale]
+            del self._kinds[:stale]
+        if not self._payloads:
+            self._firsts.clear()
+            self._kinds.clear()
+        elif self._firsts[0] <= index:
+            self._firsts[0] = index + 1
+        self.base_index, self.base_term = index, term or 0
+
+    def term_at(self, index: int) -> int | None:
+        """The term of an entry, or None if the log does not have it."""
+        if index == self.last_index:
+            return self.last_term
+        if index <= self.base_index:
+            return self.base_term if index == self.base_index else None
+        return self._kinds[bisect_right(self._firsts, index) - 1][0] if index < self.last_index else None
+
+    def runs(self, first: int, end: int) -> tuple[EntryRun, ...]:
+        """The entries from ``first`` to ``end`` (exclusive)."""
+        found = []
+        at, offset = bisect_right(self._firsts, first) - 1, self.base_index + 1
+        while first < end:
+            stop = min(end, self._firsts[at + 1]) if at + 1 < len(self._firsts) else end
+            term, kind = self._kinds[at]
+            found.append(EntryRun(term, kind, self._payloads[first - offset : stop - offset]))
+            first = stop
+            at += 1
+        return tuple(found)
+
+    def end_within(self, first: int, limit_bytes: int) -> int:
+        """The end of a message from ``first`` on with at most ``limit_bytes``, but at least one entry."""
+        start = first - self.base_index - 1
+        payloads = self._payloads[start : start + SLICE_ENTRIES]
+        if sum(map(len, payloads)) + ENTRY_BYTES * len(payloads) <= limit_bytes:
+            return first + len(payloads)
+        sizes = list(accumulate(len(payload) + ENTRY_BYTES for payload in payloads))
+        return first + max(bisect_right(sizes, limit_bytes), 1)
+
+    def count_known(self, first: int, run: EntryRun) -> int:
+        """How many entries of a run that begins at ``first`` are in the log already."""
+        index, end = first, first + len(run.payloads)
+        while index < end and (index <= self.base_index or self.term_at(index) == run.term):
+            index += 1
+        return index - first
+
+    def find_conflict_by_term(self, index: int, term: int) -> tuple[int, int]:
+        """Find the last entry that may agree with a log that has ``term`` at ``index``. Returns its index and term.
+
+        Entries of later terms cannot agree, so one refusal skips a whole term (the paper, 5.3).
+        """
+        index = min(index, self.last_index)
+        while index > self.base_index:
+            at = bisect_right(self._firsts, index) - 1
+            here = self._kinds[at][0]
+            if here <= term:
+                return index, here
+            index = self._firsts[at] - 1
+        return self.base_index, self.base_term
+
+
+UNKNOWN: Final = 1 << 62  # after a failed write the disk may have entries beyond all known ones
+
+
+class _Write:
+    """A running write. When it is done, the disk agrees with the log up to ``last``."""
+
+    __slots__ = ("hard_state", "last", "token")
+
+    def __init__(self, token: int, last: int, hard_state: HardState) -> None:
+        self.token = token
+        self.last = last
+        self.hard_state = hard_state
+
+
+class DiskState:
+    """The state of the disk, the running writes, and the messages that wait for them.
+
+    Another thread writes, and the node continues meanwhile. A message that must stay true after a power failure, such
+    as a vote, is held until all writes that were running are done.
+    """
+
+    def __init__(self, hard_state: HardState, last_index: int) -> None:
+        self.hard_state = hard_state  # on the disk
+        self.stable = last_index  # the disk agrees with the log up to here
+        self.retry_at: float | None = None  # a write has failed, and the next one must wait until then
+        self._token = 0
+        self._given = hard_state  # the hard state of the last write
+        self.written = last_index  # entries up to here were given to the disk
+        self._end = last_index  # the last entry on the disk when all writes are done
+        self._writes: deque[_Write] = deque()
+        self._held: deque[tuple[int, Send]] = deque()  # each with the token of the write that it waits for
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether there may be unwritten changes."""
+        return bool(self._writes) or self.retry_at is not None
+
+    def next_token(self, hard_state: HardState | None = None, last: int = 0) -> int:
+        """Begin a write. Returns its token."""
+        self._token += 1
+        self._writes.append(_Write(self._token, last, hard_state or self._given))
+        return self._token
+
+    def truncated(self, first: int) -> None:
+        """Note that the log was truncated at ``first``: the disk's entries from there on no longer belong to it."""
+        self.stable = min(self.stable, first - 1)
+        self.written = min(self.written, first - 1)
+        for write in self._writes:
+            write.last = min(write.last, first - 1)
+
+    def covered(self, index: int) -> None:
+        """Note that a snapshot on the disk covers everything up to ``index``."""
+        self.stable = max(self.stable, index)
+        self.written = max(self.written, index)
+
+    def restarted(self, index: int) -> None:
+        """Note that the disk has a snapshot up to ``index``, and no log."""
+        self.stable = self.written = self._end = index
+        for write in self._writes:
+            write.last = min(write.last, index)
+
+    def write(self, term: int, vote: str, log: Log) -> Persist | None:
+        """Write all changes since the last write; None if there are none."""
+        is_same = self._given == (term, vote)
+        if (is_same and self.written == log.last_index >= self._end) or self.retry_at is not None:
+            return None
+        hard_state = None if is_same else HardState(term, vote)
+        if hard_state is not None:
+            self._given = hard_state
+        first = self.written + 1
+        truncate_from = first if self._end >= first else 0
+        self.written = self._end = log.last_index
+        token = self.next_token(self._given, log.last_index)
+        return Persist(token, hard_state, truncate_from, first, log.runs(first, log.last_index + 1))
+
+    def hold(self, sends: list[Send]) -> list[Send]:
+        """Return the messages that may be sent now. If a write is running, hold them until it is done.
+
+        After a failed write they are dropped: the data that they depend on may never be on the disk.
+        """
+        if not self.is_busy:
+            return sends
+        if self.retry_at is None:
+            self._held += [(self._token, send) for send in sends]
+        return []
+
+    def persisted(self, token: int) -> list[Send]:
+        """Process finished writes up to this one. Returns the messages that may be sent now."""
+        while self._writes and self._writes[0].token <= token:
+            write = self._writes.popleft()
+            self.stable = max(self.stable, write.last)
+            self.hard_state = write.hard_state
+        released = []
+        while self._held and self._held[0][0] <= token:
+            released.append(self._held.popleft()[1])
+        return released
+
+    def failed(self, token: int, retry_at: float) -> bool:
+        """Process the failure of this write, and so of all later ones. Returns whether it is new."""
+        if not self._writes or token < self._writes[0].token:
+            return False
+        self._writes.clear()
+        self._held.clear()
+        self.written = self.stable
+        self._end = UNKNOWN
+        self._given = HardState(-1)  # equal to no hard state, so that the next write contains it
+        self.retry_at = retry_at
+        return True

@@ -1,0 +1,430 @@
+"""The inputs and outputs of a Raft node: members, log entries, messages, effects, settings and status.
+
+The messages are also the wire format: msgspec encodes each as an array that begins with its tag, and checks the limits
+written on the fields when it decodes one (docs/spec/09-raft.md).
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import groupby
+from typing import Annotated, Final, NamedTuple
+
+from msgspec import Meta, Struct
+
+from zmesh.errors import ProtocolViolation
+from zmesh.security.protocol.chains import NAME_PATTERN
+
+KIB: Final = 1024
+MAX_GROUP_ID_BYTES: Final = 64
+MAX_ENTRIES: Final = 4096  # in one message, so that no message keeps its receiver busy for long
+MAX_MEMBERS: Final = 64  # of each kind; every further voter makes every write slower
+
+GroupId = Annotated[bytes, Meta(min_length=1, max_length=MAX_GROUP_ID_BYTES)]
+Number = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+NodeName = Annotated[str, Meta(pattern=rf"^{NAME_PATTERN.pattern}\Z")]
+NodeNames = Annotated[tuple[NodeName, ...], Meta(max_length=MAX_MEMBERS)]
+
+
+# -- members -----------------------------------------------------------------------------------------------------------
+
+
+class Configuration(NamedTuple):
+    """The members of a group by name, with the rules for majorities.
+
+    While one set of voters replaces another, ``outgoing`` holds the old set, and every decision needs a majority of
+    both (joint consensus: Ongaro, Ousterhout, "In search of an understandable consensus algorithm", 2014, section 6).
+    """
+
+    voters: tuple[str, ...] = ()
+    learners: tuple[str, ...] = ()  # they get the log, but do not vote
+    outgoing: tuple[str, ...] = ()
+
+    @property
+    def is_joint(self) -> bool:
+        """Whether decisions need two majorities."""
+        return bool(self.outgoing)
+
+    @property
+    def electorate(self) -> tuple[str, ...]:
+        """All voters, without duplicates."""
+        return tuple(dict.fromkeys(self.voters + self.outgoing))
+
+    @property
+    def members(self) -> tuple[str, ...]:
+        """All nodes that get the log, without duplicates."""
+        return tuple(dict.fromkeys(self.voters + self.outgoing + self.learners))
+
+    def is_voter(self, name: str) -> bool:
+        """Whether this node has a vote."""
+        return name in self.voters or name in self.outgoing
+
+    def has_majority(self, is_for: Callable[[str], bool]) -> bool:
+        """Whether enough voters agree. Without voters nothing is ever decided."""
+        if not self.voters:
+            return False
+        return _has_majority(self.voters, is_for) and (not self.outgoing or _has_majority(self.outgoing, is_for))
+
+    def majority_value(self, values: Mapping[str, int]) -> int:
+        """The highest value that a majority has reached. A voter that is missing in ``values`` counts as 0."""
+        if not self.voters:
+            return 0
+        reached = _majority_value(self.voters, values)
+        return min(reached, _majority_value(self.outgoing, values)) if self.outgoing else reached
+
+    def changed_to(self, voters: tuple[str, ...], learners: tuple[str, ...]) -> Configuration:
+        """The next step towards these members: a joint configuration if the voters change."""
+        outgoing = self.voters if sorted(voters) != sorted(self.voters) else ()
+        return Configuration(voters, learners, outgoing)
+
+    def to_bytes(self) -> bytes:
+        """The payload of a configuration entry: three lines of names."""
+        return "\n".join(" ".join(names) for names in self).encode()
+
+    @classmethod
+    def from_bytes(cls, data: bytes) -> Configuration:
+        """Read what ``to_bytes`` wrote. Raises ``ProtocolViolation``."""
+        try:
+            voters, learners, outgoing = (tuple(line.split()) for line in data.decode().split("\n"))
+        except ValueError as error:  # UnicodeDecodeError is one
+            raise ProtocolViolation("malformed_configuration", str(error)) from None
+        return cls(voters, learners, outgoing)
+
+
+def _has_majority(voters: tuple[str, ...], is_for: Callable[[str], bool]) -> bool:
+    return 2 * sum(map(is_for, voters)) > len(voters)
+
+
+def _majority_value(voters: tuple[str, ...], values: Mapping[str, int]) -> int:
+    return sorted([values.get(voter, 0) for voter in voters])[(len(voters) - 1) // 2]
+
+
+# -- log entries -------------------------------------------------------------------------------------------------------
+
+
+class EntryKind(enum.IntEnum):
+    """The purpose of an entry."""
+
+    COMMAND = 0  # for the state machine
+    NO_OP = 1  # the first entry of every leader
+    CONFIGURATION = 2
+
+
+class EntryRun(NamedTuple):
+    """Consecutive entries of one term and kind, so that a thousand entries cost little more than their payloads.
+
+    Messages, files and the log share the list: it must never be changed.
+    """
+
+    term: Number
+    kind: EntryKind
+    payloads: Annotated[list[bytes], Meta(min_length=1, max_length=MAX_ENTRIES)]
+
+
+class LogEnd(NamedTuple):
+    """The term and the index of a log's last entry. The greater end is that of the log that is more up to date."""
+
+    term: Number
+    entries: Number
+
+
+def count_entries(runs: Iterable[EntryRun]) -> int:
+    return sum([len(run.payloads) for run in runs])
+
+
+def numbered(first: int, runs: Iterable[EntryRun]) -> Iterator[tuple[int, int, EntryKind, bytes]]:
+    """The single entries: index, term, kind, payload."""
+    for term, kind, payloads in runs:
+        for index, payload in enumerate(payloads, first):
+            yield index, term, kind, payload
+        first += len(payloads)
+
+
+def grouped(entries: Iterable[tuple[int, int, bytes]]) -> tuple[EntryRun, ...]:
+    """Group single entries (term, kind, payload) into runs."""
+    return tuple(
+        EntryRun(term, EntryKind(kind), [payload for _, _, payload in group])
+        for (term, kind), group in groupby(entries, lambda entry: entry[:2])
+    )
+
+
+# -- messages between the nodes of a group -----------------------------------------------------------------------------
+
+
+class SnapshotPoint(Struct, array_like=True, frozen=True):
+    """The position in the log that a snapshot replaces, and the group's members there."""
+
+    index: Number
+    term: Number
+    voters: NodeNames
+    learners: NodeNames
+    outgoing: NodeNames
+
+    @property
+    def configuration(self) -> Configuration:
+        return Configuration(self.voters, self.learners, self.outgoing)
+
+
+LOG_START: Final = SnapshotPoint(0, 0, *Configuration())
+
+
+class _Message(Struct, array_like=True, frozen=True):
+    """One object may be sent to several nodes, and is encoded once."""
+
+    group_id: GroupId
+    term: Number  # of the sender, except in the request and the grant of a pre-vote
+
+
+class Append(_Message, tag=0, frozen=True):
+    """AppendEntries. Without entries it is a heartbeat, and its answer shows whether earlier entries were lost."""
+
+    round: Number  # grows with each question; an answer repeats it, which proves that the leader still led after asking
+    previous_index: Number  # the entry that the follower must have before it accepts these
+    previous_term: Number
+    commit: Number
+    runs: Annotated[tuple[EntryRun, ...], Meta(max_length=MAX_ENTRIES)]
+
+
+class Appended(_Message, tag=1, frozen=True):
+    """The sender's disk agrees with the leader's log up to ``match``. Each answer replaces all earlier ones."""
+
+    round: Number
+    match: Number
+
+
+class Rejected(_Message, tag=2, frozen=True):
+    """The sender lacks the entry before those of an ``Append``, or knows a later term.
+
+    The two logs can agree up to ``hint_index``, which has the term ``hint_term``, and not beyond.
+    """
+
+    round: Number
+    previous_index: Number
+    hint_index: Number
+    hint_term: Number
+
+
+class VoteRequest(_Message, tag=3, frozen=True):
+    """RequestVote. A pre-vote asks whether a vote would be granted in ``term``, the next one, and changes no term."""
+
+    last_index: Number
+    last_term: Number
+    is_pre_vote: bool
+    is_transfer: bool  # the leader itself asked for this election, so voters answer although they hear a leader
+
+
+class VoteAnswer(_Message, tag=4, frozen=True):
+    """A granted pre-vote has the requested term, every other answer the sender's own."""
+
+    is_granted: bool
+    is_pre_vote: bool
+
+
+class SnapshotPiece(_Message, tag=5, frozen=True):
+    """InstallSnapshot: a piece of the leader's snapshot, for a follower that needs entries deleted from the log."""
+
+    round: Number
+    point: SnapshotPoint
+    number: Number  # from 0
+    is_last: bool
+    data: bytes
+
+
+class PieceStored(_Message, tag=6, frozen=True):
+    """The sender has stored all pieces of the snapshot at ``index`` below ``next_number``, and needs that one next."""
+
+    round: Number
+    index: Number
+    next_number: Number
+
+
+class TimeoutNow(_Message, tag=7, frozen=True):
+    """The leader hands over to the receiver, which must ask for votes at once."""
+
+
+RaftMessage = Append | Appended | Rejected | VoteRequest | VoteAnswer | SnapshotPiece | PieceStored | TimeoutNow
+
+
+# -- the state on a node's disk ----------------------------------------------------------------------------------------
+
+
+class HardState(NamedTuple):
+    """The state that a node must never lose."""
+
+    term: int = 0
+    vote: str = ""  # the node that it voted for in this term
+
+
+class StoredState(NamedTuple):
+    """The disk's contents at the start of a process.
+
+    The state machine is at the snapshot. The entries may begin before it.
+    """
+
+    hard_state: HardState = HardState()
+    point: SnapshotPoint = LOG_START
+    first: int = 1  # the index of the first entry
+    runs: tuple[EntryRun, ...] = ()
+
+
+# -- effects -----------------------------------------------------------------------------------------------------------
+#
+# The driver carries out the effects of each input in order. Three of them are writes, and have a token: ``Persist``,
+# ``StorePiece`` and ``InstallSnapshot``. The driver makes writes in the order of their tokens, without waiting for
+# them, and reports each result with ``Raft.persisted`` or ``Raft.persist_failed``. A message that would be false after
+# a power failure becomes an effect only when its write is on the disk: every ``Send`` may be sent at once.
+
+
+class Send(NamedTuple):
+    """Send a message to a node at once. It may be lost."""
+
+    to: str
+    message: RaftMessage
+
+
+class Persist(NamedTuple):
+    """Write in one transaction: the hard state if there is one, the deletion of old entries, and the new entries."""
+
+    token: int
+    hard_state: HardState | None
+    truncate_from: int  # first delete the entries from here on; 0: there are none
+    first: int  # the index of the first new entry
+    runs: tuple[EntryRun, ...]
+
+
+class StorePiece(NamedTuple):
+    """Write a piece of a snapshot that is being received. Number 0 deletes the pieces of any other snapshot."""
+
+    token: int
+    point: SnapshotPoint
+    number: int
+    data: bytes
+
+
+class InstallSnapshot(NamedTuple):
+    """All pieces are written: in one transaction, make them the snapshot and delete the whole log."""
+
+    token: int
+    point: SnapshotPoint
+
+
+class Restore(NamedTuple):
+    """The snapshot is installed: load it into the state machine before the next effect."""
+
+    point: SnapshotPoint
+
+
+class Apply(NamedTuple):
+    """Apply these committed entries to the state machine before the next effect.
+
+    Within a process, each entry is applied once and in order. It need not be on this node's own disk yet.
+    """
+
+    first: int
+    runs: tuple[EntryRun, ...]
+
+
+class ReadPiece(NamedTuple):
+    """Read a piece of the snapshot at ``point`` for a follower, without hurry, and call ``Raft.piece_read``."""
+
+    to: str
+    point: SnapshotPoint
+    number: int
+
+
+class Compact(Struct, frozen=True):
+    """The entries up to ``index`` may be deleted, without hurry."""
+
+    index: int
+
+
+class ReadsReady(NamedTuple):
+    """After all effects before this one, the state machine may answer reads with tickets up to this one."""
+
+    ticket: int
+
+
+class ReadsLost(NamedTuple):
+    """Unanswered reads with tickets up to this one have failed: ask the next leader."""
+
+    ticket: int
+
+
+class Role(enum.Enum):
+    """A node's role in its term."""
+
+    FOLLOWER = "follower"
+    PRE_CANDIDATE = "pre-candidate"
+    CANDIDATE = "candidate"
+    LEADER = "leader"
+
+
+class RoleChanged(NamedTuple):
+    """The node's role, its term or its known leader has changed."""
+
+    role: Role
+    term: int
+    leader: str  # "" for none
+
+
+RaftEffect = (
+    Send
+    | Persist
+    | StorePiece
+    | InstallSnapshot
+    | Restore
+    | Apply
+    | ReadPiece
+    | Compact
+    | ReadsReady
+    | ReadsLost
+    | RoleChanged
+)
+
+
+# -- settings and status -----------------------------------------------------------------------------------------------
+
+
+class RaftSettings(Struct, frozen=True):
+    """Each node has its own. The times should be similar within a group, but only speed depends on that."""
+
+    # without a leader, before an election; chosen at random each time
+    election_timeout_s: tuple[float, float] = (1.0, 2.0)
+    # the same after the leader's process has ended; doubled each time
+    urgent_timeout_s: tuple[float, float] = (0.01, 0.05)
+    heartbeat_s: float = 0.2
+    # until followers that a majority does not need get new entries, and all hear of a commit unless entries report it
+    catch_up_s: float = 0.003
+    disk_retry_s: float = 0.1  # after a failed write
+    append_bytes: int = 63 * KIB  # of entries in one message, with their headers: one frame of the data plane
+    window_messages: int = 64  # with entries, sent to one follower and unanswered
+    max_uncommitted_bytes: int = 64 * KIB * KIB  # beyond this the leader accepts no proposals
+    snapshot_entries: int = 10_000  # applied since the last snapshot, before the next one
+    snapshot_bytes: int = 64 * KIB * KIB
+    kept_entries: int = 2_000  # before a snapshot, for followers that are slightly behind
+    kept_bytes: int = 16 * KIB * KIB
+    behind_entries: int = 1_000  # a learner that lacks more cannot become a voter
+
+
+class PeerStatus(NamedTuple):
+    """A follower or learner, from its leader's view."""
+
+    name: str
+    match: int  # its disk has the log up to this index
+    silent_s: float  # since the leader last heard from it
+    is_ready_to_vote: bool
+
+
+class RaftStatus(NamedTuple):
+    """The observable state of one node. Only a leader knows ``peers``."""
+
+    role: Role
+    term: int
+    leader: str  # "" if unknown
+    first_index: int  # of the log in memory
+    last_index: int
+    commit: int
+    snapshot_index: int
+    configuration: Configuration
+    peers: tuple[PeerStatus, ...]

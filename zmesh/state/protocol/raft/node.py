@@ -1,0 +1,622 @@
+"""Raft: a log that is the same on all nodes of a group, and grows as long as a majority of its voters lives.
+
+The paper is Ongaro, Ousterhout, "In search of an understandable consensus algorithm (extended version)", 2014; the
+thesis is Ongaro, "Consensus: bridging theory and practice", 2014. The interface follows etcd-io/raft: each message
+returns effects, and the driver carries them out in order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar, Final
+
+from zmesh.errors import check
+from zmesh.state.protocol.raft.leader import NEVER, ChangeResult, Leader
+from zmesh.state.protocol.raft.log import Replica
+from zmesh.state.protocol.raft.messages import (
+    Append,
+    Appended,
+    InstallSnapshot,
+    LogEnd,
+    PieceStored,
+    RaftEffect,
+    RaftMessage,
+    RaftSettings,
+    RaftStatus,
+    ReadsLost,
+    Rejected,
+    Role,
+    RoleChanged,
+    SnapshotPiece,
+    SnapshotPoint,
+    StoredState,
+    StorePiece,
+    TimeoutNow,
+    VoteAnswer,
+    VoteRequest,
+    count_entries,
+)
+
+if TYPE_CHECKING:
+    import random
+
+DEFAULTS: Final = RaftSettings()
+
+
+class Raft:
+    """A member of a group, or a node that is about to become one.
+
+    The driver reports each write by its token (``persisted``, ``persist_failed``) and calls ``handle_timeout`` at
+    ``next_deadline``.
+
+    Each role is an object, and its state ends with it::
+
+        follower --no leader--> pre-candidate --majority would vote--> candidate --majority votes--> leader
+            ^                        |                                     |                            |
+            +------------------------+-- refused, or a later term ---------+-- or no majority heard ----+
+    """
+
+    def __init__(
+        self,
+        now: float,
+        name: str,
+        group_id: bytes,
+        stored: StoredState,
+        rng: random.Random,
+        settings: RaftSettings = DEFAULTS,
+    ) -> None:
+        self.foreign_messages = 0  # of other groups
+        self.replica = Replica(name, group_id, stored, settings, rng)
+        self._snapshot_receiver = SnapshotReceiver(self.replica)
+        self._role: Follower | Candidate | Leader = Follower(self.replica, now)
+        self._last_ticket = 0  # of the last read that arrived while this node was the leader
+        if self.replica.configuration.electorate == (name,):
+            self._role.deadline = now  # there is no other voter to wait for
+        self._told = RoleChanged(Role.FOLLOWER, self.replica.term, "")
+        self._told_role: Follower | Candidate | Leader = self._role
+
+    # -- requests of users ---------------------------------------------------------------------------------------------
+
+    def propose(self, now: float, payloads: Sequence[bytes]) -> tuple[range, list[RaftEffect]]:
+        """Append commands to the log. Returns their indexes, which are certain only once they are applied in this term.
+
+        The range is empty, and nothing was accepted, if this node is not the leader (see ``leader``), is handing over
+        to another one, or has too many uncommitted entries.
+        """
+        role = self._role
+        if not payloads or not isinstance(role, Leader) or not role.accepts_proposals:
+            return range(0), []
+        return role.propose(now, list(payloads)), self._finish(now)
+
+    def read(self, now: float) -> tuple[int, list[RaftEffect]]:
+        """Begin a read that sees everything acknowledged before it. Returns its ticket; 0 if this node does not lead.
+
+        Answer it from the state machine after a ``ReadsReady`` with this ticket or a later one, which may be among the
+        returned effects.
+        """
+        if not isinstance(self._role, Leader):
+            return 0, []
+        return self._role.read(), self._finish(now)
+
+    def change(
+        self, now: float, voters: Sequence[str], learners: Sequence[str]
+    ) -> tuple[ChangeResult, list[RaftEffect]]:
+        """Change the group's members. A new voter must have been a learner. Raises ``UsageError``."""
+        if not isinstance(self._role, Leader):
+            return ChangeResult.NOT_LEADING, []
+        return self._role.change(now, tuple(voters), tuple(learners)), self._finish(now)
+
+    def transfer(self, now: float, successor: str = "") -> list[RaftEffect]:
+        """Hand over to another voter, by default the one with most of the log.
+
+        This does nothing if this node is not the leader, or there is no such voter.
+        """
+        role = self._role
+        if isinstance(role, Leader):
+            successor = successor or role.most_advanced()
+            if successor != self.replica.name and successor in self.replica.configuration.voters:
+                role.transfer(now, successor)
+        return self._finish(now)
+
+    # -- time, and processes that end ----------------------------------------------------------------------------------
+
+    def next_deadline(self) -> float:
+        deadline, retry_at = self._role.deadline, self.replica.disk.retry_at
+        return deadline if retry_at is None else min(deadline, retry_at)
+
+    def handle_timeout(self, now: float) -> list[RaftEffect]:
+        role, disk = self._role, self.replica.disk
+        if disk.retry_at is not None and now >= disk.retry_at:
+            disk.retry_at = None
+        if now >= role.deadline:
+            if isinstance(role, Leader):
+                role.handle_timeout(now)
+            else:
+                self._campaign(now)
+        return self._finish(now)
+
+    def peer_lost(self, now: float, node: str) -> list[RaftEffect]:
+        """React to a process that seems to have ended. If it was the leader, another node must take over soon."""
+        if isinstance(self._role, Follower) and self._role.leader == node:
+            self._role.lose_leader(now)
+        elif isinstance(self._role, Leader):
+            self._role.peer_lost(node)
+        return self._finish(now)
+
+    # -- the disk ------------------------------------------------------------------------------------------------------
+
+    def persisted(self, now: float, token: int) -> list[RaftEffect]:
+        """Process a finished write: all writes up to this one are on the disk, and would survive a power failure."""
+        replica, role = self.replica, self._role
+        replica.effects += replica.disk.persisted(token)
+        installed = self._snapshot_receiver.persisted(token)
+        if isinstance(role, Leader):
+            role.advance_commit(now)
+        elif isinstance(role, Candidate):
+            role.count_own_vote()
+        elif installed is not None:
+            role.agreed_up_to(installed.index)
+        else:
+            role.answer()
+        return self._finish(now)
+
+    def persist_failed(self, now: float, token: int) -> list[RaftEffect]:
+        """Process a failed write: neither this write nor any later one is on the disk.
+
+        The node gives up leading, sends no answer that needs the disk, and retries. If the driver cannot know whether
+        the data was written (an fsync failed), it must discard this object and start again from the file.
+
+        Entries that are neither stored nor committed are dropped, as a restart would drop them. Otherwise a value that
+        a full disk refuses would hold up the votes and the deletions behind it.
+        """
+        replica, role = self.replica, self._role
+        if replica.disk.failed(token, now + replica.settings.disk_retry_s):
+            self._snapshot_receiver.forget()
+            follower = role if isinstance(role, Follower) else self.become_follower(now, replica.term)
+            follower.drop_after(max(replica.disk.stable, replica.commit))
+        return self._finish(now)
+
+    def set_floor(self, now: float, floor: LogEnd) -> list[RaftEffect]:
+        """Vote only for logs that reach ``floor``, this node's own included.
+
+        A node that begins with an empty log may have acknowledged entries before, under the same name.
+        """
+        self.replica.floor = floor
+        if isinstance(self._role, Follower) and self.replica.configuration.electorate == (self.replica.name,):
+            self._role.deadline = now
+        return self._finish(now)
+
+    def has_reached(self, end: LogEnd) -> bool:
+        return (self.replica.log.last_term, self.replica.log.last_index) >= end
+
+    @property
+    def kept(self) -> tuple[int, int]:
+        """The term on the disk, and its last committed entry. Neither ever decreases, also not after a restart."""
+        replica = self.replica
+        return replica.disk.hard_state.term, min(replica.commit, replica.disk.stable)
+
+    # -- snapshots -----------------------------------------------------------------------------------------------------
+
+    def is_snapshot_due(self, now: float, least_entries: int = 0) -> bool:
+        """Whether the log has grown enough for a snapshot. None is due while a peer is receiving the last one.
+
+        A large state machine passes ``least_entries``, so that each entry's share of a snapshot stays small.
+        """
+        replica, role = self.replica, self._role
+        settings, waiting = replica.settings, replica.commit - replica.snapshot.index
+        is_large = replica.log.size_bytes > settings.snapshot_bytes
+        is_due = waiting >= max(settings.snapshot_entries, least_entries) or (waiting > 0 and is_large)
+        return is_due and not (isinstance(role, Leader) and role.is_sending_snapshot(now))
+
+    def snapshot_point(self) -> SnapshotPoint:
+        """The position of the state machine once all effects are carried out, for a snapshot of it."""
+        return self.replica.snapshot_point()
+
+    def snapshot_stored(self, now: float, point: SnapshotPoint, *, needs_room: bool = False) -> list[RaftEffect]:
+        """Note that a snapshot of the state machine at ``point`` is on the disk, and has replaced the last one.
+
+        With ``needs_room``, no earlier entries are kept for followers.
+        """
+        self.replica.snapshot_stored(point, needs_room=needs_room)
+        return self._finish(now)
+
+    def piece_read(
+        self, now: float, to: str, point: SnapshotPoint, number: int, data: bytes, *, is_last: bool
+    ) -> list[RaftEffect]:
+        """Answer a ``ReadPiece``. If that snapshot no longer exists, no answer is needed."""
+        if isinstance(self._role, Leader):
+            self._role.piece_read(now, to, point, number, data, is_last=is_last)
+        return self._finish(now)
+
+    # -- status --------------------------------------------------------------------------------------------------------
+
+    @property
+    def role(self) -> Role:
+        role = self._role
+        if isinstance(role, Candidate):
+            return Role.PRE_CANDIDATE if role.is_pre_vote else Role.CANDIDATE
+        return Role.LEADER if isinstance(role, Leader) else Role.FOLLOWER
+
+    @property
+    def leader(self) -> str:
+        """The leader, if this node knows it, else ""."""
+        return self._role.leader
+
+    def term_at(self, index: int) -> int | None:
+        """The term of an entry, or None if the log does not have it."""
+        return self.replica.log.term_at(index)
+
+    def status(self, now: float) -> RaftStatus:
+        replica, role = self.replica, self._role
+        return RaftStatus(
+            self.role,
+            replica.term,
+            role.leader,
+            replica.log.base_index + 1,
+            replica.log.last_index,
+            replica.commit,
+            replica.snapshot.index,
+            replica.configuration,
+            role.status(now) if isinstance(role, Leader) else (),
+        )
+
+    # -- roles: they change here and nowhere else ----------------------------------------------------------------------
+
+    def become_follower(self, now: float, term: int) -> Follower:
+        """Follow the leader of this term, as soon as it sends a message."""
+        replica, role = self.replica, self._role
+        check(term >= replica.term, f"back from term {replica.term} to {term}")
+        if term > replica.term:
+            replica.term, replica.vote = term, ""
+        if isinstance(role, Leader):
+            self._last_ticket = role.reads.ticket
+            if role.reads.are_open:
+                replica.effects.append(ReadsLost(self._last_ticket))
+        self._role = follower = Follower(replica, now)
+        return follower
+
+    def _campaign(self, now: float, *, is_transfer: bool = False) -> None:
+        """Try to become leader. If the leader itself asked for that, skip the pre-vote (the thesis, 3.10).
+
+        A node without a vote or a working disk, or with a log that is about to be replaced, continues to wait.
+        """
+        replica = self.replica
+        if not replica.may_lead or self._snapshot_receiver.is_installing or replica.disk.retry_at is not None:
+            self.become_follower(now, replica.term)
+        elif is_transfer:
+            self._become_candidate(now, is_transfer=True)
+        else:
+            replica.urgent_attempts += bool(replica.urgent_attempts)
+            self._role = Candidate(replica, now, is_pre_vote=True)
+
+    def _become_candidate(self, now: float, *, is_transfer: bool) -> None:
+        self.replica.term += 1
+        self.replica.vote = self.replica.name
+        self._role = Candidate(self.replica, now, is_pre_vote=False, is_transfer=is_transfer)
+
+    def _finish(self, now: float) -> list[RaftEffect]:
+        """Finish an input: check whether an election or a leadership has ended, and return the effects."""
+        replica = self.replica
+        while isinstance(self._role, Candidate) and self._role.is_won:
+            if self._role.is_pre_vote:
+                self._become_candidate(now, is_transfer=False)
+            else:
+                replica.urgent_attempts = 0
+                self._role = Leader(replica, now, self._last_ticket)
+        role = self._role
+        if (isinstance(role, Candidate) and role.is_lost) or (isinstance(role, Leader) and role.is_over):
+            role = self.become_follower(now, replica.term)
+        told = self._told
+        if role is not self._told_role or replica.term != told.term or role.leader != told.leader:
+            self._told_role = role
+            self._told = RoleChanged(self.role, replica.term, role.leader)
+            if self._told != told:
+                replica.effects.append(self._told)
+        return replica.take_effects()
+
+    # -- messages ------------------------------------------------------------------------------------------------------
+
+    def receive(self, now: float, sender: str, message: RaftMessage) -> list[RaftEffect]:
+        """Process a message from another node. Messages of other groups are counted and dropped."""
+        if message.group_id != self.replica.group_id:
+            self.foreign_messages += 1
+            return []
+        self.handlers[type(message)](self, now, sender, message)
+        return self._finish(now)
+
+    def handle_vote_request(self, now: float, sender: str, message: VoteRequest) -> None:
+        """RequestVote (the paper, 5.2 and 5.4.1; pre-votes: the thesis, 9.6).
+
+        A node that hears a leader ignores the request and its term, so that no candidate disturbs that leader (the
+        thesis, 4.2.3), unless the leader itself asked for the election.
+        """
+        replica = self.replica
+        is_up_to_date = replica.is_up_to_date(message.last_index, message.last_term)
+        if message.term < replica.term or (message.is_pre_vote and message.term == replica.term):
+            replica.send(sender, VoteAnswer(replica.group_id, replica.term, False, message.is_pre_vote))
+        elif not message.is_transfer and self.hears_leader(now):
+            return
+        elif message.is_pre_vote:
+            term = message.term if is_up_to_date else replica.term
+            replica.send(sender, VoteAnswer(replica.group_id, term, is_up_to_date, True))
+        else:
+            self.answer_candidate(now, sender, message.term, is_up_to_date)
+
+    def hears_leader(self, now: float) -> bool:
+        role = self._role
+        return isinstance(role, Leader) or (isinstance(role, Follower) and role.hears_leader(now))
+
+    def answer_candidate(self, now: float, sender: str, term: int, is_up_to_date: bool) -> None:
+        """Vote once per term, for a log with everything that may be committed. Answer when the vote is on the disk."""
+        replica = self.replica
+        if term > replica.term:
+            self.become_follower(now, term)
+        is_granted = is_up_to_date and replica.vote in ("", sender)
+        if is_granted:
+            replica.vote = sender
+            # Two writes and two messages are needed before the candidate can be heard as the leader.
+            replica.urgent_attempts += 2 * bool(replica.urgent_attempts)
+            self.become_follower(now, term)
+        replica.send_when_persisted(sender, VoteAnswer(replica.group_id, replica.term, is_granted, False))
+
+    def _handle_vote_answer(self, now: float, sender: str, message: VoteAnswer) -> None:
+        replica, role = self.replica, self._role
+        asked = replica.term + message.is_pre_vote
+        if message.term > replica.term and not (message.is_pre_vote and message.is_granted):
+            self.become_follower(now, message.term)
+        elif not isinstance(role, Candidate) or role.is_pre_vote != message.is_pre_vote:
+            return
+        elif message.term == (asked if message.is_granted else replica.term):
+            role.count_vote(sender, message.is_granted)
+
+    def _handle_timeout_now(self, now: float, _sender: str, message: TimeoutNow) -> None:
+        if message.term == self.replica.term and not isinstance(self._role, Leader):
+            self._campaign(now, is_transfer=True)
+
+    def _handle_append(self, now: float, sender: str, message: Append) -> None:
+        """AppendEntries (the paper, 5.3)."""
+        follower = self.follow_sender(now, sender, message.term)
+        if follower is not None:
+            follower.append(message)
+
+    def _handle_snapshot_piece(self, now: float, sender: str, message: SnapshotPiece) -> None:
+        """InstallSnapshot (the paper, 7). If the log has the snapshot's last entry, only the commit index changes."""
+        follower, replica, point = self.follow_sender(now, sender, message.term), self.replica, message.point
+        if follower is None:
+            return
+        if point.index > replica.commit and replica.log.term_at(point.index) != point.term:
+            self._snapshot_receiver.receive(sender, message)
+            return
+        if point.index > replica.commit:
+            replica.commit_to(point.index)
+        follower.agreed_up_to(point.index)
+
+    def follow_sender(self, now: float, sender: str, term: int) -> Follower | None:
+        """Follow the sender of a leader's message.
+
+        Returns None if the sender's term is over, which it is told, or if a snapshot is replacing this node's log.
+        """
+        replica, role = self.replica, self._role
+        if term < replica.term:
+            replica.send(sender, Rejected(replica.group_id, replica.term, 0, 0, 0, 0))
+            return None
+        if term > replica.term or not isinstance(role, Follower):
+            check(term > replica.term or not isinstance(role, Leader), f"{sender} leads in term {term} too")
+            role = self.become_follower(now, term)
+        role.hear(now, sender)
+        return None if self._snapshot_receiver.is_installing else role
+
+    def _handle_answer(self, now: float, sender: str, message: Appended | Rejected | PieceStored) -> None:
+        """Process a follower's answer. A later term ends this node's leadership."""
+        if message.term > self.replica.term:
+            self.become_follower(now, message.term)
+        leader = self._role
+        if message.term != self.replica.term or not isinstance(leader, Leader):
+            return
+        peer = leader.heard(now, sender, message.round)
+        if peer is None:
+            return
+        if isinstance(message, Appended):
+            leader.appended(now, peer, message.match)
+        elif isinstance(message, Rejected):
+            leader.rejected(peer, message)
+        else:
+            leader.piece_stored(now, peer, message)
+
+    handlers: ClassVar[Mapping[type, Callable[[Raft, float, str, Any], None]]] = {
+        VoteRequest: handle_vote_request,
+        VoteAnswer: _handle_vote_answer,
+        TimeoutNow: _handle_timeout_now,
+        Append: _handle_append,
+        SnapshotPiece: _handle_snapshot_piece,
+        Appended: _handle_answer,
+        Rejected: _handle_answer,
+        PieceStored: _handle_answer,
+    }
+
+
+class Follower:
+    """The state of a node that follows a leader, or waits for one. At its ``deadline`` it tries to become leader.
+
+    Its answers report a state, not receipts: how far its disk agrees with the leader's log. So an answer makes up for
+    all lost ones before it, and one is enough for everything that one write put on the disk.
+    """
+
+    def __init__(self, replica: Replica, now: float, leader: str = "") -> None:
+        self.leader = leader
+        self.deadline = 0.0
+        self.replica = replica
+        self._round = 0  # the leader's last round
+        self._heard_at = NEVER
+        self._timeout_s = 0.0
+        self._agreed = 0  # the log agrees with the leader's up to here; within a term this only grows
+        self._reported = 0  # the leader knows that the disk has the log up to here
+        self._must_answer = False
+        self._restart_timeout(now)
+
+    def _restart_timeout(self, now: float) -> None:
+        self._timeout_s = self.replica.draw_timeout_s()
+        self.deadline = now + self._timeout_s
+
+    def hear(self, now: float, leader: str) -> None:
+        """Note a message from the leader."""
+        if self.leader != leader or self.replica.urgent_attempts:
+            self.leader = leader
+            self.replica.urgent_attempts = 0
+            self._restart_timeout(now)
+        self._heard_at = now
+        self.deadline = now + self._timeout_s
+
+    def hears_leader(self, now: float) -> bool:
+        """Whether to ignore candidates because there is a leader."""
+        return bool(self.leader) and now - self._heard_at < self.replica.settings.election_timeout_s[0]
+
+    def lose_leader(self, now: float) -> None:
+        """Prepare an early election: the leader's process seems to have ended. Its next message would cancel that."""
+        self.leader = ""
+        self.replica.urgent_attempts = 1
+        self._restart_timeout(now)
+
+    def append(self, message: Append) -> None:
+        """Append the leader's entries, if the log has the entry before them."""
+        replica, log = self.replica, self.replica.log
+        self._round = max(self._round, message.round)
+        previous = message.previous_index
+        if previous > log.base_index and log.term_at(previous) != message.previous_term:
+            hint = log.find_conflict_by_term(previous, message.previous_term)
+            replica.send(self.leader, Rejected(replica.group_id, replica.term, self._round, previous, *hint))
+            return
+        first = previous + 1
+        for run in message.runs:
+            replica.merge(first, run)
+            first += len(run.payloads)
+        self._agreed = max(self._agreed, previous + count_entries(message.runs))
+        if min(message.commit, self._agreed) > replica.commit:
+            replica.commit_to(min(message.commit, self._agreed))
+        self._must_answer = True
+        if not message.runs or self._agreed <= replica.disk.stable:
+            self.answer()
+
+    def drop_after(self, index: int) -> None:
+        """Drop later entries, of which no leader was told. It sends them again."""
+        if index < self.replica.log.last_index:
+            self.replica.truncate(index + 1)
+            self._agreed = min(self._agreed, index)
+
+    def agreed_up_to(self, index: int) -> None:
+        """Note that the log, or a snapshot that replaces it, has everything up to ``index``, which is committed."""
+        self._agreed = max(self._agreed, index)
+        self._must_answer = True
+        self.answer()
+
+    def answer(self) -> None:
+        """Report the disk's state to the leader if it is new or was requested, and if the term is on the disk too."""
+        replica = self.replica
+        match = min(self._agreed, replica.disk.stable)
+        if replica.disk.hard_state.term != replica.term or not self.leader:
+            return
+        if self._must_answer or match > self._reported:
+            self._must_answer = False
+            self._reported = match
+            replica.send(self.leader, Appended(replica.group_id, replica.term, self._round, match))
+
+
+class Candidate:
+    """One attempt to become leader, or the pre-vote before it. At its ``deadline`` the node tries again."""
+
+    leader = ""
+
+    def __init__(self, replica: Replica, now: float, *, is_pre_vote: bool, is_transfer: bool = False) -> None:
+        self.is_pre_vote = is_pre_vote
+        self.deadline = now + replica.draw_timeout_s()
+        self.replica = replica
+        self.votes: dict[str, bool] = {}
+        self.count_own_vote()
+        term = replica.term + is_pre_vote
+        last_index, last_term = replica.log.last_index, replica.log.last_term
+        request = VoteRequest(replica.group_id, term, last_index, last_term, is_pre_vote, is_transfer)
+        send = replica.send if is_pre_vote else replica.send_when_persisted
+        for voter in replica.configuration.electorate:
+            if voter != replica.name:
+                send(voter, request)
+
+    def count_vote(self, name: str, is_granted: bool) -> None:
+        """Count a voter's answer. Only its first one counts."""
+        self.votes.setdefault(name, is_granted)
+
+    def count_own_vote(self) -> None:
+        """Count this node's own vote. Like any other, it counts only once it is on the disk."""
+        replica = self.replica
+        if self.is_pre_vote or replica.disk.hard_state == (replica.term, replica.name):
+            self.count_vote(replica.name, True)
+
+    @property
+    def is_won(self) -> bool:
+        """Whether a majority has granted its vote."""
+        return self.replica.configuration.has_majority(lambda name: self.votes.get(name, False))
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether so many voters have refused that a majority is impossible."""
+        return not self.replica.configuration.has_majority(lambda name: self.votes.get(name, True))
+
+
+class SnapshotReceiver:
+    """Receives the leader's snapshot piece by piece. The old snapshot and the log stay until all of it is on the disk.
+
+    Pieces must arrive in order, and each is answered when it is on the disk. If the same leader sends the same snapshot
+    again, the transfer continues with the first missing piece.
+    """
+
+    def __init__(self, replica: Replica) -> None:
+        self.is_installing = False  # the log is about to be deleted: nothing may depend on it
+        self.replica = replica
+        self._source: tuple[str, int, SnapshotPoint] | None = None  # sender, term, snapshot
+        self._next = 0
+        self._token = 0  # of the running write
+        self._round = 0
+
+    def receive(self, sender: str, message: SnapshotPiece) -> None:
+        """Write a piece if it is the next one."""
+        self._round = message.round
+        disk = self.replica.disk
+        if self._token or disk.retry_at is not None:
+            return  # the piece is answered when it is written, or sent again
+        source = (sender, message.term, message.point)
+        if source != self._source:
+            self._source, self._next = source, 0
+        if message.number != self._next:
+            self._answer()
+            return
+        effects, point = self.replica.effects, message.point
+        self._token = disk.next_token()
+        effects.append(StorePiece(self._token, point, message.number, message.data))
+        if message.is_last:
+            self.is_installing = True
+            self._token = disk.next_token()
+            effects.append(InstallSnapshot(self._token, point))
+
+    def persisted(self, token: int) -> SnapshotPoint | None:
+        """Process finished writes up to this one. Returns the snapshot if they have installed it."""
+        if not self._token or token < self._token or self._source is None:
+            return None
+        self._token = 0
+        if not self.is_installing:
+            self._next += 1
+            self._answer()
+            return None
+        point = self._source[2]
+        self.forget()
+        self.replica.restore(point)
+        return point
+
+    def forget(self) -> None:
+        """Reset the transfer: the snapshot is installed, or a write has failed and it must be sent again."""
+        self.is_installing = False
+        self._source, self._next, self._token = None, 0, 0
+
+    def _answer(self) -> None:
+        replica = self.replica
+        if self._source is not None and self._source[1] == replica.term:
+            sender, _, point = self._source
+            replica.send(sender, PieceStored(replica.group_id, replica.term, self._round, point.index, self._next))

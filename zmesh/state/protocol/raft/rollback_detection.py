@@ -1,0 +1,94 @@
+"""What the members of a group remember of each other's disks, so that one whose disk was set back can be told.
+
+Raft relies on each member to keep its term, its vote and its log. An older copy of its disk looks like a member that is
+only behind. But other members have heard of starts and of entries that the copy lacks (docs/spec/09-raft.md, 7).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Final, NamedTuple
+
+from msgspec import Meta
+
+from zmesh.state.protocol.raft.messages import MAX_MEMBERS, NodeName, Number
+
+MAX_STARTS: Final = 8  # in one history; a start counts only once the member has met another
+
+
+class Mark(NamedTuple):
+    """How far a member's disk has come since one of its starts."""
+
+    start: Number  # greater than that of its earlier starts
+    term: Number
+    entries: Number  # its log reaches this index
+
+
+History = Annotated[tuple[Mark, ...], Meta(min_length=1, max_length=MAX_STARTS)]  # the last starts, the oldest first
+HistoryTable = Annotated[dict[NodeName, History], Meta(max_length=MAX_MEMBERS)]
+
+
+def covers(history: History, mark: Mark) -> bool:
+    """Whether a disk with this history has everything that it had at ``mark``, as far as the history goes back."""
+    if mark.start < history[0].start:
+        return True
+    return any(one.start == mark.start and one.term >= mark.term and one.entries >= mark.entries for one in history)
+
+
+class Histories:
+    """The history of this member's disk, and those that it has heard of other members."""
+
+    def __init__(self, name: str, stored: Mapping[str, History], term: int, last_index: int) -> None:
+        """``term`` and ``last_index`` are those on the disk at this start."""
+        self.version = 0  # grows with each change
+        self.has_new_start = False  # the caller resets it
+        self._name = name
+        self._others = {other: history for other, history in stored.items() if other != name}
+        self._found = term, last_index
+        before = stored.get(name, ())
+        self.is_log_older = bool(before) and (before[-1].term > term or before[-1].entries > last_index)
+        # The last start may have come further than it has stored here, and have told the others.
+        self._own = (*before[:-1], Mark(before[-1].start, term, last_index)) if before else ()
+        self._has_begun = False
+
+    def begin(self, start: int) -> None:
+        """Add the present start, which is greater than all before. It must be on the disk before others hear of it."""
+        self._own = (*self._own, Mark(start, 0, 0))[-MAX_STARTS:]
+        self._has_begun = self.has_new_start = True
+        self.version += 1
+
+    def reached(self, term: int, index: int) -> None:
+        """Note that the disk has this term, and the committed entries up to ``index``."""
+        last = self._own[-1] if self._has_begun else None
+        if last is not None and (term > last.term or index > last.entries):
+            self._own = (*self._own[:-1], Mark(last.start, max(term, last.term), max(index, last.entries)))
+            self.version += 1
+
+    @property
+    def has_begun(self) -> bool:
+        return self._has_begun
+
+    def table(self, *, with_own: bool) -> dict[str, History]:
+        return self._others | ({self._name: self._own} if with_own and self._own else {})
+
+    def has_forgotten(self, table: Mapping[str, History]) -> bool:
+        """Whether another member's table shows that this disk has lost something."""
+        if self._name not in table:
+            return False
+        mark = table[self._name][-1]
+        if self._own:
+            return not covers(self._own, mark)
+        return mark.term > self._found[0] or mark.entries > self._found[1]
+
+    def merge(self, sender: str, table: Mapping[str, History]) -> None:
+        """Take the later histories. Of two that contradict each other keep the earlier: it proves the set-back."""
+        for name, told in table.items():
+            known = self._others.get(name)
+            if name == self._name or (known is not None and covers(known, told[-1])):
+                continue
+            if known is None or covers(told, known[-1]) or (name != sender and told[-1].start < known[-1].start):
+                self._others[name] = told
+                self.has_new_start |= known is None or known[-1].start != told[-1].start
+                self.version += 1
+        while len(self._others) >= MAX_MEMBERS:
+            del self._others[min(self._others, key=lambda name: self._others[name][-1].start)]

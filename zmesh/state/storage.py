@@ -1,0 +1,56 @@
+"""What shared state needs from a node's home directory. A node imports this module without loading the stores."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+from zmesh.security import Identity, StateFiles
+
+if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
+    from zmesh.state.strong.disk import MemberStorage
+    from zmesh.state.weak.store import ShardsStorage
+
+
+class StateStorage(NamedTuple):
+    """The storage of one node's shared state. Its files need not exist yet."""
+
+    weak: ShardsStorage
+    strong: MemberStorage
+
+    @classmethod
+    def of(cls, files: StateFiles) -> StateStorage:
+        """The storage in these files."""
+        from zmesh.state.strong.disk import MemberFileStorage
+        from zmesh.state.weak.store import StoredShards
+
+        return cls(StoredShards(files.weak), MemberFileStorage(files.strong))
+
+
+class VoterMemory(NamedTuple):
+    """Keeps the names of the voters on this machine, for nodes that start while no member is up."""
+
+    recall: Callable[[], Sequence[str]]  # raises ``KeystoreError``
+    keep: Callable[[Sequence[str]], Awaitable[None]]  # too
+
+
+class StateHome(Protocol):
+    """The parts of a node's home directory that shared state uses."""
+
+    @property
+    def identity(self) -> Identity:
+        """The node's name, keys and certificate."""
+
+    @property
+    def state(self) -> StateStorage | None:
+        """The storage of the shared state; None if it is not stored."""
+
+    @property
+    def voters(self) -> VoterMemory:
+        """The voters of the strong store, as a node of this machine last knew them."""
+
+    def strong_founder(self) -> tuple[bytes, str]:
+        """The id of the Raft group, and the name of its founding node. Raises ``KeystoreError``. Blocks."""
+
+    def has_authority(self) -> bool:
+        """Whether this machine has the founding key."""

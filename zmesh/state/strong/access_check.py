@@ -1,0 +1,254 @@
+"""The mesh's policy for the strong store: what a node may do with keys, with locks, and with the group.
+
+The member that receives a request decides. A node also checks its own requests, so that its user gets the error at
+once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+from zmesh.base.model import RESERVED_KEYS
+from zmesh.security.policy.enforcer import AccessControl, explain_unsealed
+from zmesh.security.policy.rules import ANYTHING, Act, pattern_below
+from zmesh.state.protocol.kv_codec import (
+    GroupAction,
+    ManageGroup,
+    RenewLeases,
+    StrongMessage,
+    SubmitCommands,
+    SubmitReads,
+    WatchKeys,
+)
+from zmesh.state.protocol.kv_codec import decode_request as decode
+from zmesh.state.protocol.kv_store import (
+    Command,
+    Compare,
+    Delete,
+    Get,
+    Operation,
+    Put,
+    Range,
+    RevokeLease,
+    SessionCommand,
+    Txn,
+)
+from zmesh.state.strong.voters import VOTERS_PREFIX
+
+WORK: Final = "~work/"  # singletons, periodic work and keyed agents
+LOCKS: Final = ("~lock/", "~leader/", WORK)  # followed by the lock's name and a slash
+KEYED_TABLE: Final = ("", "node", "slot")  # below a name in ``WORK``: the table of keyed agents, and its two parts
+WRITER_PREFIX: Final = "~by/"  # followed by the key whose writer it names
+JOBS: Final = "~job/"  # followed by the name of a function and a slash
+JOB_ARGUMENTS, JOB_ANSWER, JOB_STEP = "arguments", "answer ", "step "  # what follows "data/TOKEN/" there
+CALLERS_KEYS: Final = ("live/job/", "live/bell", "ended/", "count/")  # that those who may ask may write there
+CALLERS_STATES: Final = (b"q", b"c")  # a status begins with one of these if it is queued or cancelled
+
+Need = tuple[Act, str]
+PLACING: Final = (Act.WRITE, ANYTHING)  # to change where shared state is stored, for nodes that may hold all of it
+
+
+class StrongGuard:
+    """Applies the mesh's policy to the strong store. Used on the event loop's thread."""
+
+    def __init__(self, own: str, access: AccessControl, keys_of: Callable[[int], Iterable[str]]) -> None:
+        """``own`` is this node's name. ``keys_of(lease)`` returns the keys that are deleted when a lease ends."""
+        self._own, self._access, self._keys_of = own, access, keys_of
+
+    def check(self, txn: Txn) -> None:
+        """Raises ``Refused`` if this node may not carry out the transaction."""
+        if self._access.policy is not None:
+            for act, target in self._to_check(self._own, needs_of(txn)):
+                self._access.check(act, target)
+            for put in puts_of(txn):
+                self._access.check_sealed(put.key, put.value)
+
+    def is_allowed(self, node_id: str, message: StrongMessage) -> bool | None:
+        """Whether a node may send this request. None: not known yet, so the node may ask again soon."""
+        if self._access.policy is None:
+            return True
+        if not all(self._access.may_write_as_it_is(node_id, put.key, put.value) for put in self._to_seal(message)):
+            return False
+        if self._misnames_caller(node_id, message):
+            return False
+        needs = self._to_check(node_id, self._needs_of_message(message))
+        verdicts = {self._access.may(node_id, *need) for need in needs}
+        return False if False in verdicts else None if None in verdicts else True
+
+    def _misnames_caller(self, node_id: str, message: StrongMessage) -> bool:
+        """Whether a request stores the arguments of a job under the name of another node."""
+        if not isinstance(message, SubmitCommands) or self._access.enforced is None:
+            return False
+        for command in (decode(data) for data in message.commands if JOBS.encode() in data):
+            inner = command.command if isinstance(command, SessionCommand) else command
+            operations = (*inner.then, *inner.else_) if isinstance(inner, Txn) else ()
+            for put in (each for each in operations if isinstance(each, Put) and each.key.startswith(JOBS)):
+                if _data_name(put.key) == JOB_ARGUMENTS and caller_of(put.value)[0] != node_id:
+                    return True
+        return False
+
+    def renewable(self, node_id: str, message: RenewLeases) -> RenewLeases:
+        """A request without the leases of locks and keyed agents that a new policy forbids the node to hold.
+
+        These leases are not revoked, because their holder may still rely on them. They expire.
+        """
+        if self._access.policy is None:
+            return message
+        return RenewLeases(message.ticket, [lease for lease in message.leases if self._may_keep(node_id, lease)])
+
+    def _may_keep(self, node_id: str, lease: int) -> bool:
+        held = dict.fromkeys(
+            need for key in self._keys_of(lease) if key.startswith((*LOCKS, JOBS)) for need in _need(Act.WRITE, key)
+        )
+        if node_id == self._own:
+            return all(self._access.may_here(*need) for need in held)
+        return all(self._access.may(node_id, *need) is not False for need in held)
+
+    def _to_check(self, node_id: str, needs: Iterable[Need]) -> Iterator[Need]:
+        """The needs that the policy decides about.
+
+        A host of keyed agents may read their table, as their callers do. A node that may help to place shared
+        state must not be reported for that by an observed policy: under that policy it would not try.
+        """
+        for need in dict.fromkeys(needs):
+            act, target = need
+            if need == PLACING:
+                yield from () if self._access.may_keep_state(node_id) else ((Act.READ, ANYTHING), need)
+            elif act is not Act.ASK or not self._access.is_granted(node_id, Act.OFFER, target):
+                yield need
+
+    def explain(self, node_id: str, message: StrongMessage) -> str:
+        """The reason for a refusal: the first grant that is missing."""
+        for put in self._to_seal(message):
+            if not self._access.may_hold(put.key, put.value):
+                return explain_unsealed(put.key)
+        if self._misnames_caller(node_id, message):
+            return f"{node_id} may spawn jobs only under its own name"
+        needs = self._to_check(node_id, self._needs_of_message(message))
+        missing = next(need for need in needs if not self._access.is_granted(node_id, *need))
+        return self._access.explain(node_id, *missing)
+
+    def _to_seal(self, message: StrongMessage) -> Iterator[Put]:
+        """The writes of a request, if a policy requires any values to be sealed."""
+        policies = filter(None, (self._access.enforced, self._access.observed))
+        if isinstance(message, SubmitCommands) and any(policy.sealed for policy in policies):
+            for command in map(decode, message.commands):
+                inner = command.command if isinstance(command, SessionCommand) else command
+                yield from puts_of(inner) if isinstance(inner, Txn) else ()
+
+    def _needs_of_message(self, message: StrongMessage) -> Iterator[Need]:
+        if isinstance(message, SubmitCommands):
+            for data in message.commands:
+                yield from self._needs_of_command(decode(data))
+        elif isinstance(message, SubmitReads):
+            for data in message.reads:
+                yield from self._needs_of_command(decode(data))
+        elif isinstance(message, WatchKeys):
+            yield from needs_of(Txn((), (Range(message.key) if message.is_prefix else Get(message.key),)))
+        elif isinstance(message, ManageGroup) and message.action is not GroupAction.FOUND:
+            yield Act.ADMINISTER, ANYTHING
+
+    def _needs_of_command(self, command: Command) -> Iterator[Need]:
+        inner = command.command if isinstance(command, SessionCommand) else command
+        if isinstance(inner, Txn):
+            yield from needs_of(inner)
+        elif isinstance(inner, RevokeLease):  # ending another node's lease releases its locks
+            for key in self._keys_of(inner.lease):
+                yield from _need(Act.WRITE, key)
+
+
+def puts_of(txn: Txn) -> Iterator[Put]:
+    """The writes of a transaction to users' keys, in either branch."""
+    for operation in (*txn.then, *txn.else_):
+        if isinstance(operation, Put) and not operation.key.startswith(RESERVED_KEYS):
+            yield operation
+
+
+def needs_of(txn: Txn) -> Iterator[Need]:
+    """The permissions that a transaction needs. Reading back what it has just written needs none."""
+    yield from _needs_of_operations(txn.compares)
+    yield from _needs_of_operations(txn.then)
+    yield from _needs_of_operations(txn.else_)
+
+
+def _needs_of_operations(operations: Iterable[Compare | Operation]) -> Iterator[Need]:
+    written: set[str] = set()
+    for operation in operations:
+        if isinstance(operation, Put | Delete):
+            written.add(operation.key)
+            if isinstance(operation, Put) and operation.key.startswith(JOBS):
+                yield from _need_of_job(Act.WRITE, operation.key, None if operation.lease else operation.value)
+            else:
+                yield from _need(Act.WRITE, operation.key)
+        elif isinstance(operation, Range):
+            yield from _need(Act.READ, operation.prefix, is_prefix=True)
+        elif operation.key not in written:
+            yield from _need(Act.READ, operation.key)
+
+
+def _need(act: Act, key: str, *, is_prefix: bool = False) -> Iterator[Need]:
+    """The permission for one key or prefix. A prefix needs all keys below its last dot or slash."""
+    if key.startswith(JOBS) and not (is_prefix and "/" not in key.removeprefix(JOBS)):
+        yield from _need_of_job(act, key, None)
+        return
+    if is_prefix and key and (JOBS.startswith(key) or key.startswith(JOBS)):  # the jobs of several functions
+        yield Act.READ, ANYTHING
+        return
+    for locks in LOCKS:
+        if key.startswith(locks):
+            name, _, rest = key.removeprefix(locks).partition("/")
+            if locks == WORK and name and rest.partition("/")[0] in KEYED_TABLE:
+                yield Act.OFFER if act is Act.WRITE else Act.ASK, name
+            else:
+                yield Act.LOCK, name or ANYTHING
+            return
+    if key.startswith(VOTERS_PREFIX) and act is Act.WRITE:
+        yield Act.ADMINISTER, ANYTHING
+        return
+    key = key.removeprefix(WRITER_PREFIX)
+    if key.startswith(RESERVED_KEYS):
+        if act is Act.WRITE:
+            yield PLACING
+    elif is_prefix:
+        yield act, pattern_below(key)
+    else:
+        yield act, key
+
+
+def _need_of_job(act: Act, key: str, value: bytes | None) -> Iterator[Need]:
+    """Whoever may ask a function may read its jobs, and spawn, answer, cancel and retry them. The rest is for workers.
+
+    ``value`` is that of a put without a lease.
+    """
+    name, _, rest = key.removeprefix(JOBS).partition("/")
+    if not name:  # the list of functions, whose names the registry tells too
+        if act is Act.WRITE:
+            yield Act.ASK if value == b"" else Act.OFFER, rest or ANYTHING
+        return
+    if act is not Act.WRITE:
+        is_callers = True
+    elif value is None:
+        is_callers = rest.startswith(("live/job/", "ended/"))
+    elif rest.startswith("status/"):
+        is_callers = value.startswith(CALLERS_STATES)
+    else:
+        data = _data_name(key)
+        is_callers = rest.startswith(CALLERS_KEYS) or data == JOB_ARGUMENTS or data.startswith(JOB_ANSWER)
+    yield Act.ASK if is_callers else Act.OFFER, name
+
+
+def _data_name(key: str) -> str:
+    """What follows "~job/NAME/data/TOKEN/"; "" for another key."""
+    parts = key.split("/", 4)
+    return parts[4] if len(parts) == 5 and parts[2] == "data" else ""
+
+
+def from_caller(node_id: str, arguments: bytes) -> bytes:
+    """The arguments of a job as they are stored."""
+    return b"%s\n%s" % (node_id.encode(), arguments)
+
+
+def caller_of(stored: bytes) -> tuple[str, bytes]:
+    node_id, _, arguments = stored.partition(b"\n")
+    return node_id.decode(errors="replace"), arguments

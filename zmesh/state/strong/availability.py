@@ -1,0 +1,255 @@
+"""Whether the strong store can be used from this node and, if it cannot, which machines to start."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from math import inf
+from typing import Final
+
+from zmesh.base.process.tasks import Tasks
+from zmesh.base.records import NodeRecord, StrongPart, Tenure
+from zmesh.errors import KeystoreError, MinorityPartition
+from zmesh.registry.registry import Registry, StartupPeers
+from zmesh.state.protocol.raft import RaftStatus
+from zmesh.state.storage import VoterMemory
+
+GONE_S: Final = 1.0  # how long a voter must be gone before requests fail because of it
+KNOWN_S: Final = 3600.0  # errors no longer name a member that has been gone for so long, if others are up
+MEETING_S: Final = 3.0  # how long a new node may need to meet the others; until then it reports none as missing
+CHECK_S: Final = 1.0  # between two checks of a store that is in doubt
+OPENING_S: Final = 10.0  # how long voters may be up before they have opened their files
+INFORMANTS: Final = 3  # the nodes that are asked whether there is a store, if no member is up
+USUAL_VOTERS: Final = 3  # the most that a leader of an earlier version chooses
+
+
+def explain_missing(missing: Sequence[str]) -> str:
+    further = next((name for name in missing if "/" in name), "")
+    how = further and (
+        f" ({further} was a further program on {further.partition('/')[0]}: start as many programs there as before, or "
+        f"run 'zmesh-node --name {further}' there until the store works)"
+    )
+    return (
+        f"the strong store cannot be used: most of its voters cannot be reached. If they have stopped, start "
+        f"{', '.join(missing)} again{how}. If they are only cut off from here, wait for the network. Only if they are "
+        "lost for good, restore a copy with 'zmesh state restore FILE --strong': while they run elsewhere, that would "
+        "begin a second store"
+    )
+
+
+class Attendance:
+    """Knows the voters, and which of them are up. Used on the event loop's thread.
+
+    The leader names the voters in its record. A node that doubts the store sends it an empty read, and calls it absent
+    only if that fails: its list may be out of date, and the leader may reach voters that it does not reach itself.
+    """
+
+    def __init__(
+        self,
+        own: str,
+        registry: Registry,
+        peers: StartupPeers,
+        clock: Callable[[], float],
+        memory: VoterMemory,
+        tasks: Tasks,
+        check: Callable[[], asyncio.Future[bytes]],
+        is_leaderless: Callable[[], bool],
+    ) -> None:
+        """``check`` sends an empty read. ``is_leaderless`` returns whether requests have found no leader for long."""
+        self.voters: Sequence[str] = ()
+        self._own, self._registry, self._peers, self._clock = own, registry, peers, clock
+        self._memory, self._tasks, self._check, self._is_leaderless = memory, tasks, check, is_leaderless
+        self._began_at = clock()
+        self._is_hearsay = True  # ``voters`` is from an earlier run, or from a node that is no member
+        self._kept: Sequence[str] = ()
+        self._keeping: asyncio.Task[None] | None = None
+        self._seen_at: dict[str, float] = {}  # the members that this node knows, and when each was last up
+        self._members_before: list[str] = []  # the members that were up at the last review
+        self._changed_at = self._began_at  # when the members or the voters last changed
+        self._has_failed = False  # the last check
+        self._check_at = 0.0
+        self._is_checking = False
+        self._memberless_since = inf  # since when the voters are up, and none of them holds the store
+
+    def start(self) -> None:
+        with suppress(KeystoreError):  # then errors name fewer machines, until a member is met
+            self.voters = self._kept = tuple(self._memory.recall())
+
+    # -- what is known -------------------------------------------------------------------------------------------------
+
+    @property
+    def known(self) -> Sequence[str]:
+        """The voters or, if nobody has named them, the members. Empty if this node has never heard of a store."""
+        return self.voters or tuple(self._seen_at)
+
+    @property
+    def is_to_be_created(self) -> bool:
+        """Whether this node knows of no store, and a node is up that may create it."""
+        parts = [record.strong for record in self._registry.records_up()]
+        return not self.known and StrongPart.FOUNDER in parts and StrongPart.MEMBER not in parts
+
+    def members_up(self) -> list[str]:
+        return [record.node_id for record in self._registry.records_up() if record.strong is StrongPart.MEMBER]
+
+    def is_up(self, node_id: str) -> bool:
+        return any(record.node_id == node_id for record in self._registry.records_up())
+
+    def informants(self) -> list[str]:
+        """The nodes that may remember a store of which this one knows nothing, the oldest first."""
+        others = [each for each in self._registry.records_up() if not each.client and each.node_id != self._own]
+        return [each.node_id for each in sorted(others, key=lambda each: each.incarnation)[:INFORMANTS]]
+
+    def missing(self, voters: Sequence[str]) -> list[str]:
+        """The voters that have been gone for a while, if the others are no majority.
+
+        Without ``voters``: the same for those that this node knows, or all known members if all have been gone. A node
+        that has just started reports none as missing before it has met the others.
+        """
+        if not voters and self._is_hearsay and self.voters:
+            gone = [name for name in self.voters if not self.is_up(name)] if self._has_met_all() else []
+            return gone if 2 * len(gone) >= len(self.voters) else []
+        voters = voters or self.voters
+        names = voters or list(self._seen_at)
+        gone = [name for name in names if not self._was_up_lately(name)] if self._peers.are_met() else []
+        return gone if len(names) - len(gone) < len(voters) // 2 + 1 else []
+
+    def _was_up_lately(self, node_id: str) -> bool:
+        was_seen = self._clock() - self._seen_at.get(node_id, self._began_at) <= GONE_S
+        return was_seen or node_id in self._members_before or self.is_up(node_id)
+
+    def _has_met_all(self) -> bool:
+        """Whether this node, or one on its machine that has told it all, has had time to find the other machines."""
+        if not self._peers.has_news():
+            return False
+        up = self._registry.records_up()
+        own = next(record for record in up if record.node_id == self._own)
+        oldest_ms = min(record.incarnation for record in up if record.machine == own.machine)
+        return self._clock() - self._began_at + (own.incarnation - oldest_ms) / 1000 > MEETING_S
+
+    @property
+    def absence(self) -> str:
+        """See ``StrongStore.absence``. It is over as soon as enough voters are up again."""
+        if self._has_failed and (missing := self.missing(())):
+            return explain_missing(missing)
+        if self._is_leaderless():
+            return self.explain()
+        if self._clock() - self._memberless_since > OPENING_S and not self.members_up():
+            return (
+                f"the strong store cannot be used: its voters ({', '.join(self.known)}) are up, but none has a copy "
+                "that it can open. Type 'zmesh doctor' there; if the files are lost, restore a copy with "
+                "'zmesh state restore FILE --strong'"
+            )
+        return ""
+
+    def explain(self) -> str:
+        """Why the store has no leader, as far as this node can tell."""
+        if missing := self.missing(()):
+            return explain_missing(missing)
+        gone = [name for name in self.known if not self.is_up(name)]
+        advice = f"Start {', '.join(gone)} again, and type" if gone else "Type"
+        return (
+            f"the strong store cannot be used: its voters ({', '.join(self.known)}) have no leader. {advice} "
+            "'zmesh doctor' on their machines: they may not reach each other, or fail to write their files"
+        )
+
+    @property
+    def has_majority(self) -> bool | None:
+        """Whether a majority of the voters is up. None if there is no store, or this node cannot tell."""
+        if self.absence:
+            return False
+        if self.voters and not self._is_hearsay:
+            return not self.missing(()) if self._peers.are_met() else None
+        known = len(self._seen_at)
+        if not known:
+            return None
+        # One of two members may have no vote. Of more than two, some may have replaced others that are gone.
+        up, needed = sum(map(self._was_up_lately, self._seen_at)), min(known, USUAL_VOTERS) // 2 + 1
+        return None if known == 2 and up == 1 else up >= needed
+
+    # -- news ----------------------------------------------------------------------------------------------------------
+
+    def hear(self, node_id: str, voters: Sequence[str]) -> None:
+        """Take the voters that a node names. One that has lost its vote may not have heard of later changes."""
+        if not voters:
+            return
+        if node_id not in self.members_up():
+            if not self.known:
+                self.voters = tuple(voters)
+        elif self._is_hearsay or not self.voters or node_id in self.voters:
+            self.voters, self._is_hearsay = tuple(voters), False
+
+    def answered(self) -> None:
+        """Note that the leader has answered a request."""
+        self._has_failed = False
+
+    def review(self, now: float, status: RaftStatus | None) -> bool:
+        """Call this after changes, with this node's status if it is a member.
+
+        Returns whether the store is in doubt. Then time alone may change what is known, so call this every 250 ms.
+        """
+        records = [record for record in self._registry.records_up() if record.strong is StrongPart.MEMBER]
+        members, before = [record.node_id for record in records], self._members_before
+        self._members_before = members
+        self._seen_at |= dict.fromkeys(before, now)  # the last review may be long ago
+        if members:
+            lately = {name: at for name, at in self._seen_at.items() if now - at < KNOWN_S}
+            self._seen_at = lately | dict.fromkeys(members, now)
+        voters, is_led = self.voters, self._note_voters(records, status)
+        if members != before or voters != self.voters:
+            self._changed_at = now
+        self._keep_voters()
+        is_missed = bool(self.missing(()))
+        is_memberless = not members and not is_missed and bool(self.known) and self._peers.has_news()
+        self._memberless_since = min(self._memberless_since, now) if is_memberless else inf
+        if not members:  # a check would ask a node to create the store
+            self._has_failed = is_missed
+            return bool(self.known)
+        self._has_failed = self._has_failed and is_missed
+        has_lost_one = status is None and not set(before).issubset(members)  # only the others know whether it voted
+        if has_lost_one or (now >= self._check_at and (is_missed or not is_led)):
+            self._start_check()
+        is_settled = (
+            now > self._changed_at + MEETING_S and self._peers.has_news() and self._kept == tuple(sorted(self.known))
+        )
+        return is_missed or self._is_checking or self._is_leaderless() or not (is_led and is_settled)
+
+    def _note_voters(self, members: Sequence[NodeRecord], status: RaftStatus | None) -> bool:
+        """Returns whether the store seems to have a leader."""
+        if status is not None and status.leader and status.configuration.voters:
+            self.voters, self._is_hearsay = status.configuration.electorate, False
+            return True
+        leaders = [record for record in members if record.voters]
+        if leaders:
+            self.voters, self._is_hearsay = leaders[0].voters, False
+        elif status is not None:
+            self.hear(self._own, status.configuration.electorate)
+        if status is not None and self._own in self.voters:
+            return False
+        return bool(leaders) or any(record.tenure == Tenure.UNKNOWN for record in members)  # those name no voters
+
+    def _start_check(self) -> None:
+        if not self._is_checking and not self._is_leaderless():
+            self._is_checking = True
+            self._check().add_done_callback(self._checked)
+
+    def _checked(self, answer: asyncio.Future[bytes]) -> None:
+        self._is_checking, self._check_at = False, self._clock() + CHECK_S
+        self._has_failed = isinstance(answer.exception(), MinorityPartition)
+        if not self._has_failed and not any(record.voters for record in self._registry.records_up()):
+            self.voters = ()  # the leader is of an earlier version, and may have changed them
+
+    def _keep_voters(self) -> None:
+        known = tuple(sorted(self.known))
+        if self._seen_at and known != self._kept and (self._keeping is None or self._keeping.done()):
+            self._kept = known
+            self._keeping = self._tasks.spawn(self._keep(known), "remembering the voters")
+
+    async def _keep(self, voters: Sequence[str]) -> None:
+        with suppress(KeystoreError):  # a full disk is reported by those who lose more by it
+            await self._memory.keep(voters)
+
+    async def close(self) -> None:
+        """Wait until the voters are on the disk."""
+        if self._keeping is not None:
+            await asyncio.wait([self._keeping])

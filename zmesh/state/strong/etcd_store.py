@@ -1,0 +1,535 @@
+"""Strong keys in an etcd 3 that the user runs, through its JSON gateway (docs/design/12-etcd.md).
+
+``EtcdStore`` implements ``StrongStore``, as the client of the mesh's own Raft group does. Below it are the guards,
+which ensure that a transaction takes effect once, and the layout of a mesh's keys in etcd.
+``zmesh/base/etcd_client.py`` has the requests and messages.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from contextlib import aclosing
+from itertools import count
+from typing import Final
+
+from zmesh.base.config import EtcdAddress, parse_etcd_address
+from zmesh.base.etcd_client import (
+    DELETED,
+    DeleteRangeRequest,
+    EtcdCompare,
+    EtcdEvent,
+    EtcdKeyValue,
+    Gateway,
+    LeaseRequest,
+    LeaseTimeToLive,
+    MemberUnavailable,
+    PutRequest,
+    RangeRequest,
+    RangeResponse,
+    Reasons,
+    RequestOp,
+    ResponseOp,
+    RevisionGone,
+    TxnRequest,
+    TxnResponse,
+    WatchCreateRequest,
+    end_of,
+)
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.process.tasks import Tasks
+from zmesh.base.records import StrongPart
+from zmesh.errors import (
+    LeaseGone,
+    MinorityPartition,
+    NetworkError,
+    Refused,
+)
+from zmesh.state.channel import Channel, Service
+from zmesh.state.protocol.kv_codec import DescribeGroup, NotLeader, decode_strong, encode_strong
+from zmesh.state.protocol.kv_store import (
+    GRACE,
+    Compare,
+    CompareTarget,
+    Delete,
+    Get,
+    HeldLease,
+    KeyValue,
+    Operation,
+    Put,
+    Range,
+    Read,
+    ReadResult,
+    Relation,
+    Txn,
+    TxnDone,
+)
+from zmesh.state.strong.store import TIMEOUT_S, ChangesGone, StrongStore
+
+SESSION_S: Final = 60.0  # how long a node's guards stay in etcd after its last renewal
+IF_SILENT: Final = "; whether a change was made is unknown"
+TRANSACTION: Final = "/v3/kv/txn"
+WATCH_RETRY_S: Final = 0.2
+LOOK_S: Final = 0.25  # between two looks whether requests to the etcd fail
+CHECK_S: Final = 0.5  # between two checks of an etcd that has failed to answer
+GLANCE_S: Final = 0.25  # how long a call waits for a sign that an absent etcd is back
+
+
+class EtcdService:
+    """Takes the place of ``StrongService`` if an etcd holds the strong keys. No node of the mesh stores any then."""
+
+    part: Final = StrongPart.NONE
+
+    def __init__(
+        self,
+        address: str,
+        mesh_id: str,
+        channel: Channel,
+        clock: Callable[[], float],
+        incidents: IncidentLog,
+        least_wait_s: float,
+    ) -> None:
+        """Raises ``ConfigurationError``."""
+        self.client = EtcdStore(parse_etcd_address(address), mesh_id, clock, least_wait_s, incidents)
+        self._channel, self._incidents, self._tasks = channel, incidents, Tasks(incidents)
+        self._checking: asyncio.Task[None] | None = None
+        channel.listen(Service.RAFT, self._refuse)
+        channel.listen(Service.STRONG, self._receive)
+
+    def _receive(self, node_id: str, payload: bytes) -> None:
+        """A node that only asks whether there is a store, as ``zmesh doctor`` does, uses no other one."""
+        if isinstance(message := decode_strong(payload), DescribeGroup):
+            self._channel.send(node_id, Service.STRONG, encode_strong(NotLeader(message.ticket, "", [])))
+        else:
+            self._refuse(node_id, payload)
+
+    def _refuse(self, node_id: str, _payload: bytes) -> None:
+        reason = (
+            f"node {node_id} keeps strong keys in the mesh, and this node keeps them in an etcd: they do not see each "
+            "other's strong keys and locks; give all nodes the same --strong"
+        )
+        self._incidents.begin(IncidentKind.STRONG_STORE_DIFFERS, source=node_id, reason=reason)
+
+    def members(self) -> Sequence[str]:
+        """None: no node of the mesh holds strong keys."""
+        return ()
+
+    def start(self) -> None:
+        """Nothing to start: no node has a file with strong keys."""
+
+    def disconnected(self, node_id: str) -> None:
+        """No request was sent to that node. It may come back with the right setting."""
+        self._incidents.end(IncidentKind.STRONG_STORE_DIFFERS, source=node_id)
+
+    def session_began(self, node_id: str) -> None:
+        """Nothing to do: no node has the log."""
+
+    def handle_timeout(self, now: float) -> float:
+        """Check an etcd that has failed to answer, and report whether it is absent."""
+        if self.client.gateway.is_failing and (self._checking is None or self._checking.done()):
+            self._checking = self._tasks.keep("checking etcd", self.client.check_until_answered)
+        self.client.report_absence(self._incidents, is_quiet=False)
+        return now + LOOK_S
+
+    async def leave(self) -> bool:
+        """Nothing to hand over: the store goes on without this node."""
+        return True
+
+    async def close(self, error: NetworkError) -> None:
+        """Close the connections to etcd. Calls that still wait raise ``error``."""
+        await self._tasks.close()
+        await self.client.close(error)
+
+
+class EtcdStore(StrongStore):
+    """The ``StrongStore`` in etcd. All methods raise ``Refused`` if etcd does not permit the access."""
+
+    def __init__(
+        self,
+        address: EtcdAddress,
+        mesh_id: str,
+        clock: Callable[[], float],
+        least_wait_s: float = 0.0,
+        incidents: IncidentLog | None = None,
+    ) -> None:
+        super().__init__(clock, incidents)
+        self.gateway = Gateway(address, clock, IF_SILENT, least_wait_s)
+        self._keys = KeySpace(mesh_id)
+        self.session: Session | None = None
+        self._opening = asyncio.Lock()
+        self._machines, self._least_wait_s = ", ".join(address.endpoints), least_wait_s
+        self._absence = ""
+
+    @property
+    def is_there(self) -> bool:
+        return True
+
+    # -- absence -------------------------------------------------------------------------------------------------------
+
+    @property
+    def absence(self) -> str:
+        return self._absence if self.gateway.is_failing else ""
+
+    async def check_until_answered(self) -> None:
+        """Read with a generous timeout, so that an etcd that is only slow does not count as absent."""
+        self._absence = ""
+        while self.gateway.is_failing:
+            try:
+                await self._read_nothing(max(TIMEOUT_S, self._least_wait_s))
+            except MinorityPartition as error:
+                cause = str(error).removesuffix(IF_SILENT)
+                self._absence = f"the strong store cannot be used: start etcd on {self._machines} ({cause})"
+            except NetworkError:  # a refusal, which each call gets at once, with its reason
+                self._absence = ""
+                await asyncio.sleep(TIMEOUT_S)
+            await asyncio.sleep(CHECK_S)
+        self._absence = ""
+
+    async def _read_nothing(self, timeout_s: float) -> None:
+        await self.gateway.ask(TRANSACTION, unguarded(Txn((), (Get("~"),)), self._keys), TxnResponse, timeout_s)
+
+    async def _fail_for_absence(self) -> None:
+        """Raises ``MinorityPartition`` if etcd is known to be absent, and is not back."""
+        if absence := self.absence:
+            try:
+                await self._read_nothing(GLANCE_S)
+            except MinorityPartition:
+                raise MinorityPartition(f"{absence}; nothing was changed") from None
+
+    # -- transactions and reads ----------------------------------------------------------------------------------------
+
+    async def read(self, reads: tuple[Read, ...], timeout_s: float) -> TxnDone:
+        return await self.transact(Txn((), reads), timeout_s)
+
+    async def transact(self, txn: Txn, timeout_s: float) -> TxnDone:
+        await self._fail_for_absence()
+        if is_read(txn):
+            return await self._transact_unguarded(txn, timeout_s)
+        deadline = self.clock() + timeout_s
+        while True:
+            session = await self._open_session(deadline)
+            done = await self._transact_in(session, txn, deadline)
+            if done is not None:
+                return done
+            session.end()
+
+    async def _transact_unguarded(self, txn: Txn, timeout_s: float) -> TxnDone:
+        said = await self._ask(unguarded(txn, self._keys), timeout_s)
+        return TxnDone(said.succeeded, said.header.revision, self._keys.answers(said.responses))
+
+    async def _transact_in(self, session: Session, txn: Txn, deadline: float) -> TxnDone | None:
+        """Returns None if nothing happened, because the session's lease ended."""
+        guard = session.take()
+        try:
+            said = await self._ask(guarded(txn, self._keys, guard, session.lease.lease_id), deadline - self.clock())
+        except LeaseGone as error:
+            if await self._is_there(session.lease.lease_id, deadline):
+                raise  # the transaction itself names a lease that ended
+            if error.is_repeated:
+                raise _unknown() from None
+            return None
+        if not said.succeeded:
+            return await self._recall(session, guard, txn, said, deadline)
+        session.give_back(guard)
+        inner = said.responses[0].response_txn or TxnResponse()
+        return TxnDone(inner.succeeded, said.header.revision, self._keys.answers(inner.responses[:-1]))
+
+    async def _recall(
+        self, session: Session, guard: TransactionGuard, txn: Txn, said: TxnResponse, deadline: float
+    ) -> TxnDone:
+        """Restore the result of an attempt that took effect, but whose answer was lost, from etcd's history."""
+        found = said.responses[0].response_range
+        if found is None or not found.kvs or found.kvs[0].version != guard.version + 1:
+            raise _unknown()
+        session.give_back(guard)
+        written = found.kvs[0]
+        succeeded = written.value == THEN
+        operations = txn.then if succeeded else txn.else_
+        question = history_of(operations, self._keys, written.mod_revision)
+        try:
+            history = await self._ask(question, deadline - self.clock())
+        except RevisionGone:
+            raise MinorityPartition("it was done, but etcd was compacted since: what it read is unknown") from None
+        return recalled(operations, self._keys.answers(history.responses), succeeded, written.mod_revision)
+
+    async def _ask(self, txn: TxnRequest, timeout_s: float) -> TxnResponse:
+        said = await self.gateway.ask(TRANSACTION, txn, TxnResponse, timeout_s)
+        is_empty = not said.responses and not said.header.revision
+        if is_empty or len(said.responses) < len(txn.success if said.succeeded else txn.failure):
+            raise MinorityPartition(
+                "etcd's answer is incomplete: check proxies before it; whether a change was made is unknown"
+            )
+        return said
+
+    async def _open_session(self, deadline: float) -> Session:
+        async with self._opening:
+            session = self.session
+            if session is None or session.is_over or not self.is_held(session.lease):
+                lease = await self._grant(SESSION_S, deadline - self.clock())
+                session = self.session = Session(lease, self._keys.guards)
+                self.held_leases.hold(lease, session.end)
+            return session
+
+    # -- leases --------------------------------------------------------------------------------------------------------
+
+    async def grant(self, ttl_s: float, timeout_s: float, lost: Callable[[], None]) -> HeldLease:
+        await self._fail_for_absence()
+        lease = await self._grant(ttl_s, timeout_s)
+        self.held_leases.hold(lease, lost)
+        return lease
+
+    async def _grant(self, ttl_s: float, timeout_s: float) -> HeldLease:
+        asked_at = self.clock()
+        granted = await self.gateway.grant_lease(ttl_s, timeout_s)
+        return HeldLease(granted.ID, granted.TTL / GRACE, asked_at)
+
+    async def _is_there(self, lease: int, deadline: float) -> bool:
+        question, left_s = LeaseRequest(lease), deadline - self.clock()
+        return (await self.gateway.ask("/v3/lease/timetolive", question, LeaseTimeToLive, left_s)).TTL >= 0
+
+    async def renew(self, leases: list[int], timeout_s: float) -> list[int]:
+        return await self.gateway.renew_leases(leases, timeout_s)
+
+    async def revoke(self, lease: int, timeout_s: float) -> None:
+        self.held_leases.stop_renewing(lease)
+        await self.gateway.revoke_lease(lease, timeout_s)
+
+    # -- watches -------------------------------------------------------------------------------------------------------
+
+    async def watch(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
+        first, end = self._keys.span(watched)
+        is_refused, reasons = False, Reasons()
+        while True:
+            endpoint = self.gateway.endpoint
+            try:
+                async with aclosing(self.gateway.changes(endpoint, WatchCreateRequest(first, end, since))) as changes:
+                    async for news in changes:
+                        is_refused = False
+                        reasons.clear()
+                        if news.events:
+                            since = news.events[-1].kv.mod_revision + 1
+                            yield [_change(self._keys, event) for event in news.events]
+                        elif not news.created:  # nothing happened up to that revision
+                            since = max(since, news.header.revision + 1)
+            except RevisionGone:
+                raise ChangesGone from None
+            except Refused:
+                if is_refused:
+                    raise
+                is_refused = True  # etcd gives the same answer here if the token has expired
+                self.gateway.forget_token()
+            except MemberUnavailable as error:
+                reasons[endpoint] = error
+                self.gateway.check_usable(reasons)
+                self.gateway.give_up(endpoint)
+                await asyncio.sleep(WATCH_RETRY_S)
+
+    async def close(self, error: NetworkError) -> None:
+        await self.gateway.close(error)
+        await self.held_leases.close()
+
+
+def _change(keys: KeySpace, event: EtcdEvent) -> KeyValue:
+    item = keys.item(event.kv)
+    return item if event.type != DELETED else KeyValue(item.key, b"", 0, item.mod_revision, 0, 0)
+
+
+def _unknown() -> MinorityPartition:
+    return MinorityPartition("this node was cut off from etcd for too long: whether its request was done is unknown")
+
+
+# -- guards ------------------------------------------------------------------------------------------------------------
+#
+# etcd does not recognise a transaction that arrives twice. So each transaction also writes a guard, which is a separate
+# key, and takes effect only if the guard has the version that the sender expects. A sender uses a guard for one
+# transaction at a time. All guards of a node are attached to one lease, and are deleted when it ends. (The idea is from
+# Ongaro, "Consensus: bridging theory and practice", 2014, section 6.3; here the client keeps the sequence numbers.)
+
+THEN, ELSE = b"1", b"0"  # the value of a guard: the branch that the transaction took
+
+
+class TransactionGuard:
+    """A separate key for each running transaction. ``version`` is that of the key in etcd, 0 before the first write."""
+
+    __slots__ = ("key", "version")
+
+    def __init__(self, key: bytes) -> None:
+        self.key = key
+        self.version = 0
+
+
+class Session:
+    """The guards under one lease."""
+
+    def __init__(self, lease: HeldLease, prefix: bytes) -> None:
+        self.lease = lease
+        self.is_over = False
+        self._prefix = prefix
+        self._numbers = count(1)
+        self._free: list[TransactionGuard] = []
+
+    def end(self) -> None:
+        """Mark the session as over, because its lease ended. The next transaction begins another one."""
+        self.is_over = True
+
+    def take(self) -> TransactionGuard:
+        """Take a free guard. Do not give it back if the outcome of its transaction is unknown."""
+        if self._free:
+            return self._free.pop()
+        return TransactionGuard(b"%s%016x/%d" % (self._prefix, self.lease.lease_id, next(self._numbers)))
+
+    def give_back(self, guard: TransactionGuard) -> None:
+        """Free a guard whose transaction took effect, and so wrote the guard once more."""
+        guard.version += 1
+        self._free.append(guard)
+
+
+def is_read(txn: Txn) -> bool:
+    """Whether a transaction changes nothing, so that it may be sent twice."""
+    return all(isinstance(operation, Read) for operation in (*txn.then, *txn.else_))
+
+
+def unguarded(txn: Txn, keys: KeySpace) -> TxnRequest:
+    """Encode a transaction for etcd."""
+    return TxnRequest(
+        [keys.compare(compare) for compare in txn.compares],
+        [keys.operation(operation) for operation in txn.then],
+        [keys.operation(operation) for operation in txn.else_],
+    )
+
+
+def guarded(txn: Txn, keys: KeySpace, guard: TransactionGuard, lease: int) -> TxnRequest:
+    """Encode a transaction that takes effect only if its guard has the expected version. Otherwise it reads the guard.
+
+    etcd checks its quota only if the outer transaction can put something itself. For that reason the branch for a
+    repeated transaction has a put.
+    """
+    inner = unguarded(txn, keys)
+    inner.success.append(RequestOp(request_put=PutRequest(guard.key, THEN, lease)))
+    inner.failure.append(RequestOp(request_put=PutRequest(guard.key, ELSE, lease)))
+    return TxnRequest(
+        [EtcdCompare(guard.key, "VERSION", "EQUAL", version=guard.version)],
+        [RequestOp(request_txn=inner)],
+        [
+            RequestOp(request_range=RangeRequest(guard.key)),
+            RequestOp(request_put=PutRequest(guard.key + b"/again", b"", lease)),
+        ],
+    )
+
+
+def history_of(operations: Sequence[Operation], keys: KeySpace, revision: int) -> TxnRequest:
+    """Encode reads that restore a transaction's answers, from the revisions just before and after it.
+
+    Raises ``MinorityPartition`` if the transaction read a range between two changes to it, since no revision shows
+    that.
+    """
+    reads = []
+    for index, operation in enumerate(operations):
+        read = operation if isinstance(operation, Read) else Get(operation.key)
+        is_before = isinstance(operation, Delete) or _changes(operations[index + 1 :], read)
+        if is_before and _changes(operations[:index], read):
+            raise MinorityPartition("it was done, but the connection to etcd broke: what it read is unknown")
+        reads.append(keys.read(read, revision - 1 if is_before else revision))
+    return TxnRequest(success=reads)
+
+
+def _changes(operations: Sequence[Operation], read: Read) -> bool:
+    changed = [operation.key for operation in operations if isinstance(operation, Put | Delete)]
+    if isinstance(read, Range):
+        return any(key.startswith(read.prefix) for key in changed)
+    return read.key in changed
+
+
+def recalled(
+    operations: Sequence[Operation], found: Sequence[int | ReadResult], succeeded: bool, revision: int
+) -> TxnDone:
+    """Convert the answers to ``history_of`` into the result that the transaction had."""
+    return TxnDone(succeeded, revision, tuple(map(_as_answered, operations, found)))
+
+
+def _as_answered(operation: Operation, found: int | ReadResult) -> int | ReadResult:
+    if isinstance(operation, Read) or isinstance(found, int):
+        return found
+    return found.items[0].version if found.items else 0
+
+
+# -- keys --------------------------------------------------------------------------------------------------------------
+
+PAGE_KEYS: Final = 100  # keys in one answer. etcd does not limit its bytes: with the largest values it has 70 MB
+TARGETS: Final[Mapping[CompareTarget, tuple[str, str]]] = {
+    CompareTarget.VALUE: ("VALUE", "value"),
+    CompareTarget.VERSION: ("VERSION", "version"),
+    CompareTarget.CREATE_REVISION: ("CREATE", "create_revision"),
+    CompareTarget.MOD_REVISION: ("MOD", "mod_revision"),
+    CompareTarget.LEASE: ("LEASE", "lease"),
+}
+RELATIONS: Final = {relation: relation.name for relation in Relation}
+
+
+class KeySpace:
+    """Maps the strong keys of one mesh to keys in etcd, and converts requests and answers.
+
+    All keys are below ``zmesh/MESH-ID/``, so several meshes, and other users, can share one etcd.
+    """
+
+    def __init__(self, mesh_id: str) -> None:
+        self.guards = f"zmesh/{mesh_id}/guards/".encode()
+        self._keys = f"zmesh/{mesh_id}/keys/".encode()
+
+    # -- requests ------------------------------------------------------------------------------------------------------
+
+    def compare(self, compare: Compare) -> EtcdCompare:
+        target, operand = TARGETS[compare.target]
+        said = EtcdCompare(self._full(compare.key), target, RELATIONS[compare.relation])
+        setattr(said, operand, compare.operand)
+        return said
+
+    def operation(self, operation: Operation) -> RequestOp:
+        """Encode a read or write. A write also requests the old value, because its version gives the new version."""
+        if isinstance(operation, Put):
+            put = PutRequest(self._full(operation.key), operation.value, operation.lease, prev_kv=True)
+            return RequestOp(request_put=put)
+        if isinstance(operation, Delete):
+            return RequestOp(request_delete_range=DeleteRangeRequest(self._full(operation.key), prev_kv=True))
+        return self.read(operation)
+
+    def read(self, read: Read, revision: int = 0) -> RequestOp:
+        """Encode a read of the present state, or of an earlier revision."""
+        if isinstance(read, Get):
+            return RequestOp(request_range=RangeRequest(self._full(read.key), revision=revision))
+        first, end = self.span(read)
+        if read.after:
+            first = max(first, self._full(read.after) + b"\0")
+        return RequestOp(
+            request_range=RangeRequest(first, end, limit=min(read.limit, PAGE_KEYS), revision=revision),
+        )
+
+    def span(self, read: Read) -> tuple[bytes, bytes]:
+        """The first key of a range, and the key after its last. For a single key, the second is empty."""
+        if isinstance(read, Get):
+            return self._full(read.key), b""
+        first = self._full(read.prefix)
+        return first, end_of(first)
+
+    def _full(self, key: str) -> bytes:
+        return self._keys + key.encode()
+
+    # -- answers -------------------------------------------------------------------------------------------------------
+
+    def answers(self, answers: Sequence[ResponseOp]) -> tuple[int | ReadResult, ...]:
+        """Decode the answers to the operations of a transaction."""
+        return tuple(map(self._answer, answers))
+
+    def _answer(self, answer: ResponseOp) -> int | ReadResult:
+        if answer.response_put is not None:
+            before = answer.response_put.prev_kv
+            return 1 if before is None else before.version + 1
+        if answer.response_delete_range is not None:
+            return sum(item.version for item in answer.response_delete_range.prev_kvs)  # one, or none
+        found = answer.response_range or RangeResponse()
+        return ReadResult(tuple(map(self.item, found.kvs)), found.more)
+
+    def item(self, item: EtcdKeyValue) -> KeyValue:
+        """Convert a key and its value to the form of the strong store. Version 0 means that the key was deleted."""
+        key = item.key.removeprefix(self._keys).decode(errors="replace")
+        return KeyValue(key, item.value, item.create_revision, item.mod_revision, item.version, item.lease)

@@ -1,0 +1,801 @@
+"""A member of the strong store's group: the Raft machine, the store that its log builds, and the answers to requests.
+
+Everything runs on the event loop's thread, except writes to the file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from itertools import count
+from typing import Any, ClassVar, Final, NamedTuple, Protocol, TypeGuard
+
+from zmesh.base.process.tasks import Tasks
+from zmesh.errors import JournalError, ProtocolViolation
+from zmesh.state.protocol.kv_codec import (
+    CancelWatch,
+    CommandResults,
+    DescribeGroup,
+    GroupAction,
+    GroupDescription,
+    KeyEvents,
+    LeasesRenewed,
+    ManageGroup,
+    MemberDescription,
+    NotLeader,
+    RenewLeases,
+    StrongMessage,
+    SubmitCommands,
+    SubmitReads,
+    WatchBroken,
+    WatchKeys,
+    decode_command,
+    decode_piece,
+    decode_request,
+    encode_command,
+    encode_raft,
+    encode_result,
+)
+from zmesh.state.protocol.kv_store import (
+    Command,
+    Compacted,
+    Delete,
+    ExpireLeases,
+    Get,
+    GrantLease,
+    KeyValue,
+    KeyValueStore,
+    LeaseGranted,
+    LeasesEnded,
+    LeaseTimers,
+    Operation,
+    Put,
+    Range,
+    Read,
+    Result,
+    SessionCommand,
+    SnapshotLoader,
+    Txn,
+    Watchers,
+)
+from zmesh.state.protocol.raft import (
+    Apply,
+    Compact,
+    EntryKind,
+    EntryRun,
+    InstallSnapshot,
+    Persist,
+    Raft,
+    RaftEffect,
+    RaftMessage,
+    RaftSettings,
+    RaftStatus,
+    ReadPiece,
+    ReadsLost,
+    ReadsReady,
+    Restore,
+    Role,
+    RoleChanged,
+    Send,
+    StorePiece,
+    VoteAnswer,
+    VoteRequest,
+    count_entries,
+)
+from zmesh.state.strong.disk import MemberDisk
+
+logger = logging.getLogger("zmesh.strong")
+
+NEVER: Final = float("inf")
+# added to each timer: uvloop's timers have this resolution, and one that fires too early costs a turn of the loop
+TICK_S: Final = 0.001
+ROOM_S: Final = 1.0  # between two snapshots that are to make room on a full disk
+FAILED_S: Final = 1.0  # how long a failed write is given as the reason for turning requests away
+APPLIED_AT_ONCE: Final = 1024  # entries in one turn of the loop: about ten milliseconds
+KEYS_AN_ENTRY: Final = 4  # of a snapshot, at most, for each entry since the last one: else writes slow down with size
+ELECTION: Final = (VoteRequest, VoteAnswer)
+
+
+class SendRaft(Protocol):
+    """Sends an encoded message to a member. ``is_election``: it asks for a vote, or answers that."""
+
+    def __call__(self, node_id: str, data: bytes, *, is_election: bool) -> None: ...
+
+
+class Member:
+    """Drives the Raft machine, and applies the log to ``store``.
+
+    All inputs go to the machine, and ``perform`` carries out the effects that it returns.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        clock: Callable[[], float],
+        file: MemberDisk,
+        send: SendRaft,
+        server: StrongServer,
+        settings: RaftSettings,
+        rng: random.Random,
+        tasks: Tasks,
+    ) -> None:
+        """``file`` is open, and belongs to the group. ``send`` may lose a message. ``rng`` draws election timeouts."""
+        self.store: KeyValueStore = file.store
+        self._loop, self._clock, self._file, self._send, self._server = loop, clock, file, send, server
+        self.machine = Raft(clock(), file.node_id, file.group_id, file.take_stored(), rng, settings)
+        self.pending = PendingRequests(loop, clock, self.machine, self.perform)
+        # committed entries, and the reads behind them, that wait for later turns of the loop
+        self._backlog: deque[Apply | ReadsReady] = deque()
+        self._restoring: SnapshotLoader | None = None
+        self._pieces = 0
+        # the last message and its encoding, since several members may get it
+        self._encoded: tuple[Any, bytes] = (None, b"")
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = NEVER
+        self._tasks = tasks
+        self._needs_room = False  # a write has failed since the last snapshot began
+        self._room_at = 0.0  # when that may cause the next one
+        self._failure, self._failed_at = "", -NEVER  # of the last failed write
+        self._failed_term = -1  # the last term in which one has failed
+        self._is_storing = self._is_closed = self._is_failing = False
+        self._arm()
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this node leads, as far as it knows."""
+        return self.machine.role is Role.LEADER
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether ``store`` still lacks committed entries, as after a start with a long log."""
+        return bool(self._backlog)
+
+    @property
+    def failure(self) -> str:
+        """Why a write has failed a moment ago, or ""."""
+        return self._failure if self._clock() - self._failed_at < FAILED_S else ""
+
+    def status(self) -> RaftStatus:
+        """The member's state, for operators."""
+        return self.machine.status(self._clock())
+
+    # -- inputs --------------------------------------------------------------------------------------------------------
+
+    def receive(self, node_id: str, message: RaftMessage) -> None:
+        """Handle a message of another member. Raises ``ProtocolViolation``."""
+        if not self._is_closed:
+            self.perform(self.machine.receive(self._clock(), node_id, message))
+
+    def peer_lost(self, node_id: str) -> None:
+        """Tell the machine that the process of a node has probably ended."""
+        if not self._is_closed:
+            self.perform(self.machine.peer_lost(self._clock(), node_id))
+
+    def written(self, token: int, error: Exception | None) -> None:
+        """Tell the machine that a write is finished, or has failed with ``error``."""
+        if self._is_closed:
+            return
+        if error is not None and not self._is_failing:  # it is tried ten times a second
+            logger.warning("the strong store's log cannot be written, and this node does not vote: %s", error)
+            self._failure = str(error)
+        self._is_failing = error is not None
+        if error is None:
+            self.perform(self.machine.persisted(self._clock(), token))
+        else:
+            self._needs_room, self._failed_at, self._failed_term = True, self._clock(), self.pending.term
+            self.perform(self.machine.persist_failed(self._clock(), token))
+
+    def _time_out(self) -> None:
+        self._timer, self._timer_at = None, NEVER
+        now = self._clock()
+        self.perform(self.machine.handle_timeout(now) if self.machine.next_deadline() <= now else ())
+
+    def _arm(self) -> None:
+        """Keep a single timer. If the deadline moves to a later time, it fires without effect, and is set again."""
+        deadline = self.machine.next_deadline()
+        if deadline >= self._timer_at:
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_at = deadline
+        self._timer = self._loop.call_later(max(0.0, deadline - self._clock()) + TICK_S, self._time_out)
+
+    # -- effects -------------------------------------------------------------------------------------------------------
+
+    def perform(self, effects: Iterable[RaftEffect]) -> None:
+        """Carry out the machine's effects, in their order."""
+        for effect in effects:
+            self._performers[type(effect)](self, effect)
+        if not self._is_closed:
+            self._arm()
+
+    def _tell(self, effect: Send) -> None:
+        if self._encoded[0] is not effect.message:
+            self._encoded = effect.message, encode_raft(effect.message)
+        self._send(effect.to, self._encoded[1], is_election=type(effect.message) in ELECTION)
+
+    def _persist(self, effect: Persist) -> None:
+        # A leader whose own write fails steps down. So entries that come again in the same term are on its disk, and
+        # all later commands wait behind them, also those that delete.
+        is_repeated = self._failed_term == self.pending.term and not self.is_leader
+        self._file.persist(effect, may_use_headroom=is_repeated)
+
+    def _store_piece(self, effect: StorePiece) -> None:
+        if effect.number == 0:
+            self._restoring, self._pieces = SnapshotLoader(), 0
+        if self._restoring is not None:
+            self._restoring.add(decode_piece(effect.data))
+        self._pieces += 1
+        self._file.store_piece(effect)
+
+    def _install(self, effect: InstallSnapshot) -> None:
+        self._file.install(effect, self._pieces)
+
+    def _restore(self, _effect: Restore) -> None:
+        self._backlog = deque(each for each in self._backlog if not isinstance(each, Apply))
+        if self._restoring is not None:
+            self.store, self._restoring = self._restoring.store, None
+        self._server.restored()
+
+    def _committed(self, effect: Apply) -> None:
+        if not self._backlog and count_entries(effect.runs) <= APPLIED_AT_ONCE:
+            self._apply(effect)
+            return
+        if not self._backlog:
+            self._loop.call_soon(self._catch_up)
+        first = effect.first
+        for term, kind, payloads in effect.runs:
+            for at in range(0, len(payloads), APPLIED_AT_ONCE):
+                self._backlog.append(Apply(first + at, (EntryRun(term, kind, payloads[at : at + APPLIED_AT_ONCE]),)))
+            first += len(payloads)
+
+    def _catch_up(self) -> None:
+        """Apply a part of the backlog. Heartbeats and votes get their turn before the next one."""
+        left = APPLIED_AT_ONCE
+        while self._backlog and left > 0 and not self._is_closed:
+            effect = self._backlog.popleft()
+            if isinstance(effect, Apply):
+                left -= count_entries(effect.runs)
+                self._apply(effect)
+            else:
+                self.pending.readable(effect.ticket, True)
+        if self._backlog and not self._is_closed:
+            self._loop.call_soon(self._catch_up)
+
+    def _apply(self, effect: Apply) -> None:
+        index = effect.first
+        for term, kind, payloads in effect.runs:
+            if kind is EntryKind.COMMAND:
+                self._apply_commands(index, term, payloads)
+            else:
+                self._server.applied((), term)
+            index += len(payloads)
+        now = self._clock()
+        is_due = self.machine.is_snapshot_due(now, len(self.store) // KEYS_AN_ENTRY)
+        if is_due or (self._needs_room and now >= self._room_at):
+            self.store_snapshot()
+
+    def _apply_commands(self, first: int, term: int, payloads: list[bytes]) -> None:
+        commands = [decode_command(payload) for payload in payloads]
+        apply = self.store.apply
+        results = [apply(index, command) for index, command in enumerate(commands, first)]
+        self._server.applied(list(zip(commands, results, strict=True)), term)
+        self.pending.applied(first, term, results)
+
+    def _reads_ready(self, effect: ReadsReady) -> None:
+        if self._backlog:
+            self._backlog.append(effect)
+        else:
+            self.pending.readable(effect.ticket, True)
+
+    def _reads_lost(self, effect: ReadsLost) -> None:
+        self.pending.readable(effect.ticket, False)
+
+    def _change_role(self, effect: RoleChanged) -> None:
+        self.pending.term = effect.term
+        if effect.role is not Role.LEADER:
+            self.pending.stop_leading()
+        self._server.role_changed(effect)
+
+    def _compact(self, effect: Compact) -> None:
+        self._file.compact(effect.index)
+
+    # -- snapshots -----------------------------------------------------------------------------------------------------
+
+    def store_snapshot(self) -> None:
+        """Write a snapshot of the store as it is now, in the background."""
+        if not self._is_storing and not self._backlog:
+            self._is_storing = True
+            self._tasks.spawn(self._store_snapshot(), "a snapshot of the strong store")
+
+    async def _store_snapshot(self) -> None:
+        if self._backlog:  # the store is not at the machine's point; the last entries ask again
+            self._is_storing = False
+            return
+        point, snapshot = self.machine.snapshot_point(), self.store.freeze()
+        needs_room, self._needs_room = self._needs_room, False  # only a snapshot frees the room of deleted values
+        try:
+            await self._file.store_snapshot(point, snapshot)
+            if not self._is_closed:
+                self.perform(self.machine.snapshot_stored(self._clock(), point, needs_room=needs_room))
+        except JournalError as error:
+            logger.warning("no snapshot of the strong store could be written: %s", error)
+        finally:
+            self._is_storing, self._room_at = False, self._clock() + ROOM_S
+
+    def _read_piece(self, effect: ReadPiece) -> None:
+        self._tasks.spawn(self._send_piece(effect), "sending the strong store")
+
+    async def _send_piece(self, effect: ReadPiece) -> None:
+        read = await self._file.read_piece(effect)
+        if read is not None and not self._is_closed:
+            (data, is_last), asked = read, (effect.to, effect.point, effect.number)
+            self.perform(self.machine.piece_read(self._clock(), *asked, data, is_last=is_last))
+
+    def stop(self) -> None:
+        """Stop sending, answering and voting."""
+        self._is_closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+        self.pending.close()
+
+    async def close(self) -> None:
+        """Stop, and wait for the work in the background."""
+        self.stop()
+        await self._tasks.close()
+
+    _performers: ClassVar[Mapping[type, Callable[[Member, Any], None]]] = {
+        Send: _tell,
+        Persist: _persist,
+        StorePiece: _store_piece,
+        InstallSnapshot: _install,
+        Restore: _restore,
+        Apply: _committed,
+        ReadPiece: _read_piece,
+        Compact: _compact,
+        ReadsReady: _reads_ready,
+        ReadsLost: _reads_lost,
+        RoleChanged: _change_role,
+    }
+
+
+# -- running commands and reads ----------------------------------------------------------------------------------------
+
+ALL: Final = 1 << 62  # a ticket above all that are given out
+
+Settled = Callable[[list[Result] | None], None]  # gets the results, or None if this node is not the leader
+Readable = Callable[[bool], None]  # gets whether the store may answer in its present state
+
+
+class PendingRequests:
+    """Commands and reads that wait for Raft. Those of the same turn of the event loop go into the machine together."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        clock: Callable[[], float],
+        machine: Raft,
+        perform: Callable[[Iterable[RaftEffect]], Any],
+    ) -> None:
+        self.term = 0  # the machine's term
+        self._loop, self._clock, self._machine, self._perform = loop, clock, machine, perform
+        self._proposals: list[_Proposal] = []
+        self._readers: list[Readable] = []
+        self._batches: deque[_Batch] = deque()
+        self._reads: deque[tuple[int, list[Readable]]] = deque()
+        self._is_closed = False
+
+    def propose(self, payloads: list[bytes], settled: Settled) -> None:
+        """Append commands to the log, which ``decode_request`` must have checked. ``settled`` gets their results."""
+        self._gather()
+        self._proposals.append(_Proposal(payloads, settled))
+
+    def read(self, readable: Readable) -> None:
+        """Confirm with the voters that this node still leads. The store then has everything acknowledged before."""
+        self._gather()
+        self._readers.append(readable)
+
+    def _gather(self) -> None:
+        if not self._proposals and not self._readers:
+            self._loop.call_soon(self._ask)
+
+    def _ask(self) -> None:
+        proposals, self._proposals = self._proposals, []
+        readers, self._readers = self._readers, []
+        if readers:
+            ticket, effects = (0, []) if self._is_closed else self._machine.read(self._clock())
+            if ticket:
+                self._reads.append((ticket, readers))
+                self._perform(effects)
+            else:
+                _answer(readers, False)
+        if proposals:
+            self._propose(proposals)
+
+    def _propose(self, proposals: list[_Proposal]) -> None:
+        payloads = [data for proposal in proposals for data in proposal.payloads]
+        indexes, effects = (range(0), []) if self._is_closed else self._machine.propose(self._clock(), payloads)
+        if indexes:
+            self._batches.append(_Batch(indexes[0], len(payloads), self.term, proposals))
+            self._perform(effects)
+        else:
+            _turn_away(proposals)
+
+    # -- results -------------------------------------------------------------------------------------------------------
+
+    def applied(self, first: int, term: int, results: list[Result]) -> None:
+        """Resolve the commands from the index ``first`` on, which were applied in one term with these results."""
+        batches, end = self._batches, first + len(results)
+        while batches and batches[0].first < end:
+            batch = batches[0]
+            if batch.term != term:  # another leader's entries are in its place
+                batches.popleft()
+                _turn_away(batch.proposals)
+                continue
+            wanted = batch.first + len(batch.results)
+            batch.results += results[wanted - first : batch.first + batch.count - first]
+            if len(batch.results) < batch.count:
+                return
+            batches.popleft()
+            batch.settle()
+
+    def readable(self, ticket: int, is_readable: bool) -> None:
+        """Resolve all reads up to this ticket: they may be answered now, or never."""
+        while self._reads and self._reads[0][0] <= ticket:
+            _answer(self._reads.popleft()[1], is_readable)
+
+    def stop_leading(self) -> None:
+        """Redirect all callers to the next leader. Commands in the log may still take effect, but only once."""
+        batches, self._batches = self._batches, deque()
+        for batch in batches:
+            _turn_away(batch.proposals)
+
+    def close(self) -> None:
+        """Stop answering."""
+        self._is_closed = True
+        self.stop_leading()
+        self.readable(ALL, False)
+
+
+class _Proposal(NamedTuple):
+    payloads: list[bytes]
+    settled: Settled
+
+
+class _Batch:
+    """Commands that were appended to the log together, in one term, from the index ``first`` on."""
+
+    __slots__ = ("count", "first", "proposals", "results", "term")
+
+    def __init__(self, first: int, count: int, term: int, proposals: list[_Proposal]) -> None:
+        self.first, self.count, self.term, self.proposals = first, count, term, proposals
+        self.results: list[Result] = []
+
+    def settle(self) -> None:
+        """Give each caller its results, once all commands were applied."""
+        at = 0
+        for payloads, settled in self.proposals:
+            end = at + len(payloads)
+            settled(self.results[at:end])
+            at = end
+
+
+def _turn_away(proposals: Iterable[_Proposal]) -> None:
+    for proposal in proposals:
+        proposal.settled(None)
+
+
+def _answer(readers: Iterable[Readable], is_readable: bool) -> None:
+    for readable in readers:
+        readable(is_readable)
+
+
+# -- answers to other nodes --------------------------------------------------------------------------------------------
+
+WRITES: Final = frozenset({Put, Delete})
+MAX_WATCHES: Final = 50_000  # of one node at one member: about 50 MB
+# how long there must be no leader before watches are moved to other members; most elections are shorter
+ALONE_S: Final = 2.0
+
+Reply = Callable[[StrongMessage], None]
+
+
+class StrongServer:
+    """Answers the requests that nodes send to a member: commands, reads, leases and watches."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._member: Member | None = None
+        self._watches: WatchServer | None = None
+        # numbers of the watches, by the node and the number that it uses
+        self._numbers: dict[str, dict[int, int]] = {}
+        self._leases: LeaseTimers | None = None  # set while this node leads
+        self._term = 0
+        self._follows = asyncio.Event()
+        self._alone_since: float | None = clock()  # None while there is a leader
+
+    def serve(self, member: Member) -> None:
+        """Start to answer for a member, which reports every change to this object."""
+        self._member, self._watches = member, WatchServer(member.store)
+
+    def stop(self) -> None:
+        """End all watches and leases, because the member's store must not be used any more."""
+        self._leases, self._alone_since = None, self._clock()
+        self.restored()
+
+    @property
+    def watchers(self) -> list[str]:
+        """The nodes that watch keys here."""
+        return [node_id for node_id, numbers in self._numbers.items() if numbers]
+
+    # -- requests ------------------------------------------------------------------------------------------------------
+
+    def receive(self, node_id: str, message: StrongMessage, reply: Reply) -> None:
+        """Answer a request, at once or later. Raises ``ProtocolViolation``."""
+        serve = self._servers.get(type(message))
+        if serve is None or self._member is None:
+            raise ProtocolViolation("malformed_strong", "an answer to nothing that was asked")
+        serve(self, node_id, message, reply)
+
+    def _submit(self, _node_id: str, message: SubmitCommands, reply: Reply) -> None:
+        for command in message.commands:
+            decode_request(command)  # every member must be able to decode the log
+        self._propose(message.ticket, message.commands, reply)
+
+    def _propose(self, ticket: int, commands: list[bytes], reply: Reply) -> None:
+        def settled(results: list[Result] | None) -> None:
+            if results is None:
+                reply(self._not_leader(ticket))
+            else:
+                reply(CommandResults(ticket, [encode_result(result) for result in results]))
+
+        self._open_member.pending.propose(commands, settled)
+
+    def _ask(self, _node_id: str, message: SubmitReads, reply: Reply) -> None:
+        reads = [_reads_of(data) for data in message.reads]
+
+        def readable(is_readable: bool) -> None:
+            if is_readable:
+                store = self._open_member.store
+                reply(CommandResults(message.ticket, [encode_result(store.read(each)) for each in reads]))
+            else:
+                reply(self._not_leader(message.ticket))
+
+        self._open_member.pending.read(readable)
+
+    def _renew(self, _node_id: str, message: RenewLeases, reply: Reply) -> None:
+        leases, now = self._leases, self._clock()
+        renewed = [lease for lease in message.leases if leases is not None and leases.renew(now, lease)]
+
+        def readable(is_readable: bool) -> None:
+            is_ours = is_readable and leases is not None and self._leases is leases
+            reply(LeasesRenewed(message.ticket, renewed) if is_ours else self._not_leader(message.ticket))
+
+        self._open_member.pending.read(readable)
+
+    def _watch(self, node_id: str, message: WatchKeys, reply: Reply) -> None:
+        self._unwatch(node_id, CancelWatch(message.watch), reply)
+        watches, numbers = self._watches, self._numbers.setdefault(node_id, {})
+        if watches is None or len(numbers) >= MAX_WATCHES:
+            raise ProtocolViolation("too_many_watches", f"a node watches {MAX_WATCHES} keys and prefixes at most")
+
+        def tell(revision: int, events: list[KeyValue]) -> None:
+            if revision < 0:
+                numbers.pop(message.watch, None)
+                reply(WatchBroken(message.watch, 0))
+            else:
+                reply(KeyEvents(message.watch, revision, events))
+
+        watched = Range(message.key) if message.is_prefix else Get(message.key)
+        if self._is_alone(self._clock()):
+            reply(WatchBroken(message.watch, 0))
+            return
+        number = watches.add(watched, message.since, tell)
+        if isinstance(number, Compacted):
+            reply(WatchBroken(message.watch, number.oldest))
+        else:
+            numbers[message.watch] = number
+
+    def _unwatch(self, node_id: str, message: CancelWatch, _reply: Reply) -> None:
+        number = self._numbers.get(node_id, {}).pop(message.watch, None)
+        if number is not None and self._watches is not None:
+            self._watches.remove(number)
+
+    def node_lost(self, node_id: str, reply: Reply) -> None:
+        """End the watches of a node, which may have missed the last changes. It starts them again if it needs them."""
+        for watch in list(self._numbers.get(node_id, ())):
+            self._unwatch(node_id, CancelWatch(watch), reply)
+            reply(WatchBroken(watch, 0))
+        self._numbers.pop(node_id, None)
+
+    def _manage(self, node_id: str, message: ManageGroup, reply: Reply) -> None:
+        member = self._open_member
+        if message.action is GroupAction.SNAPSHOT:
+            member.store_snapshot()
+        elif message.action is GroupAction.TRANSFER:
+            if not member.is_leader:
+                reply(self._not_leader(message.ticket))
+                return
+            status = member.status()
+            if message.argument in status.configuration.voters and message.argument != status.leader:
+                # another node could not take over, and the leader would accept no commands while it waits
+                member.perform(member.machine.transfer(self._clock(), message.argument))
+        self._describe(node_id, DescribeGroup(message.ticket), reply)
+
+    def _describe(self, _node_id: str, message: DescribeGroup, reply: Reply) -> None:
+        member = self._open_member
+        status, store = member.status(), member.store
+        peers = {peer.name: peer for peer in status.peers}
+        configuration = status.configuration
+        # A leader names the old voters until the new ones are in force. An election needs both.
+        voters = (configuration.outgoing or configuration.voters) if status.leader else configuration.electorate
+        members = [
+            MemberDescription(
+                name=name,
+                is_voter=name in voters,
+                match=peers[name].match if name in peers else 0,
+                heard_s=round(peers[name].silent_s, 3) if name in peers else 0.0,
+            )
+            for name in configuration.members
+        ]
+        log = (status.first_index, status.last_index, status.commit, status.snapshot_index)
+        role, leader = status.role.value, status.leader
+        reply(GroupDescription(message.ticket, role, status.term, leader, *log, store.revision, len(store), members))
+
+    @property
+    def _open_member(self) -> Member:
+        if self._member is None:
+            raise ProtocolViolation("no_strong_store", "this node is not in the group")
+        return self._member
+
+    def _not_leader(self, ticket: int) -> NotLeader:
+        status = self._open_member.status()
+        return NotLeader(ticket, status.leader, list(status.configuration.electorate))
+
+    # -- reports from the member ---------------------------------------------------------------------------------------
+
+    def applied(self, done: Sequence[tuple[Command, Result]], term: int) -> None:
+        """Update the leases and watches after entries of one term were applied, with these results."""
+        if self._leases is None and self._is_leading_in(term):
+            self._leases = LeaseTimers(self._clock(), self._open_member.store.leases)
+        elif self._leases is not None:
+            for command, result in done:
+                self._follow(self._leases, command, result)
+        if self._watches is not None:
+            self._watches.changed()
+
+    def _is_leading_in(self, term: int) -> bool:
+        return self._member is not None and self._member.is_leader and term == self._term
+
+    def _follow(self, leases: LeaseTimers, command: Command, result: Result) -> None:
+        if isinstance(command, SessionCommand):
+            command = command.command
+        if isinstance(command, GrantLease) and isinstance(result, LeaseGranted):
+            leases.granted(self._clock(), result.lease, command.ttl_ms)
+        elif isinstance(result, LeasesEnded):
+            leases.ended(result.leases)
+
+    def role_changed(self, change: RoleChanged) -> None:
+        """Handle a new role, leader or term."""
+        self._term = change.term
+        if change.leader:
+            self._alone_since = None
+        elif self._alone_since is None:
+            self._alone_since = self._clock()
+        if change.role is not Role.LEADER:
+            self._leases = None
+            self._follows.set()
+        else:
+            self._follows.clear()
+
+    async def wait_until_led_by_another(self, deadline: float) -> None:
+        """Wait until this node is not the leader any more, or until the deadline."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(max(0.0, deadline - self._clock())):
+                await self._follows.wait()
+
+    def _is_alone(self, now: float) -> bool:
+        return self._alone_since is not None and now - self._alone_since > ALONE_S
+
+    def restored(self) -> None:
+        """Use the new store that the member has built from a snapshot."""
+        if self._watches is not None:
+            self._watches.restored(self._open_member.store)
+
+    def handle_timeout(self, now: float) -> None:
+        """Expire leases that were not renewed, and end all watches if there is no leader. Call this about every 250 ms.
+
+        A member that is cut off, or was removed without knowing it, would otherwise never report a change.
+        """
+        if self._watches is not None and self._is_alone(now):
+            self._watches.restored(self._open_member.store)
+        if self._leases is not None and (due := self._leases.due(now)):
+            self._open_member.pending.propose([encode_command(ExpireLeases(due))], lambda results: None)
+
+    _servers: ClassVar[Mapping[type, Callable[[StrongServer, str, Any, Reply], None]]] = {
+        SubmitCommands: _submit,
+        SubmitReads: _ask,
+        RenewLeases: _renew,
+        WatchKeys: _watch,
+        CancelWatch: _unwatch,
+        DescribeGroup: _describe,
+        ManageGroup: _manage,
+    }
+
+
+def _reads_of(data: bytes) -> tuple[Read, ...]:
+    command = decode_request(data)
+    if not isinstance(command, Txn) or command.compares or command.else_:
+        raise ProtocolViolation("malformed_strong", "a read that is none")
+    if not _are_reads(command.then):
+        raise ProtocolViolation("malformed_strong", "a read that would write")
+    return command.then
+
+
+def _are_reads(operations: tuple[Operation, ...]) -> TypeGuard[tuple[Read, ...]]:
+    return WRITES.isdisjoint(map(type, operations))
+
+
+EVERYTHING = Range("")
+
+Tell = Callable[[int, list[KeyValue]], None]  # gets the store's revision, or -1 if the watch has ended, and the changes
+
+
+class WatchServer:
+    """Sends each watcher every change once and in order, as soon as this member has applied it."""
+
+    def __init__(self, store: KeyValueStore) -> None:
+        self._store = store
+        self._told = store.revision
+        self._numbers = count(1)
+        self._watchers = Watchers()
+        self._tell: dict[int, tuple[int, Tell]] = {}  # by watch: the first revision to report, and the function to call
+
+    def add(self, watched: Read, since: int, tell: Tell) -> int | Compacted:
+        """Watch changes from revision ``since`` on. Returns the watch's number, or ``Compacted`` if it is too old."""
+        events = self._store.events(since, watched) if since <= self._told else ()
+        if isinstance(events, Compacted):
+            return events
+        number = next(self._numbers)
+        self._watchers.add(number, watched)
+        self._tell[number] = max(since, self._told + 1), tell
+        tell(self._told, list(events))
+        return number
+
+    def remove(self, number: int) -> None:
+        self._tell.pop(number, None)
+        self._watchers.remove(number)
+
+    def changed(self) -> None:
+        """Notify the watchers if the store has a new revision."""
+        revision = self._store.revision
+        if revision == self._told:
+            return
+        since, self._told = self._told + 1, revision
+        if not self._tell:
+            return
+        events = self._store.events(since, EVERYTHING)
+        if isinstance(events, Compacted):
+            self.restored(self._store)
+            return
+        found: dict[int, list[KeyValue]] = {}
+        for event in events:
+            for number in self._watchers.of(event.key):
+                found.setdefault(number, []).append(event)
+        for number, changes in found.items():
+            if number not in self._tell:
+                continue  # a watcher that was notified just now has ended it
+            first, tell = self._tell[number]
+            if changes := [event for event in changes if event.mod_revision >= first]:
+                tell(revision, changes)
+
+    def restored(self, store: KeyValueStore) -> None:
+        """End all watches, because the store was built from a snapshot and has no history."""
+        self._store, self._told = store, store.revision
+        over, self._tell, self._watchers = self._tell, {}, Watchers()
+        for _, tell in over.values():
+            tell(-1, [])

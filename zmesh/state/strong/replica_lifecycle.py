@@ -1,0 +1,525 @@
+"""This node's seat in the strong store's group: it opens the file, and decides whether the file may vote.
+
+A voter is its log, not its name. A node without a file never votes. A node whose file is damaged, or older than other
+members remember it (``state/protocol/raft/rollback_detection.py``), has the leader remove it, and begins again with an
+empty one. An empty log votes only for logs that have everything that the leader had when it was admitted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple, Protocol
+
+import msgspec
+from msgspec import Struct
+
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.process.tasks import Tasks
+from zmesh.base.process.threads import in_thread
+from zmesh.base.sqlite.files import JournalLoss
+from zmesh.errors import JournalError, KeystoreError
+from zmesh.state.channel import Channel, Service
+from zmesh.state.protocol.kv_codec import (
+    MemberDamaged,
+    decode_raft,
+    encode_raft,
+    encode_strong,
+    histories_in,
+    with_histories,
+)
+from zmesh.state.protocol.raft import (
+    Append,
+    LogEnd,
+    RaftMessage,
+    RaftSettings,
+    SnapshotPiece,
+    TimeoutNow,
+    VoteAnswer,
+    VoteRequest,
+)
+from zmesh.state.protocol.raft.rollback_detection import Histories, History, HistoryTable
+from zmesh.state.strong.disk import MemberDisk, MemberStorage
+from zmesh.state.strong.replica import Member, StrongServer
+
+logger = logging.getLogger("zmesh.strong")
+
+CHECK_S: Final = 1.5  # how long a member that starts waits for those that are up to say what they remember of it
+TELL_S: Final = 0.15  # between two tables of histories to one member: less than a heartbeat,
+REPEAT_S: Final = 2.0  # and more if nothing has changed
+ROOM_BYTES: Final = 32 * 1024  # a larger message might not fit into a frame with them, so they wait for a heartbeat
+SAVE_S: Final = 1.0  # between two writes of the histories, unless a member has started
+ASK_S: Final = 1.0  # between two requests to be admitted again
+WANTED_S: Final = 10.0  # a node without a log counts as a voter that is missing for so long after it was last asked
+UNKNOWN: Final = 1 << 62  # above all terms and indexes
+NO_VOTE: Final = LogEnd(UNKNOWN, UNKNOWN)
+NO_FLOOR: Final = LogEnd(0, 0)
+
+
+class SeatSettings(Protocol):
+    """The part of the node's ``MemberSettings`` that its seat needs."""
+
+    @property
+    def own(self) -> str: ...
+    @property
+    def storage(self) -> MemberStorage | None: ...
+    @property
+    def founder(self) -> Callable[[], tuple[bytes, str]] | None: ...
+    @property
+    def raft(self) -> RaftSettings: ...
+    @property
+    def rng(self) -> random.Random: ...
+    @property
+    def incarnation(self) -> int: ...
+
+
+class StoredHistories(Struct, frozen=True):
+    """The file of histories beside the member's file."""
+
+    format: int = 1
+    group_id: bytes = b""
+    floor: LogEnd = NO_FLOOR  # see ``Raft.set_floor``
+    table: HistoryTable = {}
+
+
+class _Told(NamedTuple):
+    version: int
+    at: float
+
+
+class Seat:
+    """Opens, founds, enters and resets the member's file. ``member`` is None while this node is not in the group."""
+
+    def __init__(
+        self,
+        settings: SeatSettings,
+        channel: Channel,
+        server: StrongServer,
+        clock: Callable[[], float],
+        incidents: IncidentLog,
+        *,
+        is_up: Callable[[str], bool],
+        has_met: Callable[[], bool],
+        members_up: Callable[[], Sequence[str]],
+        changed: Callable[[], None],
+    ) -> None:
+        """``changed`` is called when ``member`` has changed."""
+        self.member: Member | None = None
+        self._settings, self._own = settings, settings.own
+        self._channel, self._server, self._clock, self._incidents = channel, server, clock, incidents
+        self._is_up, self._has_met, self._members_up, self._changed = is_up, has_met, members_up, changed
+        self._loop = asyncio.get_running_loop()
+        self._tasks = Tasks(incidents)
+        self._file: MemberDisk | None = None
+        self._opening: asyncio.Task[None] | None = None
+        self._is_leaving = False
+        self._damage = ""  # why the file must not be used
+        self._histories = Histories(self._own, {}, 0, 0)
+        self._last_start = 0  # the latest of this node that any history has
+        self._rng = random.Random(f"{self._own} {settings.incarnation} starts")
+        self._floor = NO_FLOOR
+        self._check: _StartCheck | None = None
+        self._told: dict[str, _Told] = {}  # by member: the last table that it was sent
+        self._saving: asyncio.Task[None] | None = None
+        self._saved = _Told(0, 0.0)
+        self._is_start_saved = self._is_readmitted = False
+        self._ask_at = self._wanted_until = 0.0
+
+    @property
+    def group_id(self) -> bytes:
+        return self._file.group_id if self._file is not None else b""
+
+    @property
+    def _storage(self) -> MemberStorage:
+        if self._settings.storage is None:
+            raise JournalError("this node keeps no files")
+        return self._settings.storage
+
+    # -- opening the file ----------------------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Continue as a member if this node was one before."""
+        if self._settings.storage is not None and self._settings.storage.exists():
+            self.begin(self._resume())
+
+    def begin(self, work: Coroutine[Any, Any, None]) -> None:
+        """Work on the file in the background, unless other work is running, or this node is a member."""
+        is_free = self.member is None and (self._opening is None or self._opening.done())
+        if is_free and self._settings.storage is not None and not self._is_leaving:
+            self._opening = self._tasks.spawn(self._attempt(work), "opening the strong store")
+        else:
+            work.close()
+
+    async def _attempt(self, work: Coroutine[Any, Any, None]) -> None:
+        try:
+            await work
+        except (JournalError, KeystoreError) as error:
+            reason = f"this node cannot hold the strong store: {error}"
+            self._incidents.begin(IncidentKind.STRONG_FAILED, source=str(self._storage), reason=reason)
+
+    async def _open(self) -> MemberDisk:
+        if self._file is None:
+            call = self._tasks.caller(self._loop, "journal of the strong store")
+            self._file = await in_thread(self._storage.open, self._own, call, self._written, self._found_loss)
+        if self._file.damage and not self._damage:
+            self._damage = self._file.damage
+            self._report()
+        return self._file
+
+    def _written(self, token: int, error: Exception | None) -> None:
+        if self.member is not None:
+            self.member.written(token, error)
+
+    def _found_loss(self, loss: JournalLoss) -> None:
+        self._incidents.report(IncidentKind(loss.cause), source=str(self._storage), reason=loss.detail)
+
+    async def _resume(self) -> None:
+        file = await self._open()
+        if self._settings.founder is not None and (file.group_id or self._damage):
+            with suppress(KeystoreError):  # the next start tries again
+                await in_thread(self._note_founded, self._settings.founder)
+        if file.group_id and not self._damage:
+            stored = await in_thread(self._read_histories, file.group_id)
+            self._take_seat(file, stored.table, stored.floor)
+            if self._histories.is_log_older:
+                self._condemn("its file is older than it was when this node last ran")
+            elif self.member is not None and (self._others(self.member) or not self._has_met()):
+                self._check = _StartCheck()
+                self._set_floor(NO_VOTE)
+
+    def _read_histories(self, group_id: bytes) -> StoredHistories:
+        try:
+            data = self._storage.read_histories()
+            stored = msgspec.msgpack.decode(data, type=StoredHistories) if data else StoredHistories()
+        except (KeystoreError, msgspec.MsgspecError) as error:
+            logger.warning("what this node remembers of the strong store's members cannot be read: %s", error)
+            return StoredHistories()
+        return stored if stored.group_id == group_id else StoredHistories()
+
+    def _note_founded(self, founder: Callable[[], tuple[bytes, str]]) -> None:
+        if not self._storage.founded():
+            self._storage.note_founded(founder()[0])
+
+    def _take_seat(self, file: MemberDisk, table: Mapping[str, History], floor: LogEnd) -> None:
+        if self._is_leaving:
+            return
+        settings = self._settings
+        self.member = Member(
+            self._loop, self._clock, file, self._send, self._server, settings.raft, settings.rng, Tasks(self._incidents)
+        )
+        status = self.member.status()
+        self._last_start = max(self._last_start, table[self._own][-1].start if self._own in table else 0)
+        self._histories = Histories(self._own, table, status.term, status.last_index)
+        self._floor, self._saved, self._told, self._is_start_saved = floor, _Told(0, 0.0), {}, False
+        self._server.serve(self.member)
+        self._set_floor(floor)
+        self._incidents.end(IncidentKind.STRONG_FAILED, source=str(self._storage))
+        self._changed()
+
+    def _set_floor(self, floor: LogEnd) -> None:
+        if self.member is not None:
+            self.member.perform(self.member.machine.set_floor(self._clock(), floor))
+
+    # -- beginning with an empty log -----------------------------------------------------------------------------------
+
+    async def found(self, group_id: bytes) -> bool:
+        """Create the group, or open it. Returns False if it exists, and this node has lost its copy."""
+        if self._storage.exists():
+            await self._resume()
+        if self.member is not None or self._damage:
+            return self.member is not None
+        if self._members_up() or await in_thread(self._storage.founded) == group_id:
+            self._wanted_until = self._clock() + WANTED_S
+            return False
+        file = await self._open()
+        if not file.group_id:
+            await file.found(group_id, self._own)
+        await self._resume()
+        return True
+
+    async def _enter(self, leader: str, message: Append | SnapshotPiece, table: Mapping[str, History]) -> None:
+        """Join the group whose leader sends its log."""
+        file = await self._open()
+        if file.group_id or self._damage:
+            await self._resume()
+        elif self._own in table:
+            self._condemn("this node was a member, and its file is gone")
+        else:
+            floor = _floor_of(message)
+            await self._write_histories(StoredHistories(group_id=message.group_id, floor=floor))
+            await file.enter(message.group_id, self._own)
+            self._take_seat(file, table, floor)
+            if self.member is not None:
+                self._pass_on(leader, message, self.member)
+
+    def readmit(self, group_id: bytes, term: int, leader: str) -> None:
+        """Start with an empty file. The leader has removed this member because it asked for that."""
+        if self._damage and self._file is not None:
+            self.begin(self._reset(self._file, group_id, term, leader))
+
+    async def _reset(self, file: MemberDisk, group_id: bytes, term: int, leader: str) -> None:
+        floor = LogEnd(term, UNKNOWN)  # until the leader has said how long its log is
+        await self._write_histories(StoredHistories(group_id=group_id, floor=floor))
+        await file.reset(group_id, self._own, term, leader)
+        self._damage, self._is_readmitted, self._wanted_until = "", True, self._clock() + WANTED_S
+        self._take_seat(file, {}, floor)
+        self._begin_history()  # at once: it is later than all that others remember
+
+    def _condemn(self, reason: str) -> None:
+        """Stop voting at once, and mark the file, so that it does not vote after a restart either."""
+        member, self.member, self._check, self._damage = self.member, None, None, reason
+        if member is not None:
+            member.stop()
+            self._server.stop()
+            self._changed()
+        self._report()
+        self._opening = self._tasks.spawn(self._attempt(self._mark(member, self._opening)), "marking the strong store")
+
+    async def _mark(self, member: Member | None, before: asyncio.Task[None] | None) -> None:
+        if member is not None:
+            await member.close()
+        await _ended(before, self._saving)
+        await (await self._open()).condemn(self._damage)
+
+    @property
+    def has_file(self) -> bool:
+        """Whether this node's file is open, as it is from the start if there is one."""
+        return self._file is not None
+
+    async def erase(self) -> None:
+        """Stop being a member, and delete the file. Call this only when the group has committed this node's removal."""
+        await _ended(self._opening)
+        if self._is_leaving or (self._opening is not None and not self._opening.done()):
+            return
+        member, self.member, self._check = self.member, None, None
+        if member is not None:
+            member.stop()
+            self._server.stop()
+            self._changed()
+        self._opening = self._tasks.spawn(self._attempt(self._delete(member)), "deleting the strong store")
+        await _ended(self._opening)
+
+    async def _delete(self, member: Member | None) -> None:
+        if member is not None:
+            await member.close()
+        await _ended(self._saving)
+        self._histories, self._floor = Histories(self._own, {}, 0, 0), NO_FLOOR
+        if self._file is not None:
+            await in_thread(self._file.close)
+        await in_thread(self._storage.erase)
+        self._file, self._damage, self._is_readmitted, self._wanted_until = None, "", False, 0.0
+
+    # -- messages ------------------------------------------------------------------------------------------------------
+
+    def receive(self, node_id: str, data: bytes) -> bool:
+        """Handle a message of a member. Returns False if it is of another group. Raises ``ProtocolViolation``."""
+        message = decode_raft(data)
+        table = histories_in(data, message)
+        if table is not None and self._own in table:
+            self._last_start = max(self._last_start, min(table[self._own][-1].start, UNKNOWN))
+        if self.member is None:
+            self._receive_outside(node_id, message, table or {})
+            return True
+        if message.group_id != self.group_id:
+            return False
+        if table is not None and self._histories.has_forgotten(table):
+            self._condemn(f"its disk was set back: {node_id} remembers a later state of it")
+            return True
+        if table is not None:
+            self._histories.merge(node_id, table)
+        if isinstance(message, VoteRequest) and not message.term:
+            self._send(node_id, encode_raft(VoteAnswer(message.group_id, 0, False, True)), is_election=True)
+        elif self._check is not None:
+            self._check.heard[node_id] = message
+            self._review_check(self._clock(), self._check, self.member)
+        else:
+            self._pass_on(node_id, message, self.member)
+        return True
+
+    def _pass_on(self, node_id: str, message: RaftMessage, member: Member) -> None:
+        floor = self._floor
+        if floor.entries == UNKNOWN and isinstance(message, Append | SnapshotPiece) and message.term >= floor.term:
+            self._floor = _floor_of(message)
+            self._set_floor(self._floor)
+            self._histories.version += 1
+        if self._is_readmitted:
+            self._wanted_until = self._clock() + WANTED_S
+        if not self._histories.has_begun:
+            self._begin_history()
+        member.receive(node_id, message)
+        if self._histories.has_new_start:
+            self._save_soon()
+
+    def _receive_outside(self, node_id: str, message: RaftMessage, table: Mapping[str, History]) -> None:
+        if self._settings.storage is None:
+            return
+        if self._damage:
+            if isinstance(message, Append | SnapshotPiece):
+                self._ask_for_readmission(node_id, message.group_id)
+        elif isinstance(message, Append | SnapshotPiece):
+            self.begin(self._enter(node_id, message, table))
+        elif self._file is None and self._settings.storage.exists():
+            self.begin(self._resume())  # it could not be opened before
+        elif isinstance(message, VoteRequest | TimeoutNow) and (self._opening is None or self._opening.done()):
+            self._wanted_until = self._clock() + WANTED_S
+
+    def _ask_for_readmission(self, node_id: str, group_id: bytes) -> None:
+        self._channel.send(node_id, Service.STRONG, encode_strong(MemberDamaged(group_id)), is_urgent=True)
+
+    def _send(self, node_id: str, data: bytes, *, is_election: bool) -> None:
+        """Send a message, with the histories if they are due. No vote is asked for or given without them."""
+        now, told, member = self._clock(), self._told.get(node_id), self.member
+        if member is not None and (is_election or told is None or now - told.at >= TELL_S) and len(data) < ROOM_BYTES:
+            self._histories.reached(*member.machine.kept)
+            version = self._histories.version
+            if is_election or told is None or told.version != version or now - told.at >= REPEAT_S:
+                self._told[node_id] = _Told(version, now)
+                data = with_histories(data, self._histories.table(with_own=self._is_start_saved))
+        self._channel.send(node_id, Service.RAFT, data, is_urgent=True)
+
+    def peer_changed(self, node_id: str) -> None:
+        """Send the histories with the next message to a node, which may be a new process."""
+        self._told.pop(node_id, None)
+
+    # -- the check at the start ----------------------------------------------------------------------------------------
+
+    def _others(self, member: Member) -> list[str]:
+        """The other members. A disk that was set back does not know those that were added since."""
+        names = dict.fromkeys((*member.status().configuration.members, *self._members_up()))
+        return [name for name in names if name != self._own]
+
+    def _review_check(self, now: float, check: _StartCheck, member: Member) -> None:
+        """Ask the members that are up what they remember. A request for a vote in term 0 is refused by all versions."""
+        configuration = member.status().configuration
+        unheard = [name for name in self._others(member) if name not in check.heard and self._is_up(name)]
+        is_only_voter = configuration.electorate == (self._own,)
+        if check.heard or is_only_voter:
+            check.until = min(check.until, now + CHECK_S)
+        if now >= check.until or (not unheard and (check.heard or (is_only_voter and self._has_met()))):
+            self._check = None
+            self._set_floor(self._floor)
+            for node_id, message in check.heard.items():
+                self._pass_on(node_id, message, member)
+            return
+        for name in unheard:
+            if now >= check.ask_at.get(name, 0.0):
+                check.ask_at[name] = now + TELL_S
+                self._send(name, encode_raft(VoteRequest(self.group_id, 0, 0, 0, True, False)), is_election=True)
+
+    def _begin_history(self) -> None:
+        # With a random part, since a clock that was set back together with the disk gives the same incarnation again.
+        self._histories.begin(max(self._settings.incarnation, self._last_start) + self._rng.randrange(1, 1000))
+        self._save_soon()
+
+    # -- time ----------------------------------------------------------------------------------------------------------
+
+    def review(self, now: float) -> None:
+        """Call this about every 250 ms."""
+        member = self.member
+        if member is not None and self._check is not None:
+            self._review_check(now, self._check, member)
+        elif member is not None and self._histories.has_begun:
+            self._histories.reached(*member.machine.kept)
+            is_due = self._histories.version != self._saved.version and now - self._saved.at >= SAVE_S
+            if is_due or self._histories.has_new_start:
+                self._save_soon()
+        elif self._damage and now >= self._ask_at:  # the group may have removed this node, and write to it no more
+            self._ask_at = now + ASK_S
+            for name in self._members_up():
+                self._ask_for_readmission(name, self.group_id)
+        if member is not None and self._is_readmitted and member.machine.has_reached(self._floor):
+            self._is_readmitted, self._wanted_until = False, 0.0
+        self._report()
+
+    def _report(self) -> None:
+        is_wanted = self._clock() < self._wanted_until
+        if self._damage:
+            reason = f"this node does not vote until the leader has added it again: {self._damage}. {REMEDY}"
+        elif is_wanted and self.member is None:
+            reason = (
+                "the mesh has a strong store, and this node has lost its copy. It does not vote, and begins no second "
+                f"store. {REMEDY}. If no node has a copy, restore a backup, or remove {self._storage.founded_note}"
+            )
+        elif is_wanted and self._is_readmitted:
+            reason = "this node has lost its copy of the strong store, and does not vote until it has a new one"
+        else:
+            self._incidents.end(IncidentKind.STRONG_DAMAGED, source="")
+            return
+        self._incidents.begin(IncidentKind.STRONG_DAMAGED, source="", reason=reason)
+
+    # -- the file of histories -----------------------------------------------------------------------------------------
+
+    def _save_soon(self) -> None:
+        if self._histories.has_begun and (self._saving is None or self._saving.done()) and not self._is_leaving:
+            self._saving = self._tasks.spawn(self._save())
+
+    async def _save(self) -> None:
+        histories = self._histories
+        version, histories.has_new_start = histories.version, False
+        self._saved = _Told(self._saved.version, self._clock())
+        try:
+            await self._write_histories(StoredHistories(1, self.group_id, self._floor, histories.table(with_own=True)))
+        except KeystoreError as error:
+            logger.warning("what this node remembers of the strong store's members cannot be written: %s", error)
+            return
+        self._saved = _Told(version, self._clock())
+        if not self._is_start_saved:
+            self._is_start_saved = True
+            self._told.clear()
+
+    async def _write_histories(self, stored: StoredHistories) -> None:
+        await in_thread(self._storage.write_histories, msgspec.msgpack.encode(stored))
+
+    # -- the end -------------------------------------------------------------------------------------------------------
+
+    def refuse_work(self) -> None:
+        """Take no seat from now on, because the node leaves."""
+        self._is_leaving = True
+
+    async def leave(self) -> None:
+        """Stop being a member."""
+        self._is_leaving = True
+        member, self.member = self.member, None
+        if member is not None:
+            self._histories.reached(*member.machine.kept)
+            await member.close()
+            await _ended(self._saving)
+            if self._histories.has_begun and self._histories.version != self._saved.version:
+                await self._save()
+
+    async def close(self) -> None:
+        """Close the file for the next start."""
+        await self.leave()
+        await _ended(self._opening, self._saving)
+        if self._file is not None:
+            await in_thread(self._file.close)
+
+
+REMEDY: Final = (
+    "It catches up by itself once most of the other voters run. If they cannot, back up the strong store of the node "
+    "that has the latest, and restore that"
+)
+
+
+class _StartCheck:
+    """A member that has started, and neither votes nor follows until others have said what they remember of it."""
+
+    def __init__(self) -> None:
+        self.heard: dict[str, RaftMessage] = {}  # by member: its last message, which waits
+        self.ask_at: dict[str, float] = {}
+        self.until = float("inf")
+
+
+def _floor_of(message: Append | SnapshotPiece) -> LogEnd:
+    """How far the leader's log reaches at least, by its first message."""
+    if isinstance(message, Append):
+        return LogEnd(message.term, max(message.commit, message.previous_index))
+    return LogEnd(message.term, message.point.index)
+
+
+async def _ended(*tasks: asyncio.Task[None] | None) -> None:
+    if running := [task for task in tasks if task is not None and not task.done()]:
+        await asyncio.wait(running)

@@ -1,0 +1,571 @@
+"""The strong store's file: term and vote, Raft's log, and a snapshot (docs/design/11-state-files.md).
+
+Other nodes rely on everything in this file: on a vote, or on an entry that counted for a majority. So if any part is
+damaged, the whole file is marked as damaged. The node then serves and stores nothing, and does not vote until the
+leader has removed it from the group and admitted it again. Dropping only the damaged end of the log, as after a torn
+write, could undo committed entries.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import struct
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import accumulate, pairwise
+from typing import Final, NamedTuple, TypeVar
+from zlib import crc32
+
+from zmesh.base.sqlite.files import (
+    MARKS_TABLE,
+    META_TABLE,
+    JournalLoss,
+    Schema,
+    Unreadable,
+    mark_damaged,
+    read_marks,
+    unmark,
+)
+from zmesh.base.sqlite.journal import BulkStatement, DependentWrites, Done, Journal, Row
+from zmesh.errors import JournalError, check
+
+T = TypeVar("T")
+
+_WHOLE: Final = 0  # the only part that can be marked
+
+
+class RaftLog:
+    """The tables of a journal of the kind ``RAFT_FILE``. Creating this blocks. Afterwards, one thread may call it.
+
+    ``snapshots`` writes this node's own snapshots, ``incoming`` the leader's; both read the present one. ``damage`` is
+    the reason why the file must not be used, or "". Writes are ``DependentWrites``: after a failure, all later ones
+    fail too, until the caller knows of every failure.
+    """
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+        self._chain = DependentWrites(journal)
+        self.snapshots = SnapshotTable(journal, self._submit_alone, (1, 2))
+        self.incoming = SnapshotTable(journal, self._submit, (3, 4))
+        self._last_row: tuple[int, bytes, int] | None = None  # of the last write: position, head, the index after it
+        self.damage = journal.run(lambda connection: read_marks(connection, 1)).get(_WHOLE, "")
+
+    @property
+    def is_damaged(self) -> bool:
+        """Whether this node must neither vote nor serve, until ``reset`` or ``found_new_group``."""
+        return self.damage != ""
+
+    def condemn(self, reason: str) -> None:
+        """Mark the file as damaged, for a reason outside of it. Blocks."""
+        self._journal.run(lambda connection: mark_damaged(connection, [_WHOLE], reason))
+        self.damage = reason
+
+    def write(
+        self,
+        entries: Sequence[StoredEntries] = (),
+        *,
+        truncate_from: int = 0,
+        hard_state: StoredHardState | None = None,
+        may_use_headroom: bool = False,
+        done: Done[None] | None = None,
+    ) -> None:
+        """Delete the entries from ``truncate_from`` on (0: none), append others and set the hard state, atomically."""
+        rows, end = [], 0
+        for stretch in entries:
+            check(stretch.payloads and end in (0, stretch.first), "entries in the order of their indexes")
+            rows.append(_seal_entries(stretch))
+            end = stretch.end
+        is_plain = len(rows) == 1 and hard_state is None and not truncate_from
+        last = self._last_row if is_plain and self._last_row and self._last_row[2] == rows[0][0] else None
+        if rows:
+            self._last_row = rows[-1][0], rows[-1][1], end
+
+        def write(connection: sqlite3.Connection) -> None:
+            if hard_state is not None:
+                write_hard_state(connection, hard_state)
+            if truncate_from:
+                truncate(connection, truncate_from)
+            if rows:
+                self._journal.claim(sum([len(data) for _, _, data in rows]), may_use_headroom=may_use_headroom)
+                if last is None or not connection.execute(_INSERT_BEHIND, (*rows[0], *last[:2])).rowcount:
+                    append(connection, rows, _end_of_snapshot)
+
+        self._chain.submit(partial(self._unless_damaged, write), done, is_atomic=is_plain)
+
+    def compact(self, index: int, done: Done[None] | None = None) -> None:
+        """Delete the entries up to ``index`` that the snapshot contains, without hurry."""
+
+        def delete(connection: sqlite3.Connection) -> None:
+            compact(connection, min(index, _end_of_snapshot(connection)))
+
+        self._journal.submit(delete, done, may_wait=True)
+
+    def load_now(self) -> StoredLog:
+        """Read everything except the pieces of the snapshot. A damaged file gives an empty result. Blocks."""
+        return self._journal.run(self._load)
+
+    def reset(self, hard_state: StoredHardState, done: Done[None] | None = None) -> None:
+        """Empty the file, for a node that the leader has removed from the group and is readmitting.
+
+        ``hard_state`` has the leader's term, and a vote for the leader. The node's real vote in that term is lost, but
+        a vote for a node that is the leader already does no harm.
+        """
+
+        def write(connection: sqlite3.Connection) -> None:
+            for table in ("entries", "snapshot", "pieces"):
+                connection.execute(f"DELETE FROM {table}")  # noqa: S608  # the names above
+            write_hard_state(connection, hard_state)
+
+        self._admit(write, done)
+
+    def found_new_group(self, group_id: bytes, node: str, done: Done[None] | None = None) -> None:
+        """Make a restored file the only member of a new group, if no voter of the old group is left.
+
+        The new ``group_id`` keeps members of the old group away. The file still contains the old configuration.
+        """
+
+        def write(connection: sqlite3.Connection) -> None:
+            state = _verify(connection)[0] or StoredHardState(0, "", 0, group_id, node)
+            write_hard_state(connection, StoredHardState(state.term + 1, "", state.commit, group_id, node))
+
+        self._admit(write, done)
+
+    def _submit(self, work: Callable[[sqlite3.Connection], None], done: Done[None] | None) -> None:
+        """Write in order: after a failure, the writes behind it fail too."""
+        self._chain.submit(partial(self._unless_damaged, work), done)
+
+    def _submit_alone(self, work: Callable[[sqlite3.Connection], None], done: Done[None] | None) -> None:
+        """For this node's own snapshots. They make room, so entries that a full disk refuses must not spoil them."""
+        self._journal.submit(partial(self._unless_damaged, work), done)
+
+    def _unless_damaged(self, work: Callable[[sqlite3.Connection], None], connection: sqlite3.Connection) -> None:
+        if self.is_damaged:
+            raise JournalError(
+                f"the log {self._journal.path} may not be used ({self.damage}): wait until the leader has "
+                "added this node again"
+            )
+        self._explained(work, connection)
+
+    def _admit(self, write: Callable[[sqlite3.Connection], None], done: Done[None] | None) -> None:
+        """Execute a write that makes the file usable again."""
+        before = self.damage
+
+        def admit(connection: sqlite3.Connection) -> None:
+            self._explained(write, connection)
+            unmark(connection, [_WHOLE])
+            self.damage = ""
+
+        def told(value: None, error: Exception | None) -> None:
+            if error is not None:
+                self.damage = before
+            if done is not None:
+                done(value, error)
+
+        self._chain.submit(admit, told)
+
+    def _load(self, connection: sqlite3.Connection) -> StoredLog:
+        return StoredLog(None, None, []) if self.is_damaged else self._explained(_read, connection)
+
+    def _explained(self, read: Callable[[sqlite3.Connection], T], connection: sqlite3.Connection) -> T:
+        try:
+            return read(connection)
+        except Unreadable as error:
+            raise JournalError(
+                f"the log {self._journal.path} cannot be used ({error}): restart, so that it is checked"
+            ) from error
+
+
+class StoredLog(NamedTuple):
+    """Everything except the pieces of the snapshot. ``entries`` are those after the snapshot."""
+
+    hard_state: StoredHardState | None
+    snapshot: StoredSnapshot | None
+    entries: list[StoredEntries]
+
+
+def _end_of_snapshot(connection: sqlite3.Connection) -> int:
+    snapshot = read_snapshot(connection)[1]
+    return 0 if snapshot is None else snapshot.last_index
+
+
+def _read(connection: sqlite3.Connection) -> StoredLog:
+    snapshot = read_snapshot(connection)[1]
+    entries = read_entries(connection, 0 if snapshot is None else snapshot.last_index)
+    return StoredLog(read_hard_state(connection)[0], snapshot, entries)
+
+
+def _verify(connection: sqlite3.Connection) -> tuple[StoredHardState | None, bool]:
+    """Check every row. Returns the result of ``read_hard_state``. Raises ``Unreadable``."""
+    read_pieces(connection)
+    read_entries(connection, _end_of_snapshot(connection))
+    return read_hard_state(connection)
+
+
+def _check_log(connection: sqlite3.Connection) -> list[JournalLoss]:
+    """Mark the file if any part is damaged, and leave it unchanged until it is reset."""
+    if read_marks(connection, 1):
+        return []
+    try:
+        is_repaired = _verify(connection)[1]
+    except Unreadable as error:
+        mark_damaged(connection, [_WHOLE], str(error))
+        return [JournalLoss("corrupt_log", f"{error}: this node does not vote until the leader has added it again")]
+    return (
+        [JournalLoss("repaired_hard_state", "one of two copies of a term and vote was damaged")] if is_repaired else []
+    )
+
+
+# -- entries -----------------------------------------------------------------------------------------------------------
+#
+# A row (position, head, data) holds entries that were written together; a row for each entry took three times the
+# processor time. ``position`` is the index of the first; ``data`` has their sizes (u32 each), then their payloads. The
+# CRC-32 of a row covers its position too, which detects a row in the wrong place.
+
+ENTRIES_TABLE: Final = "CREATE TABLE entries (position INTEGER PRIMARY KEY, head BLOB NOT NULL, data BLOB NOT NULL)"
+_HEAD: Final = struct.Struct("<QBII")
+_COVERED: Final = struct.Struct("<QQBI")
+_INSERT: Final = BulkStatement("INSERT INTO entries VALUES ", "(?, ?, ?)")
+# a row, if the log ends with the one that has this position and head: nearly every write is this statement alone
+_INSERT_BEHIND: Final = (
+    "INSERT INTO entries SELECT ?, ?, ? "
+    "WHERE (SELECT position, head FROM entries ORDER BY position DESC LIMIT 1) = (?, ?)"
+)
+_BEFORE: Final = "SELECT * FROM entries WHERE position < ? ORDER BY position DESC LIMIT 1"
+_SIZE_BYTES: Final = 4
+
+
+class StoredEntries(NamedTuple):
+    """Consecutive entries of one term and kind, from the index ``first`` on.
+
+    ``kind`` is Raft's ``EntryKind``, from 0 to 255.
+    """
+
+    first: int
+    term: int
+    kind: int
+    payloads: list[bytes]
+
+    @property
+    def end(self) -> int:
+        """The index after the last entry."""
+        return self.first + len(self.payloads)
+
+
+def _seal_entries(stretch: StoredEntries) -> Row:
+    first, term, kind, payloads = stretch
+    count = len(payloads)
+    data = b"".join([struct.pack(f"<{count}I", *map(len, payloads)), *payloads])
+    return first, _HEAD.pack(term, kind, count, crc32(data, crc32(_COVERED.pack(first, term, kind, count)))), data
+
+
+def append(
+    connection: sqlite3.Connection, rows: Sequence[Row], snapshot_end: Callable[[sqlite3.Connection], int]
+) -> None:
+    """Append rows to the log, which must end just before them. An empty log begins after the snapshot.
+
+    Or within it, if the rows reach its end: a write that failed may be repeated just after a snapshot has overtaken it.
+    """
+    follows = 0
+    for position, head in connection.execute("SELECT position, head FROM entries ORDER BY position DESC LIMIT 1"):
+        follows = position + _HEAD.unpack(head)[2]
+    if not follows:
+        follows, end = 1 + snapshot_end(connection), rows[-1][0] + _HEAD.unpack(rows[-1][1])[2]
+        follows = rows[0][0] if rows[0][0] <= follows <= end else follows
+    check(rows[0][0] == follows, f"entry {follows} of the log stored next, and not {rows[0][0]}")
+    _INSERT.run(connection, rows)
+
+
+def truncate(connection: sqlite3.Connection, first: int) -> None:
+    """Delete the entries from ``first`` on. Raises ``Unreadable`` if the row before them is damaged."""
+    before = _row_before(connection, first)
+    connection.execute("DELETE FROM entries WHERE position >= ?", (first,))
+    if before is not None and before.end > first:
+        connection.execute("DELETE FROM entries WHERE position = ?", (before.first,))
+        _INSERT.run(connection, [_seal_entries(before._replace(payloads=before.payloads[: first - before.first]))])
+
+
+def compact(connection: sqlite3.Connection, last: int) -> None:
+    """Delete the entries up to ``last``, except those that share a row with later ones."""
+    connection.execute(
+        "DELETE FROM entries WHERE position < (SELECT max(position) FROM entries WHERE position <= ?)", (last + 1,)
+    )
+
+
+def term_at(connection: sqlite3.Connection, index: int) -> int | None:
+    """The term of an entry, or None if the log does not have it. Raises ``Unreadable``."""
+    stretch = _row_before(connection, index + 1)
+    return stretch.term if stretch is not None and index < stretch.end else None
+
+
+def _row_before(connection: sqlite3.Connection, index: int) -> StoredEntries | None:
+    """The last row that begins before this entry."""
+    for row in connection.execute(_BEFORE, (index,)).fetchall():
+        stretch = _open_entries(*row)
+        if stretch is None:
+            raise Unreadable(f"the entries of its log from {row[0]} on fail their checksum")
+        return stretch
+    return None
+
+
+def read_entries(connection: sqlite3.Connection, after: int) -> list[StoredEntries]:
+    """The entries after ``after``, the snapshot's last one. Raises ``Unreadable`` if any is damaged or missing.
+
+    A damaged row counts wherever it is, since it may have held entries that the snapshot does not contain.
+    """
+    found: list[StoredEntries] = []
+    damaged = []
+    for position, head, data in connection.execute("SELECT * FROM entries ORDER BY position"):
+        stretch = _open_entries(position, head, data)
+        if stretch is None:
+            damaged.append(position)
+        elif stretch.end > after + 1:
+            _add(found, stretch, after)
+    if damaged:
+        raise Unreadable(f"{len(damaged)} rows of its log fail their checksums, the first at entry {damaged[0]}")
+    if found and (found[0].first != after + 1 or any(one.end != later.first for one, later in pairwise(found))):
+        raise Unreadable("entries of its log are missing")
+    if any(one.term > later.term for one, later in pairwise(found)):
+        raise Unreadable("entries of its log are older than those before them")
+    return found
+
+
+def _add(found: list[StoredEntries], stretch: StoredEntries, after: int) -> None:
+    """Add the entries that are not in the snapshot. Entries that continue the last section are merged into it."""
+    first, term, kind, payloads = stretch
+    if first <= after:
+        stretch = StoredEntries(after + 1, term, kind, payloads[after + 1 - first :])
+    if found and found[-1][1:3] == (term, kind) and found[-1].end == stretch.first:
+        found[-1].payloads.extend(stretch.payloads)
+    else:
+        found.append(stretch)
+
+
+def _open_entries(position: int, head: object, data: object) -> StoredEntries | None:
+    if not (isinstance(head, bytes) and isinstance(data, bytes) and len(head) == _HEAD.size and position >= 0):
+        return None
+    term, kind, count, checksum = _HEAD.unpack(head)
+    if crc32(data, crc32(_COVERED.pack(position, term, kind, count))) != checksum:
+        return None
+    ends = list(accumulate(struct.unpack_from(f"<{count}I", data), initial=_SIZE_BYTES * count))
+    return StoredEntries(position, term, kind, [data[start:end] for start, end in pairwise(ends)])
+
+
+# -- term and vote -----------------------------------------------------------------------------------------------------
+#
+# They are stored twice, on separate pages: a node that forgets a term or a vote can vote twice, and then there can be
+# two leaders at once.
+
+_COPIES: Final = ("hard_state", "hard_state_copy")
+HARD_STATE_TABLES: Final = tuple(
+    f"CREATE TABLE {name} (id INTEGER PRIMARY KEY, state BLOB NOT NULL, checksum INTEGER NOT NULL)" for name in _COPIES
+)
+_READ: Final = tuple(f"SELECT state, checksum FROM {name}" for name in _COPIES)  # noqa: S608  # the two names above
+_WRITE: Final = tuple(f"INSERT OR REPLACE INTO {name} VALUES (1, ?, ?)" for name in _COPIES)  # noqa: S608  # as above
+_FIELDS: Final = struct.Struct("<QQHH")
+
+
+class StoredHardState(NamedTuple):
+    """The state that a member must never lose: ``vote`` is the node that it voted for in ``term``, or "".
+
+    ``commit`` is the index of a committed entry, as a hint. ``node`` is this node's name in the group ``group_id``.
+    """
+
+    term: int
+    vote: str
+    commit: int
+    group_id: bytes
+    node: str
+
+
+def write_hard_state(connection: sqlite3.Connection, state: StoredHardState) -> None:
+    vote = state.vote.encode()
+    head = _FIELDS.pack(state.term, state.commit, len(vote), len(state.group_id))
+    body = head + vote + state.group_id + state.node.encode()
+    for statement in _WRITE:
+        connection.execute(statement, (body, crc32(body)))
+
+
+def read_hard_state(connection: sqlite3.Connection) -> tuple[StoredHardState | None, bool]:
+    """The last state written, or None, and whether a damaged copy was restored from the other one.
+
+    Raises ``Unreadable`` if both copies are damaged.
+    """
+    rows = [connection.execute(statement).fetchall() for statement in _READ]
+    if not any(rows):
+        return None, False
+    copies = [_open_hard_state(*row[0]) if row else None for row in rows]
+    sound = [copy for copy in copies if copy is not None]
+    if not sound:
+        raise Unreadable("both copies of its term and vote are damaged")
+    best = max(sound, key=lambda state: (state.term, state.vote != "", state.commit))
+    if copies == [best, best]:
+        return best, False
+    write_hard_state(connection, best)
+    return best, True
+
+
+def _open_hard_state(body: object, checksum: object) -> StoredHardState | None:
+    if not isinstance(body, bytes) or crc32(body) != checksum:
+        return None
+    term, commit, vote_bytes, group_bytes = _FIELDS.unpack_from(body)
+    group, node = _FIELDS.size + vote_bytes, _FIELDS.size + vote_bytes + group_bytes
+    return StoredHardState(term, body[_FIELDS.size : group].decode(), commit, body[group:node], body[node:].decode())
+
+
+# -- snapshots ---------------------------------------------------------------------------------------------------------
+#
+# A new snapshot is written beside the present one, piece by piece, and replaces it in one transaction. After an earlier
+# crash the present one is still there, and the next snapshot deletes the unfinished one. This node's own snapshot and
+# the leader's may be written at the same time, so each has its own numbers, and their pieces never mix.
+
+MAX_PIECE_BYTES: Final = 1 << 20  # so that other writes never wait long for a piece
+SNAPSHOT_TABLES: Final = (
+    "CREATE TABLE snapshot (number INTEGER PRIMARY KEY, head BLOB NOT NULL, checksum INTEGER NOT NULL)",
+    "CREATE TABLE pieces (row INTEGER PRIMARY KEY, data BLOB NOT NULL, checksum INTEGER NOT NULL)",
+)
+Submit = Callable[[Callable[[sqlite3.Connection], None], Done[None] | None], None]
+
+_PIECE_BITS: Final = 24  # a piece's row has the snapshot's number in its upper bits, and the piece's number in these
+_COUNT: Final = "SELECT count(*) FROM pieces WHERE row >= ? AND row < ?"
+_DELETE_PIECES: Final = "DELETE FROM pieces WHERE row >= ? AND row < ?"
+_SNAPSHOT_HEAD: Final = struct.Struct("<QQQQ")
+
+
+class StoredSnapshot(NamedTuple):
+    """A snapshot of the state after the entry ``last_index``, in ``pieces`` pieces, with the group's members then."""
+
+    last_index: int
+    last_term: int
+    configuration: bytes
+    pieces: int
+
+
+class _Draft:
+    """A snapshot that is being written. The journal's thread chooses its number."""
+
+    number = 0
+
+
+class SnapshotTable:
+    """Writes one snapshot at a time, under one of two ``numbers``: the other one may belong to the present snapshot.
+
+    For a leader's snapshot, ``submit`` is that of the log, so that writes after it fail if the snapshot does.
+    """
+
+    def __init__(self, journal: Journal, submit: Submit, numbers: tuple[int, int]) -> None:
+        self._journal = journal
+        self._submit = submit
+        self._numbers = numbers
+        self._pieces = 0
+        self._draft = _Draft()
+
+    def begin(self, done: Done[None] | None = None) -> None:
+        """Begin a snapshot. An unfinished one is abandoned."""
+        self._pieces, self._draft = 0, _Draft()
+        self._submit(partial(self._begin, self._draft), done)
+
+    def append(self, data: bytes, done: Done[None] | None = None) -> None:
+        """Write the next piece."""
+        check(len(data) <= MAX_PIECE_BYTES, "a piece of a snapshot of at most 1 MiB")
+        piece, self._pieces = self._pieces, self._pieces + 1
+        self._submit(partial(self._append, self._draft, piece, data), done)
+
+    def finish(self, last_index: int, last_term: int, configuration: bytes, done: Done[None] | None = None) -> None:
+        """Make this the present snapshot, unless the present one is later.
+
+        If the log does not have the snapshot's last entry, it is too short or has another history: then delete all of
+        it.
+        """
+        snapshot = StoredSnapshot(last_index, last_term, configuration, self._pieces)
+        draft, self._draft = self._draft, _Draft()
+        self._submit(partial(self._finish, draft, snapshot), done)
+
+    def piece(self, snapshot: StoredSnapshot, piece: int, done: Done[bytes]) -> None:
+        """Read a piece, numbered from 0. ``done`` gets a ``JournalError`` if another snapshot has replaced this one."""
+        self._journal.submit(lambda connection: self._piece(connection, snapshot, piece), done)
+
+    def piece_now(self, snapshot: StoredSnapshot, piece: int) -> bytes:
+        """Read a piece. Blocks."""
+        return self._journal.run(lambda connection: self._piece(connection, snapshot, piece))
+
+    def _begin(self, draft: _Draft, connection: sqlite3.Connection) -> None:
+        present, _ = read_snapshot(connection)
+        free = [number for number in self._numbers if number != present]
+        for number in free:
+            _delete_pieces(connection, number)
+        draft.number = free[0]
+
+    def _append(self, draft: _Draft, piece: int, data: bytes, connection: sqlite3.Connection) -> None:
+        check(draft.number, "a snapshot that was begun")
+        self._journal.claim(len(data), may_use_headroom=True)  # only a snapshot frees the room of deleted values
+        row = draft.number << _PIECE_BITS | piece
+        connection.execute("INSERT INTO pieces VALUES (?, ?, ?)", (row, data, _checksum(row, data)))
+
+    def _finish(self, draft: _Draft, snapshot: StoredSnapshot, connection: sqlite3.Connection) -> None:
+        number = draft.number
+        ((count,),) = connection.execute(_COUNT, _rows_of(number)).fetchall()
+        check(number and count == snapshot.pieces, "a snapshot that was begun, with all its pieces")
+        old, present = read_snapshot(connection)
+        begin = (0, 0) if present is None else (present.last_index, present.last_term)
+        if begin[0] > snapshot.last_index:
+            _delete_pieces(connection, number)
+            return
+        head = (
+            _SNAPSHOT_HEAD.pack(number, snapshot.last_index, snapshot.last_term, snapshot.pieces)
+            + snapshot.configuration
+        )
+        connection.execute("DELETE FROM snapshot")
+        connection.execute("INSERT INTO snapshot VALUES (?, ?, ?)", (number, head, crc32(head)))
+        _delete_pieces(connection, old)
+        # The present snapshot's last entry may be gone from the log. Keep the log if the new snapshot ends with the
+        # same entry.
+        if begin != snapshot[:2] and term_at(connection, snapshot.last_index) != snapshot.last_term:
+            connection.execute("DELETE FROM entries")
+
+    def _piece(self, connection: sqlite3.Connection, snapshot: StoredSnapshot, piece: int) -> bytes:
+        number, current = read_snapshot(connection)
+        if current != snapshot:
+            raise JournalError(
+                f"the snapshot of entry {snapshot.last_index} has gone: begin again with the present one"
+            )
+        return _read_piece(connection, number << _PIECE_BITS | piece)
+
+
+def read_snapshot(connection: sqlite3.Connection) -> tuple[int, StoredSnapshot | None]:
+    """The present snapshot with its number, or (0, None). Raises ``Unreadable``."""
+    for number, head, checksum in connection.execute("SELECT number, head, checksum FROM snapshot").fetchall():
+        if not isinstance(head, bytes) or crc32(head) != checksum or _SNAPSHOT_HEAD.unpack_from(head)[0] != number:
+            raise Unreadable("the head of its snapshot fails its checksum")
+        _, index, term, pieces = _SNAPSHOT_HEAD.unpack_from(head)
+        return number, StoredSnapshot(index, term, head[_SNAPSHOT_HEAD.size :], pieces)
+    return 0, None
+
+
+def read_pieces(connection: sqlite3.Connection) -> None:
+    """Check every piece of the present snapshot. Raises ``Unreadable``."""
+    number, snapshot = read_snapshot(connection)
+    for piece in range(0 if snapshot is None else snapshot.pieces):
+        _read_piece(connection, number << _PIECE_BITS | piece)
+
+
+def _read_piece(connection: sqlite3.Connection, row: int) -> bytes:
+    for data, checksum in connection.execute("SELECT data, checksum FROM pieces WHERE row = ?", (row,)).fetchall():
+        if isinstance(data, bytes) and _checksum(row, data) == checksum:
+            return data
+    raise Unreadable(f"piece {row & (1 << _PIECE_BITS) - 1} of its snapshot is damaged or missing")
+
+
+def _delete_pieces(connection: sqlite3.Connection, number: int) -> None:
+    connection.execute(_DELETE_PIECES, _rows_of(number))
+
+
+def _rows_of(number: int) -> tuple[int, int]:
+    return number << _PIECE_BITS, number + 1 << _PIECE_BITS
+
+
+def _checksum(row: int, data: bytes) -> int:
+    return crc32(data, crc32(b"%d" % row))
+
+
+_TABLES: Final = (META_TABLE, *HARD_STATE_TABLES, ENTRIES_TABLE, *SNAPSHOT_TABLES, MARKS_TABLE)
+RAFT_FILE: Final = Schema("a strong store", _TABLES, _check_log, parts=1)

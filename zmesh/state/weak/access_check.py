@@ -1,0 +1,188 @@
+"""The mesh's policy for shared state: what other nodes may do with its copies.
+
+A copy is a whole shard, with many keys. Nodes that may read and write every key hold the copies, and may pass on the
+writes of others. From any other node, only its own writes to keys that it may write are accepted. It gets copies if it
+may read or write at least one key.
+
+Such a node's contexts are reduced to its own writes: otherwise it could claim to have seen and removed values that it
+may not touch. Anti-entropy removes a refused write from the copy that it came from. So a node does not claim
+the writes that it made before it lost the right: they wait on its disk for a policy that allows them again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from math import inf
+from typing import Final
+
+from msgspec.structs import replace
+
+from zmesh.security.policy.enforcer import AccessControl, machine_of
+from zmesh.security.policy.rules import ANYTHING, Act
+from zmesh.state.protocol.anti_entropy import (
+    Copy,
+    Digest,
+    KeyListing,
+    Message,
+    Observe,
+    PageRequest,
+    Push,
+    ReadAnswer,
+    ReplicaTransfer,
+    ShardPage,
+    Unobserve,
+)
+from zmesh.state.protocol.crdt import Context, Delta, Dot, Item, KeyDelta
+
+# how long nodes that held copies before a policy may hand them over to those that may hold them now
+HAND_OVER_S: Final = 30.0
+LATE_S: Final = 10.0  # by which the same policy may come into force later here than on another node
+
+
+class WeakGuard:
+    """Applies the mesh's policy to the weak store. Used on the event loop's thread."""
+
+    def __init__(
+        self, access: AccessControl, clock: Callable[[], float], dots_of: Callable[[int, str], Iterable[Dot]]
+    ) -> None:
+        """``dots_of(shard, key)`` returns the dots of this node's items for a key."""
+        self._access, self._clock, self._dots_of = access, clock, dots_of
+        self._former: dict[str, float] = {}  # nodes that held copies before a policy, and until when they may hand over
+        self._unwritable: dict[int, list[Dot]] = {}  # by shard: this machine's writes to keys that it may not write now
+
+    @property
+    def is_open(self) -> bool:
+        """Whether every node may do everything: there is no policy, or it is only observed."""
+        return self._access.enforced is None
+
+    def policy_changed(self, keepers: Iterable[str]) -> None:
+        """Let the nodes that held copies until now hand them over for ``HAND_OVER_S``."""
+        now = self._clock()
+        self._former = {node: until for node, until in self._former.items() if now < until}
+        self._former |= dict.fromkeys(keepers, now + HAND_OVER_S)
+
+    def note_own_writes(self, machine: str, copies: Mapping[int, Copy]) -> None:
+        """Find this machine's writes that other nodes would refuse now."""
+        self._unwritable = {}
+        for number, copy in copies.items() if not self.may_write(ANYTHING) else ():
+            keys = (key for key in copy.shard.all_keys() if not self.may_write(key))
+            if dots := [dot for key in keys for dot in copy.shard.items(key) if _is_of(machine, dot.replica)]:
+                self._unwritable[number] = dots
+
+    def as_sent(self, node_id: str, message: Message) -> Message:
+        """A message without the claim to those writes. Digests keep it while the receiver still takes them over."""
+        if not self._unwritable:
+            return message
+        if isinstance(message, ShardPage):
+            return replace(message, context=message.context.without(self._unwritable.get(message.shard, ())))
+        if isinstance(message, Digest) and self._clock() >= self._former.get(node_id, -inf) - LATE_S:
+            dots_of = self._unwritable.get
+            shards = (replace(told, context=told.context.without(dots_of(told.shard, ()))) for told in message.shards)
+            return replace(message, shards=tuple(shards))
+        return message
+
+    def may_write(self, key: str) -> bool:
+        """Whether this node may write a key."""
+        return self._access.allows(Act.WRITE, key)
+
+    def check(self, act: Act, key: str) -> None:
+        """See ``AccessControl.check``."""
+        self._access.check(act, key)
+
+    def check_prefix(self, prefix: str) -> None:
+        """Raises ``Refused`` if there is no key with this prefix that this node may read."""
+        self._access.check_below(Act.READ, prefix)
+
+    def check_sealed(self, key: str, value: bytes | None) -> None:
+        """See ``AccessControl.check_sealed``."""
+        self._access.check_sealed(key, value)
+
+    def may_read(self, key: str) -> bool:
+        """Whether this node may read a key."""
+        return self._access.allows(Act.READ, key)
+
+    def shows(self, key: str) -> bool:
+        """See ``AccessControl.shows``."""
+        return self._access.shows(key)
+
+    @property
+    def is_restricted(self) -> bool:
+        """Whether there are keys that this node may not read."""
+        return not self._access.allows(Act.READ, ANYTHING)
+
+    def may_keep(self, node_id: str) -> bool:
+        """Whether a node may hold shards."""
+        return self._access.may_keep_state(node_id)
+
+    def may_have(self, node_id: str) -> bool:
+        """Whether a node may have copies of shards at all."""
+        return self._access.may_some(node_id, Act.READ) or self._access.may_some(node_id, Act.WRITE)
+
+    def may_get(self, node_id: str, message: Message) -> bool:
+        """Whether a node may get a message. Those without keys and values let any node hand over its copies."""
+        return isinstance(message, Digest | PageRequest | Unobserve) or self.may_have(node_id)
+
+    def admit(self, node_id: str, message: Message) -> Message | None:
+        """The part of a message that the policy allows, or None if it allows nothing."""
+        if self._access.must_wait(node_id):
+            return None
+        if self.is_open or self.may_keep(node_id):
+            return message
+        if self._clock() < self._former.get(node_id, 0.0):
+            return message
+        # A node that lets nothing in for now must not take that for a refusal, which would remove the writes.
+        if not self.may_have(node_id) or isinstance(message, ReplicaTransfer) or self._access.is_suspended:
+            return None
+        return self._own_part(node_id, message)
+
+    def _own_part(self, node_id: str, message: Message) -> Message:
+        machine = machine_of(node_id)
+        if isinstance(message, Push):
+            delta = self._admit_delta(node_id, message.shard, message.delta)
+            return replace(message, delta=delta, tickets=message.tickets if delta == message.delta else ())
+        if isinstance(message, Digest):
+            shards = (replace(told, context=_own_context(machine, told.context)) for told in message.shards)
+            return replace(message, shards=tuple(shards))
+        if isinstance(message, ShardPage):
+            keys = tuple(self._admit_listing(node_id, listed) for listed in message.keys)
+            return replace(message, keys=keys, context=_own_context(machine, message.context))
+        if isinstance(message, ReadAnswer):
+            items = message.items if self._may_write(node_id, message.key) else ()
+            context = _own_context(machine, message.context) if items else Context()
+            return replace(message, items=_own_items(machine, items), context=context)
+        if isinstance(message, Observe):
+            return replace(message, is_new=False)  # such a node may only write under its own name
+        return message
+
+    def _may_write(self, node_id: str, key: str) -> bool:
+        return self._access.may(node_id, Act.WRITE, key) is True
+
+    def _admit_delta(self, node_id: str, shard: int, delta: Delta) -> Delta:
+        machine, admitted = machine_of(node_id), []
+        for change in delta:
+            if self._may_write(node_id, change.key):
+                there = set(self._dots_of(shard, change.key))
+                removed = tuple(dot for dot in change.removed if dot in there or _is_of(machine, dot.replica))
+                admitted.append(KeyDelta(change.key, _own_items(machine, change.added), removed))
+        return tuple(admitted)
+
+    def _admit_listing(self, node_id: str, listed: KeyListing) -> KeyListing:
+        """Remove items that are not allowed, but list their dots: an item that is not listed would be removed here."""
+        items = _own_items(machine_of(node_id), listed.items) if self._may_write(node_id, listed.key) else ()
+        others = (item.dot for item in listed.items if item not in items)
+        return KeyListing(listed.key, items, (*listed.seen, *others))
+
+
+def _is_of(machine: str, replica: str) -> bool:
+    """Whether a replica belongs to a node of this machine, as "desk~1a2b" and "desk/cli-3~1a2b" belong to "desk"."""
+    return machine_of(replica.partition("~")[0]) == machine
+
+
+def _own_items(machine: str, items: tuple[Item, ...]) -> tuple[Item, ...]:
+    return tuple(item for item in items if _is_of(machine, item.dot.replica))
+
+
+def _own_context(machine: str, context: Context) -> Context:
+    own = Context({replica: last for replica, last in context.vector.items() if _is_of(machine, replica)})
+    own.cloud = {replica: list(spans) for replica, spans in context.cloud.items() if _is_of(machine, replica)}
+    return own

@@ -1,0 +1,168 @@
+"""What keeps a weak store honest whose disk may be empty, or older than its last run (docs/design/10-shared-state.md).
+
+Such a node has forgotten writes that it has acknowledged, and dots that it has used. ``DiskHistory`` finds out whether
+that may be so, and ``IncompleteShards`` keeps its copies out of quorums until they have caught up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Final, Protocol, TypeGuard
+
+import msgspec
+from msgspec.structs import replace
+
+from zmesh.state.protocol.anti_entropy import Digest, Message, Push, ReadRequest
+from zmesh.state.protocol.placement import NodePlace, Placement, majority
+
+MAX_PARTNERS: Final = 192  # as many as can hold shards
+PARTNER_STARTS: Final = 8  # of this node without a partner, after which that one counts as gone for good
+# Each fresh replica stays in the contexts for ever, so a program that starts all the time gets only so many.
+FRESH_AT_ONCE: Final = 16
+FRESH_EVERY_MS: Final = 86_400_000
+
+Told = Callable[[Exception | None], None]
+Groups = Sequence[tuple[str, ...]]  # the holders of a shard and, while it moves, its former holders
+
+
+class NoteDisk(Protocol):
+    """The place of a ``DiskNote``: with the shards, so that it is set back whenever they are."""
+
+    note: bytes  # when the disk was opened; empty if there was none
+
+    def keep_note(self, note: bytes, told: Told) -> None:
+        """Replace the note, after all earlier writes."""
+
+
+class DiskNote(msgspec.Struct, array_like=True, frozen=True):
+    serial: int = 0  # grows with the contents; the strong store has the same or an earlier one
+    partners: tuple[tuple[NodePlace, int], ...] = ()  # each with the starts of this node since it was last seen
+    fresh_until_ms: int = 0  # the fresh replicas so far are paid for by then
+
+
+class DiskHistory:
+    """What a disk says about its own past."""
+
+    def __init__(self, own: str, disk: NoteDisk, wall_ms: Callable[[], int]) -> None:
+        self._own, self._disk, self._wall_ms = own, disk, wall_ms
+        try:
+            note = msgspec.msgpack.decode(disk.note, type=DiskNote)
+        except msgspec.DecodeError:
+            note = DiskNote()
+        self.former = [place for place, starts in note.partners if starts < PARTNER_STARTS]  # of earlier runs
+        aged = tuple((place, starts + 1) for place, starts in note.partners if starts < PARTNER_STARTS)
+        self._note = replace(note, partners=aged)
+        self._witnessed = 0  # the serial that the strong store had at the start
+        self._is_fresh_paid = False
+        if note.partners:
+            self._store()
+
+    def _store(self, told: Told = lambda _error: None) -> None:
+        self._disk.keep_note(msgspec.msgpack.encode(self._note), told)
+
+    # -- acknowledged writes -------------------------------------------------------------------------------------------
+
+    def is_behind(self, witnessed: int) -> bool:
+        """Whether the disk is older than the one whose serial the strong store has."""
+        self._witnessed = witnessed
+        return witnessed > self._note.serial
+
+    async def next_serial(self) -> int:
+        """Store a new serial for the strong store, or return 0 if the disk fails. The disk must be up to date."""
+        serial = max(self._note.serial, self._witnessed) + 1
+        self._note = replace(self._note, serial=serial)
+        stored: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._store(lambda error: None if stored.done() else stored.set_result(error is None))
+        return serial if await stored else 0
+
+    # -- dots ----------------------------------------------------------------------------------------------------------
+
+    def meet(self, places: Iterable[NodePlace]) -> None:
+        """Remember the nodes that may get this node's writes now."""
+        partners = dict(self._note.partners)
+        if new := [place for place in places if place.node != self._own and partners.get(place) != 0]:
+            latest = sorted((partners | dict.fromkeys(new, 0)).items(), key=lambda partner: partner[1])
+            self._note = replace(self._note, partners=tuple(latest[:MAX_PARTNERS]))
+            self._store()
+
+    def misses_holder(self, shard: int, places: Sequence[NodePlace]) -> bool:
+        """Whether a node is away that may have dots of this one in a shard, which no node that is up has."""
+        there = {place.node: place for place in places}
+        away = [place for place in self.former if place.node not in there]
+        return bool(away) and any(node not in there for node in Placement((*places, *away)).holders(shard))
+
+    @property
+    def may_write_fresh(self) -> bool:
+        """Whether this run may write as a replica of its own."""
+        return self._is_fresh_paid or self._note.fresh_until_ms < self._wall_ms() + FRESH_AT_ONCE * FRESH_EVERY_MS
+
+    def wrote_fresh(self) -> None:
+        if not self._is_fresh_paid:
+            self._is_fresh_paid = True
+            paid_until_ms = max(self._note.fresh_until_ms, self._wall_ms()) + FRESH_EVERY_MS
+            self._note = replace(self._note, fresh_until_ms=paid_until_ms)
+            self._store()
+
+
+class IncompleteShards:
+    """Shards whose copy lacks writes that this node had acknowledged: its file is damaged, restored, older or new.
+
+    Such a copy does not count for quorums until it has been synchronised with enough other holders that every quorum
+    contains at least one of them.
+    """
+
+    def __init__(self, own: str) -> None:
+        self._own = own
+        self._shards: dict[int, None] = {}
+        # By shard: the nodes that it was synchronised with since the start. That may precede the news of a set-back.
+        self._read: dict[int, dict[str, None]] = {}
+
+    def __contains__(self, shard: int) -> bool:
+        return shard in self._shards
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(list(self._shards))
+
+    def __bool__(self) -> bool:
+        return bool(self._shards)
+
+    def add(self, shards: Iterable[int]) -> None:
+        self._shards |= dict.fromkeys(shards)
+
+    def has(self, message: Message) -> TypeGuard[ReadRequest | Push]:
+        """Whether a message is a quorum request for one of these shards."""
+        return isinstance(message, ReadRequest | Push) and message.shard in self
+
+    def disclaimed(self, digest: Digest) -> list[Digest]:
+        """The digest, with no epoch for these shards: so no new holder takes them for all that a quorum has."""
+        if not self._shards:
+            return [digest]
+        whole = tuple(each for each in digest.shards if each.shard not in self)
+        lacking = tuple(each for each in digest.shards if each.shard in self)
+        parts = (replace(digest, shards=whole), replace(digest, epoch=0, shards=lacking))
+        return [part for part in parts if part.shards] or [digest]
+
+    def synchronised(self, shard: int, node: str) -> None:
+        """Note that the copy now has everything that ``node`` had."""
+        read = self._read.setdefault(shard, {})
+        if len(read) < MAX_PARTNERS or shard in self:
+            read[node] = None
+
+    def awaited(self, shard: int, groups: Groups) -> list[str]:
+        """The holders that the copy still has to be synchronised with: all of them, or some."""
+        if not any(self._own in group for group in groups):
+            return []  # if it becomes a holder, it gets the shard as any new one does
+        read, awaited = self._read.get(shard, {}), dict[str, None]()
+        for group in groups:
+            others = [node for node in group if node != self._own]
+            if sum(node in read for node in others) < min(len(group) - majority(group) + 1, len(others)):
+                awaited |= {node: None for node in others if node not in read}
+        return list(awaited)
+
+    def mend(self, shard: int, groups: Groups) -> bool:
+        """Count the shard as complete if it has caught up. Returns whether it has just now."""
+        if shard not in self or self.awaited(shard, groups):
+            return False
+        del self._shards[shard]
+        return True

@@ -1,0 +1,220 @@
+"""The weak store's file: rows for each key, and each shard's context (docs/design/11-state-files.md)."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Final, NamedTuple
+from zlib import crc32
+
+from zmesh.base.sqlite.files import (
+    MARKS_TABLE,
+    META_TABLE,
+    JournalLoss,
+    Schema,
+    Unreadable,
+    mark_damaged,
+    read_marks,
+    renew_id,
+    unmark,
+)
+from zmesh.base.sqlite.journal import BulkStatement, DependentWrites, Done, Journal
+from zmesh.errors import JournalError, check
+
+SHARDS: Final = 64
+RESTORED: Final = "it was restored from a copy"  # a reason in ``incomplete``
+
+_ITEMS_TABLE: Final = (
+    "CREATE TABLE items (place BLOB PRIMARY KEY, blob BLOB NOT NULL, checksum INTEGER NOT NULL) WITHOUT ROWID"
+)
+_ALL: Final = "SELECT place, blob, checksum FROM items"
+_LOAD: Final = "SELECT place, blob, checksum FROM items WHERE place >= ? AND place < ?"
+_DROP: Final = "DELETE FROM items WHERE place >= ? AND place < ?"
+_PUT: Final = BulkStatement("INSERT OR REPLACE INTO items VALUES ", "(?, ?, ?)")
+_DELETE: Final = BulkStatement("DELETE FROM items WHERE place IN (", "?", ")")
+_BLOB_BITS: Final = 32
+
+_Row = tuple[bytes, bytes, int]  # place: one byte for the shard, then the key; the row without a key has the context
+
+
+class ShardChange(NamedTuple):
+    """Changes of a shard: its new context, and the new blob of each changed key (None: the key was removed)."""
+
+    shard: int
+    context: bytes
+    items: Mapping[str, bytes | None]
+
+
+class StoredShard(NamedTuple):
+    """A stored shard. If nothing is stored, its context is empty."""
+
+    context: bytes
+    items: dict[str, bytes]
+
+
+class Shards:
+    """The tables of a journal of the kind ``SHARDS_FILE``. Creating this blocks. Afterwards, one thread may call it.
+
+    ``incomplete`` has the shards that may have lacked acknowledged data at the start, with the reasons. Such a shard
+    must not answer for a quorum until it has synchronised with one, and ``mend`` was called. ``journal.journal_id`` is
+    part of the name under which this node writes.
+
+    A context covers all writes that were ever seen. If it covers an item that is missing, the item was removed. So a
+    damaged row must not simply be left out: all other holders would remove an item that is only unreadable here.
+    Therefore, opening the file drops each shard with a damaged row completely. In the same transaction the file gets a
+    new id, because the counter that numbered this node's writes in the shard is lost too. Calls are
+    ``DependentWrites``: after a failure, all later ones fail too.
+    """
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+        self._chain = DependentWrites(journal)
+        self.incomplete = journal.run(lambda connection: read_marks(connection, SHARDS))
+        self.note = journal.run(_read_note)  # see ``keep_note``; empty if there is none, or it is damaged
+
+    def keep_note(self, note: bytes, done: Done[None] | None = None) -> None:
+        """Replace a few bytes that the node keeps about the file itself. Versions without them leave them alone."""
+
+        def write(connection: sqlite3.Connection) -> None:
+            connection.execute("INSERT OR REPLACE INTO meta VALUES ('note', ?, ?)", (note, crc32(note)))
+
+        self._journal.submit(write, done)
+
+    def store(self, changes: Iterable[ShardChange], done: Done[None] | None = None) -> None:
+        """Store changes of any number of shards, all or none."""
+        put: list[_Row] = []
+        gone: list[tuple[bytes]] = []
+        for shard, context, items in changes:
+            first = _first(shard)
+            put.append(_seal(first, context))
+            for key, blob in items.items():
+                place = first + key.encode()
+                check(len(place) > 1, "a key that is not empty")
+                if blob is None:
+                    gone.append((place,))
+                else:
+                    put.append(_seal(place, blob))
+
+        def write(connection: sqlite3.Connection) -> None:
+            _DELETE.run(connection, gone)  # first, as it makes room for the rest
+            if added := sum(len(row[0]) + len(row[1]) for row in put if len(row[0]) > 1):
+                self._journal.claim(added)
+            _PUT.run(connection, put)
+
+        self._chain.submit(write, done)
+
+    def drop(self, shard: int, context: bytes | None, done: Done[None] | None = None) -> None:
+        """Delete a shard's items, and replace its context. None deletes that too.
+
+        The new context must contain this node's own counter, so that the node can write to the shard again under the
+        same id.
+        """
+        left = [] if context is None else [_seal(_first(shard), context)]
+
+        def write(connection: sqlite3.Connection) -> None:
+            connection.execute(_DROP, _bounds(shard))
+            _PUT.run(connection, left)
+
+        self._chain.submit(write, done)
+
+    def mend(self, shards: Iterable[int], done: Done[None] | None = None) -> None:
+        """Remove the marks of shards whose missing data was stored before this call."""
+        whole = list(shards)
+        self._chain.submit(lambda connection: unmark(connection, whole), done)
+
+    def load_now(self, shard: int) -> StoredShard:
+        """Read a shard. Blocks."""
+        return self._journal.run(lambda connection: self._load(connection, shard))
+
+    def _load(self, connection: sqlite3.Connection, shard: int) -> StoredShard:
+        context, items = b"", {}
+        for place, blob, checksum in connection.execute(_LOAD, _bounds(shard)):
+            if not _is_whole(place, blob, checksum):
+                raise JournalError(f"shard {shard} of {self._journal.path} was damaged while it was open: restart")
+            if len(place) == 1:
+                context = blob
+            else:
+                items[place[1:].decode()] = blob
+        return StoredShard(context, items)
+
+
+def _read_note(connection: sqlite3.Connection) -> bytes:
+    rows = connection.execute("SELECT value, checksum FROM meta WHERE name = 'note'")
+    return next((value for value, checksum in rows if isinstance(value, bytes) and crc32(value) == checksum), b"")
+
+
+def _first(shard: int) -> bytes:
+    check(0 <= shard < SHARDS, "a shard from 0 to 63")
+    return bytes((shard,))
+
+
+def _bounds(shard: int) -> tuple[bytes, bytes]:
+    return _first(shard), bytes((shard + 1,))
+
+
+def _seal(place: bytes, blob: bytes) -> _Row:
+    """Build a row with its checksum: 31 bits of the place's own CRC-32, and the CRC-32 of place and blob.
+
+    So the shard of a damaged blob is still known, and most damage is in blobs.
+    """
+    placed = crc32(place)
+    return place, blob, placed >> 1 << _BLOB_BITS | crc32(blob, placed)
+
+
+def _is_whole(place: object, blob: object, checksum: object) -> bool:
+    if not (isinstance(place, bytes) and isinstance(blob, bytes)):
+        return False
+    placed = crc32(place)  # as in ``_seal``; this saves a call and a tuple for each of 100,000 rows
+    return placed >> 1 << _BLOB_BITS | crc32(blob, placed) == checksum
+
+
+def is_placed(place: object, checksum: object) -> bool:
+    """Whether the row was stored at this place, even if its blob is damaged."""
+    if not (isinstance(place, bytes) and isinstance(checksum, int)):
+        return False
+    return crc32(place) >> 1 == checksum >> _BLOB_BITS
+
+
+def _damaged(rows: Iterator[tuple[Any, Any, Any]]) -> tuple[dict[int, None], int]:
+    """Find the shards with damaged rows, and count those rows. Raises ``Unreadable``.
+
+    If a row's place is damaged too, its shard lies between those of its neighbours.
+    """
+    shards: dict[int, None] = {}
+    count, before, is_unsure = 0, b"\0", False
+    for place, blob, checksum in rows:
+        is_whole = _is_whole(place, blob, checksum)
+        count += not is_whole
+        if not is_whole and not is_placed(place, checksum):
+            is_unsure = True
+            continue
+        if place < before:
+            raise Unreadable("its keys are out of order")
+        if is_unsure:
+            shards |= dict.fromkeys(range(before[0], place[0] + 1))
+        if not is_whole:
+            shards[place[0]] = None
+        before, is_unsure = place, False
+    return shards | (dict.fromkeys(range(before[0], SHARDS)) if is_unsure else {}), count
+
+
+def _check(connection: sqlite3.Connection) -> list[JournalLoss]:
+    """Drop all shards that have a damaged row.
+
+    Rows are ordered by shard and key. If a flipped bit breaks that order, SQLite's own check does not notice it, and
+    its searches fail. So if any row is damaged, the whole table is written again.
+    """
+    shards, count = _damaged(connection.execute(_ALL))
+    if not count:
+        return []
+    rows = connection.execute(_ALL).fetchall()
+    kept = [row for row in rows if _is_whole(*row) and row[0][0] not in shards]
+    connection.execute("DELETE FROM items")
+    _PUT.run(connection, kept)
+    mark_damaged(connection, shards, "it was damaged, and dropped")
+    renew_id(connection)
+    names = ", ".join(map(str, shards))
+    return [JournalLoss("corrupt_shard", f"{count} rows fail their checksums: shards dropped: {names}", len(shards))]
+
+
+SHARDS_FILE: Final = Schema("a weak store", (META_TABLE, _ITEMS_TABLE, MARKS_TABLE), _check, parts=SHARDS)

@@ -1,0 +1,921 @@
+"""What an ``AgentNetwork`` stands on in a simulation, in place of sockets, keys and discovery.
+
+Membership, sessions, topics, mailboxes and the codec are zmesh's own, and frames travel as bytes. The control plane
+runs on the node's own event loop, so a paused node is silent on both planes. ZeroMQ, keys, certificates and enrolment
+are not simulated; instead of mDNS, every node that has joined finds every other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final, Unpack
+from weakref import WeakKeyDictionary, ref
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from zmesh.base.config import MembershipSettings, NetworkConfig, membership_settings, parse_peer_address
+from zmesh.base.incidents import Incident, IncidentKind, IncidentLog
+from zmesh.base.process.timers import Alarms
+from zmesh.base.records import Alive, AuthorityPart, Contact, NodeRecord, RecordChanges, Statement, contact_of
+from zmesh.base.statistics import ControlStatistics
+from zmesh.errors import KeystoreError, ProtocolViolation, UsageError
+from zmesh.node.control.member_events import MemberNotices
+from zmesh.node.environment import AuthorityHolder, NodeCredentials
+from zmesh.registry.control_events import ControlNotice, PolicyNotice, RenumberNotice
+from zmesh.registry.protocol.codec import decode_membership, encode_membership, encode_record
+from zmesh.registry.protocol.membership import Membership
+from zmesh.registry.protocol.messages import (
+    Heartbeat,
+    MembershipEffect,
+    MembershipMessage,
+    NotifyMember,
+    NotifyRecord,
+    ProbeOutcome,
+    ProbePort,
+    Renumber,
+    ReportIncident,
+    RulingsChanged,
+    SendToAll,
+    SendToNode,
+)
+from zmesh.security import Authority, Identity, RunningNode, fingerprint_of
+from zmesh.security.auditing.log import AuditFiles
+from zmesh.security.ca.administration import Administration
+from zmesh.security.crypto.keys import z85_encode
+from zmesh.security.policy.signed import PolicyOrder
+from zmesh.security.rulings_file import Rulings
+from zmesh.state.storage import StateStorage, VoterMemory
+from zmesh.testing.authority import SimulatedRulings, administration_of, mesh_id_of, rulings_of
+from zmesh.testing.loop import VirtualLoop
+from zmesh.testing.storage import SimulatedMember, SimulatedMessages, SimulatedShards
+from zmesh.testing.world import Host, MachineProcess, Stream
+from zmesh.transport.interfaces import ControlAddress, FrameReceiver, Loads, PeerAddress, SubscriberReceiver
+
+# -- the data plane ----------------------------------------------------------------------------------------------------
+
+# As with ZeroMQ, a subscription is repeated on each new connection, and a subscriber without a connection misses what
+# is published meanwhile.
+
+
+class DataFrame(Struct, frozen=True):
+    """A frame of a link, perhaps with an attachment."""
+
+    parts: tuple[bytes, ...]
+
+
+class PublishedFrame(Struct, frozen=True):
+    """A frame of a topic."""
+
+    data: bytes
+
+
+class Subscribe(Struct, frozen=True):
+    """The sender subscribes to a topic."""
+
+    topic: bytes
+
+
+class Unsubscribe(Struct, frozen=True):
+    """The sender unsubscribes."""
+
+    topic: bytes
+
+
+CARRIED: Final = (DataFrame, PublishedFrame, Subscribe, Unsubscribe)
+
+
+def address_of(endpoint: str) -> str:
+    """The host in ``tcp://HOST:PORT``. Ports do not matter, since a simulated address has one node."""
+    return endpoint.removeprefix("tcp://").rpartition(":")[0]
+
+
+class SimulatedTransport:
+    """Sends frames to a peer over a stream."""
+
+    def __init__(
+        self, host: Host, loop: VirtualLoop, connected: Callable[[], None], disconnected: Callable[[], None]
+    ) -> None:
+        self.host = host
+        self._loop = loop
+        self._connected = connected
+        self._disconnected = disconnected
+        self._is_told = False  # that it is connected
+        self._stream: Stream | None = None
+
+    @property
+    def is_open(self) -> bool:
+        return self._stream is not None
+
+    @property
+    def is_connected(self) -> bool:
+        return self._stream is not None and self._stream.is_open
+
+    def open(self, address: PeerAddress) -> None:
+        self._stream = Stream(self.host, address_of(address.endpoint), self._opened)
+
+    def close(self, linger_ms: int = 0) -> None:
+        """Close. What is under way still arrives."""
+        if self._stream is not None:
+            self._stream.close()
+        self._stream, self._is_told = None, False
+
+    def send(self, parts: tuple[bytes | memoryview, ...]) -> bool:
+        """Send a frame. Returns False if there is no connection."""
+        return self._stream is not None and self._stream.send(DataFrame(tuple(bytes(part) for part in parts)))
+
+    def _opened(self, now: float) -> None:
+        self._loop.call_soon(self._tell_connected, self._stream)
+
+    def _tell_connected(self, stream: Stream | None) -> None:
+        if stream is self._stream and self.is_connected:
+            self._is_told = True
+            self._connected()
+
+    def notice_break(self) -> None:
+        """Report the end of this connection, if it was the one that has closed."""
+        if self._is_told and not self.is_connected:
+            self._is_told = False
+            self._disconnected()
+
+
+class SimulatedInbound:
+    """Receives the frames that peers send to this node."""
+
+    def __init__(self, host: Host, receiver: FrameReceiver) -> None:
+        self._host = host
+        self._receiver = receiver
+        self.is_reading = False
+
+    def start(self) -> None:
+        self.is_reading = True
+
+    def close(self) -> None:
+        self.is_reading = False
+
+    def take(self, sender: str, frame: DataFrame) -> None:
+        """Hand a frame to the data plane. If it violates the protocol, close the connection that it came over.
+
+        Also close it if this node has left the mesh: then nobody listens here.
+        """
+        if not self.is_reading:
+            self._cut(sender)
+            return
+        data, *attachments = frame.parts
+        try:
+            self._receiver.receive_frame(sender, data, b"".join(attachments) if attachments else None)
+        except ProtocolViolation as violation:
+            self._receiver.refuse(sender, violation)
+            self._receiver.statistics.connections_cut += 1
+            self._cut(sender)
+
+    def _cut(self, sender: str) -> None:
+        peer = self._host.world.network.at_address.get(sender)
+        if peer is not None:
+            self._host.world.network.close(peer, self._host)
+
+
+class SimulatedOutlet:
+    """Publishes to subscribers, over a stream to each."""
+
+    def __init__(self, host: Host, receiver: SubscriberReceiver) -> None:
+        self._host = host
+        self._receiver = receiver
+        self._topics: dict[str, dict[bytes, None]] = {}  # by subscriber
+        self._streams: dict[str, Stream] = {}
+        self._early: dict[str, list[PublishedFrame]] = {}  # published before the stream stood for the first time
+        self._is_reading = False
+
+    def start(self) -> None:
+        self._is_reading = True
+
+    def close(self) -> None:
+        self._is_reading = False
+        for stream in self._streams.values():
+            stream.close()
+        self._streams.clear()
+        self._topics.clear()
+
+    def publish(self, data: bytes) -> None:
+        topic, frame = data[: data.find(b"\0") + 1], PublishedFrame(data)
+        for node_id, topics in self._topics.items():
+            if topic not in topics:
+                continue
+            if node_id in self._early:
+                self._early[node_id].append(frame)
+            else:
+                self._streams[node_id].send(frame)
+
+    def take(self, sender: str, message: Subscribe | Unsubscribe) -> None:
+        """Note that a peer subscribes or unsubscribes."""
+        if not self._is_reading:
+            return
+        if isinstance(message, Unsubscribe):
+            self._topics.get(sender, {}).pop(message.topic, None)
+            return
+        if sender not in self._streams:
+            self._early[sender] = []
+            self._streams[sender] = Stream(self._host, sender, lambda now: self._send_early(sender))
+        if self._receiver.subscribed(sender, message.topic):
+            self._topics.setdefault(sender, {})[message.topic] = None
+
+    def cut(self, node_id: str) -> None:
+        """Close the peer's connection: it opens another, and subscribes again."""
+        self.forget(node_id)
+        peer = self._host.world.network.at_address.get(node_id)
+        if peer is not None:
+            self._host.world.network.close(peer, self._host)
+
+    def _send_early(self, node_id: str) -> None:
+        for frame in self._early.pop(node_id, ()):
+            self._streams[node_id].send(frame)
+
+    def forget(self, node_id: str) -> None:
+        """Forget a peer's subscriptions: its connection has closed, and it repeats them on the next one."""
+        self._topics.pop(node_id, None)
+
+
+class SimulatedSubscription:
+    """Receives what one peer publishes."""
+
+    def __init__(self, host: Host, address: str, received: Callable[[bytes], None]) -> None:
+        self.address = address
+        self.received = received
+        self._topics: dict[bytes, None] = {}
+        self._stream = Stream(host, address, self._opened)
+
+    def subscribe(self, topic: bytes) -> None:
+        """Subscribe to a topic, now or as soon as there is a connection."""
+        self._topics[topic] = None
+        self._stream.send(Subscribe(topic))
+
+    def unsubscribe(self, topic: bytes) -> None:
+        self._topics.pop(topic, None)
+        self._stream.send(Unsubscribe(topic))
+
+    def close(self) -> None:
+        for topic in self._topics:
+            self._stream.send(Unsubscribe(topic))
+        self._stream.close()
+        self._topics.clear()
+        self.received = _ignore
+
+    def _opened(self, now: float) -> None:
+        for topic in self._topics:
+            self._stream.send(Subscribe(topic))
+
+
+def _ignore(data: bytes) -> None:
+    """Takes messages of a closed subscription."""
+
+
+class SimulatedCarrier:
+    """The ``Carrier`` of a simulated node. ``take`` is called in its loop with each message for it."""
+
+    def __init__(self, host: Host, loop: VirtualLoop) -> None:
+        self._host = host
+        self._loop = loop
+        self._transports: list[ref[SimulatedTransport]] = []  # each ends with its link
+        self._subscriptions: list[SimulatedSubscription] = []
+        self._inbound: SimulatedInbound | None = None
+        self._outlet: SimulatedOutlet | None = None
+
+    def clock(self) -> float:
+        return self._host.now
+
+    lease_clock = clock
+
+    def wall_ns(self) -> int:
+        return self._host.wall_ms * 1_000_000
+
+    def connection_to(self, fingerprint: str) -> str:
+        return ""
+
+    def new_transport(self, connected: Callable[[], None], disconnected: Callable[[], None]) -> SimulatedTransport:
+        transport = SimulatedTransport(self._host, self._loop, connected, disconnected)
+        self._transports.append(ref(transport))
+        return transport
+
+    def new_inbound(self, receiver: FrameReceiver) -> SimulatedInbound:
+        self._inbound = SimulatedInbound(self._host, receiver)
+        return self._inbound
+
+    def new_outlet(self, receiver: SubscriberReceiver) -> SimulatedOutlet:
+        self._outlet = SimulatedOutlet(self._host, receiver)
+        return self._outlet
+
+    def new_subscription(self, address: PeerAddress, received: Callable[[bytes], None]) -> SimulatedSubscription:
+        subscription = SimulatedSubscription(self._host, address_of(address.endpoint), received)
+        self._subscriptions.append(subscription)
+        return subscription
+
+    def take(self, sender: str, message: object) -> None:
+        """Handle a message of one of the kinds in ``CARRIED``."""
+        if isinstance(message, DataFrame) and self._inbound is not None:
+            self._inbound.take(sender, message)
+        elif isinstance(message, PublishedFrame):
+            for subscription in self._subscriptions:
+                if subscription.address == sender:
+                    subscription.received(message.data)
+        elif isinstance(message, Subscribe | Unsubscribe) and self._outlet is not None:
+            self._outlet.take(sender, message)
+
+    def disconnected(self, peer: str) -> None:
+        if self._outlet is not None:
+            self._outlet.forget(peer)
+        for transport in [each() for each in self._transports]:
+            if transport is not None:
+                transport.notice_break()
+
+
+# -- the control plane -------------------------------------------------------------------------------------------------
+
+# As under CURVE, a message for one node is not read by another that happens to be at its address.
+
+PORTS: Final = (7650, 7651, 7652, 7653)
+ROUND_TRIP_S: Final = 0.003
+MAX_WAITING: Final = 64
+FOREVER_MS: Final = (1 << 63) - 1
+MAX_CHECKED: Final = 1 << 20
+
+
+def key_of(name: str) -> bytes:
+    """A key that looks like a real one and encrypts nothing."""
+    return z85_encode(hashlib.blake2b(name.encode(), digest_size=32).digest())
+
+
+def make_record(node_id: str, incarnation: int, address: str, version: int = 1) -> NodeRecord:
+    """The record of a node at an address of the simulated network."""
+    return NodeRecord(
+        node_id, incarnation, version, b"", address, (address,), *PORTS, has_policies=True, tells_activity=True
+    )
+
+
+class ControlFrame(Struct, frozen=True):
+    """A control message for the node of that name, which may have moved."""
+
+    node_id: str
+    data: bytes
+
+
+class Introduction(Struct, frozen=True):
+    """A node says who it is. The one that dialled wants an answer."""
+
+    contact: Contact
+    wants_answer: bool
+    rulings: tuple[bytes, ...]  # that the sender knows of
+
+
+def is_control(message: Any) -> bool:
+    """Whether a message is for a node's control plane and not for its program."""
+    return isinstance(message, ControlFrame | Introduction)
+
+
+class StatedAddresses:
+    """The address that each node has stated. Every key counts as proved."""
+
+    def __init__(self) -> None:
+        self.address_of: dict[str, str] = {}
+
+    def route_of(self, node_id: str) -> ControlAddress | None:
+        address = self.address_of.get(node_id)
+        return ControlAddress(address, PORTS[1], key_of(node_id)) if address is not None else None
+
+    def fingerprint_of(self, node_id: str) -> str:
+        return fingerprint_of(key_of(node_id))
+
+
+class SimulatedSignatures:
+    """Makes and checks signatures at little cost. They are as good as real ones as long as no node forges another's."""
+
+    def __init__(self) -> None:
+        self._checked: dict[bytes, Statement] = {}  # statements found to be genuine, which need no second check
+
+    def seal(self, node_id: str, payload: bytes) -> bytes:
+        return hashlib.blake2b(payload, key=node_id.encode()[:64], digest_size=64).digest()
+
+    def is_sound(self, author: Alive, statement: Statement) -> bool:
+        if self._checked.get(statement.signature) is statement:
+            return True
+        is_sound = statement.signature == self.seal(author.node_id, statement.payload())
+        if is_sound and len(self._checked) < MAX_CHECKED:
+            self._checked[statement.signature] = statement
+        return is_sound
+
+
+class SimulatedNotary:
+    """The ``Notary`` of a simulated node."""
+
+    def __init__(self, seals: SimulatedSignatures, node_id: str) -> None:
+        self._signatures = seals
+        self._node_id = node_id
+
+    def sign(self, payload: bytes) -> bytes:
+        return self._signatures.seal(self._node_id, payload)
+
+    def verify(self, author: Alive, statement: Statement) -> bool:
+        return self._signatures.is_sound(author, statement)
+
+
+class ControlProcess(MachineProcess):
+    """Runs the membership machine of one node, and sends its messages as bytes over streams."""
+
+    machine: Membership
+
+    def __init__(
+        self,
+        host: Host,
+        settings: MembershipSettings,
+        incarnation: int,
+        client: bool,
+        zone: str,
+        notify: Callable[[ControlNotice], None],
+        rulings: SimulatedRulings,
+    ) -> None:
+        self.node_id = host.identity
+        self.rulings = rulings
+        self.record = replace(make_record(self.node_id, incarnation, host.address), client=client, zone=zone)
+        own = Alive(contact_of(self.record), 0, self.record.version, b"", b"")
+        notary, chance = SimulatedNotary(SimulatedSignatures(), self.node_id), host.random("membership")
+        data = encode_record(self.record)
+        super().__init__(host, Membership(own, settings, notary, chance, record=data, rulings=rulings))
+        self.incidents = IncidentLog(notify)
+        self._notify = notify
+        self.heard_ms: dict[str, int] = {}  # by node
+        self.loads: dict[str, Loads] = {}  # by node
+        self.sent = self.received = 0
+        self.addresses = StatedAddresses()
+        self._probe_wait_s = settings.probe_wait_s
+        self._notices = MemberNotices(
+            self.addresses.route_of,
+            self.addresses.fingerprint_of,
+            notify,
+            lambda: not self.machine.view.is_near,
+            lambda: len(self.machine.view),
+        )
+        self._streams: dict[str, Stream] = {}  # by address
+        self._waiting: dict[str, dict[str, ControlFrame]] = {}  # the newest of each kind, until the stream is open
+
+    def view(self) -> Iterable[str]:
+        return self.machine.view.members
+
+    def awaited(self) -> set[str]:
+        return self._notices.awaited().union(self.machine.hosts())
+
+    # -- inputs --------------------------------------------------------------------------------------------------------
+
+    def receive(self, now: float, sender: str, message: Any) -> None:
+        """A control message, or a part of an introduction."""
+        if isinstance(message, Introduction):
+            self._meet(now, message)
+        elif message.node_id == self.node_id:
+            self.received += 1
+            self.heard_ms[sender] = self.host.wall_ms
+            decoded = decode_membership(message.data)
+            if isinstance(decoded, Heartbeat):
+                self.loads[sender] = decoded.loads
+            super().receive(now, sender, decoded)
+
+    def disconnected(self, now: float, peer: str) -> None:
+        self.perform_all(self.machine.disconnected(now, peer))
+
+    def dial(self, addresses: Iterable[str]) -> None:
+        """Introduce this node to whoever is there."""
+        for address in addresses:
+            self.host.send(address, self._introduction(wants_answer=True))
+
+    def find(self, node_id: str) -> None:
+        """Report the address of a member."""
+        member = self.machine.view.members.get(node_id)
+        if member is not None:
+            self.addresses.address_of[node_id] = member.contact.hosts[0]
+            self._notices.settle(node_id)
+
+    def update_record(self, record: NodeRecord) -> None:
+        self.record = record
+        now, contact, data = self.host.now, contact_of(record), encode_record(record)
+        self.perform_all(self.machine.restate(now, contact=contact, record=data, certificate=record.certificate))
+
+    def leave(self, now: float) -> None:
+        self.perform_all(self.machine.leave(now))
+
+    def close(self) -> None:
+        """Close the streams. What is under way still arrives."""
+        for stream in self._streams.values():
+            stream.close()
+        self._streams.clear()
+
+    def refresh_rulings(self) -> None:
+        """Tell the mesh what was signed here."""
+        self._ruled(self.rulings.refresh())
+
+    def _ruled(self, news: tuple[bytes, ...]) -> None:
+        if news:
+            self.perform_all(self.machine.ruled(self.host.now, news))
+
+    def _introduction(self, *, wants_answer: bool) -> Introduction:
+        return Introduction(self.machine.own.contact, wants_answer, self.rulings.data())
+
+    def _meet(self, now: float, introduction: Introduction) -> None:
+        contact = introduction.contact
+        refusal = self.machine.refuses(contact)
+        if refusal not in ("", "self"):
+            reason = f"a second node that calls itself {contact.node_id}"
+            self.incidents.report(IncidentKind(refusal), source=contact.node_id, reason=reason)
+        if refusal:
+            return
+        if introduction.wants_answer:
+            self.host.send(contact.hosts[0], self._introduction(wants_answer=False))
+        self._ruled(self.rulings.merge(introduction.rulings))  # before anything is taken from that node
+        self.perform_all(self.machine.meet(now, contact))
+
+    # -- effects -------------------------------------------------------------------------------------------------------
+
+    def perform(self, effect: MembershipEffect) -> None:
+        """Carry out an effect of the membership machine."""
+        match effect:
+            case SendToNode(to, message):
+                self._send(to, message)
+            case SendToAll(contacts, message):
+                for each in contacts:
+                    self._send(each, message)
+            case ProbePort(to):
+                self._probe_port(to)
+            case NotifyMember(kind, alive, reason, has_ended):
+                if self.machine.view.is_near or alive.node_id in self.addresses.address_of:
+                    self.addresses.address_of[alive.node_id] = alive.contact.hosts[0]
+                self._notices.member(kind, alive, reason, has_ended=has_ended)
+            case NotifyRecord(alive, record):
+                self._notices.record(alive, record)
+            case _:
+                self._perform_seldom(effect)
+
+    def _perform_seldom(self, effect: MembershipEffect) -> None:
+        match effect:
+            case ReportIncident():
+                self.incidents.report(effect.kind, source=effect.source, reason=effect.reason)
+            case Renumber(above):
+                self._notify(RenumberNotice(above))
+            case RulingsChanged() if (order := self.rulings.policy()) is not None:
+                self._notify(PolicyNotice(order))
+
+    def _send(self, to: Contact, message: MembershipMessage) -> None:
+        """Send over a connection. Until it is open, the newest message of each kind waits."""
+        address, frame = to.hosts[0], ControlFrame(to.node_id, encode_membership(message))
+        stream = self._streams.get(address)
+        if stream is None:
+            stream = self._streams[address] = Stream(self.host, address, lambda now: self._opened(address))
+        if stream.send(frame):
+            self.sent += 1
+            return
+        waiting = self._waiting.setdefault(address, {})
+        if type(message).__name__ in waiting or len(waiting) < MAX_WAITING:
+            waiting[type(message).__name__] = frame
+
+    def _opened(self, address: str) -> None:
+        for frame in self._waiting.pop(address, {}).values():
+            self.sent += self._streams[address].send(frame)
+
+    def _probe_port(self, to: Contact) -> None:
+        network, address = self.host.world.network, to.hosts[0]
+        target = network.at_address.get(address)
+        name = self.host.name
+        is_cut = target is None or network.is_cut(name, target.name) or network.is_cut(target.name, name)
+        if is_cut or target is None or not target.has_power:
+            self.host.after(self._probe_wait_s, self._port_probed, to.node_id, ProbeOutcome.SILENT)
+        else:
+            outcome = ProbeOutcome.OPEN if target.is_up else ProbeOutcome.REFUSED
+            self.host.after(ROUND_TRIP_S, self._port_probed, to.node_id, outcome)
+
+    def _port_probed(self, node_id: str, outcome: ProbeOutcome) -> None:
+        self.perform_all(self.machine.port_probed(self.host.now, node_id, outcome))
+
+
+class SimulatedControl:
+    def __init__(self, process: ControlProcess) -> None:
+        self._process = process
+
+    def update_record(self, **changes: Unpack[RecordChanges]) -> None:
+        self._process.update_record(self._process.record.changed(**changes))
+
+    def dial(self, addresses: Sequence[tuple[str, int]], persistent: bool) -> None:
+        """Introduce this node at these addresses. The search repeats it."""
+        self._process.dial(address for address, _ in addresses)
+
+    def find(self, node_id: str) -> None:
+        """Report a member's address, which a node in a large mesh asks for when it has something to send."""
+        self._process.find(node_id)
+
+    def refresh_rulings(self) -> None:
+        """Tell the mesh of a policy that was signed here."""
+        self._process.refresh_rulings()
+
+    def rulings_digest(self, node_id: str) -> int:
+        process = self._process
+        return process.rulings.known_digest if node_id == process.host.identity else process.machine.rulings_of(node_id)
+
+    def disconnected(self, node_id: str) -> None:
+        self._process.disconnected(self._process.host.now, node_id)
+
+    def report_loads(self, loads: Loads) -> None:
+        self._process.machine.report(loads)
+
+    def loads_of(self, node_id: str) -> Loads:
+        """The loads in that node's last heartbeat."""
+        return self._process.loads.get(node_id, ())
+
+    def last_heard_ms(self, node_id: str) -> int | None:
+        return self._process.heard_ms.get(node_id)
+
+    def awaited(self) -> set[str]:
+        return self._process.awaited()
+
+    async def ask_to_dial(self, node_id: str) -> str | None:
+        """Simulated nodes know no such question."""
+        return None
+
+    async def stand_ins(self, record: NodeRecord) -> Sequence[str]:
+        return ()
+
+    def statistics(self) -> ControlStatistics:
+        process = self._process
+        met, view = len(process.addresses.address_of), process.machine.view
+        seen = len(view), view.digest
+        return ControlStatistics(process.sent, process.received, 0, 0, 0, 0, met, 0, process.incidents.counts(), *seen)
+
+
+# -- a node ------------------------------------------------------------------------------------------------------------
+
+SEARCH_INTERVAL_S: Final = 1.0
+_VOTERS: Final[WeakKeyDictionary[object, Sequence[str]]] = WeakKeyDictionary()  # by the disk that remembers them
+
+
+class SimulatedCredentials:
+    """A simulated node's name and keys, and its storage."""
+
+    addresses: tuple[str, ...] = ()
+    audit: AuditFiles | None = None  # it is written by a thread
+
+    def __init__(self, host: Host, mesh: str, *, is_client: bool) -> None:
+        node_id = host.identity
+        self._host = host
+        self.incarnation = host.new_incarnation()
+        self.journal = None if is_client else SimulatedMessages(host)
+        self.state = None if is_client else StateStorage(SimulatedShards(host), SimulatedMember(host))
+        self.voters = VoterMemory(lambda: _VOTERS.get(host.disk, ()), self._remember_voters)
+        self._founder = next(iter(host.world.hosts.values())).identity
+        self.identity = Identity(
+            node_id=node_id,
+            mesh=mesh,
+            mesh_id=mesh_id_of(mesh),
+            curve_public=key_of(node_id),
+            curve_secret=b"",
+            signing_seed=b"",
+            certificate=b"",
+            authority_public=b"",
+            gate_public=b"",
+            gate_secret=b"",
+        )
+
+    def renumber(self, above: int) -> int:
+        self.incarnation = self._host.new_incarnation(above)
+        return self.incarnation
+
+    def has_authority(self) -> bool:
+        """Whether this is the first host, on which the mesh was founded."""
+        return self.identity.node_id == self._founder
+
+    def is_alone(self) -> bool:
+        return len(self._host.world.hosts) == 1
+
+    def authority(self) -> Authority:
+        raise KeystoreError("nobody is invited to a simulated mesh: start another host")
+
+    def open_rulings(self) -> Rulings:
+        return rulings_of(self._host, self.identity.mesh)
+
+    def inventory(self) -> None:
+        return None
+
+    def administration(self) -> Administration:
+        """For policies. Nobody has a certificate that could be revoked: stop the host."""
+        if not self.has_authority():
+            raise KeystoreError(f"the authority of a simulated mesh is on its first host, {self._founder}")
+        return administration_of(self._host, self.identity.mesh)
+
+    async def _remember_voters(self, voters: Sequence[str]) -> None:
+        _VOTERS[self._host.disk] = voters
+
+    def strong_founder(self) -> tuple[bytes, str]:
+        return bytes.fromhex(self.identity.mesh_id), self._founder
+
+    def idle_journals(self) -> Mapping[str, Path]:
+        return {}
+
+    def neighbours(self) -> Sequence[RunningNode]:
+        """None, since every host is a machine of its own."""
+        return ()
+
+    def remembered(self) -> tuple[str, ...]:
+        """None, since every node that has joined is found."""
+        return ()
+
+    async def remember(self, addresses: Sequence[str]) -> None:
+        pass
+
+    def announce(self, addresses: Sequence[str], relays: Sequence[str] = (), no_way: str = "") -> None:
+        pass
+
+    def authority_part(self) -> AuthorityPart:
+        return AuthorityPart.NONE
+
+    async def keep_renewed(
+        self,
+        *,
+        client: bool,
+        renewed: Callable[[], None],
+        incidents: IncidentLog,
+        holders: Callable[[], Sequence[AuthorityHolder]],
+        alarms: Alarms,
+    ) -> None:
+        await asyncio.get_running_loop().create_future()
+
+    @property
+    def directory(self) -> None:
+        return None
+
+    async def is_disk_full(self) -> bool:
+        capacity = self._host.disk.conditions.capacity_bytes
+        return capacity is not None and self._host.disk.used_bytes >= capacity
+
+    def release(self) -> None:
+        pass
+
+
+class SimulatedSearch:
+    """Dials the addresses in the configuration, and all joined nodes in the place of mDNS and of ``discover``."""
+
+    def __init__(self, host: Host, control: ControlProcess, addresses: Sequence[str], everybody: bool) -> None:
+        self._host = host
+        self._control = control
+        self._given = [parse_peer_address(address)[0] for address in addresses]
+        self._everybody = everybody
+        self._searching: asyncio.Task[None] | None = None
+
+    async def start(self) -> None:
+        self._searching = asyncio.create_task(self._search(), name="zmesh search")
+
+    async def stop(self) -> None:
+        if self._searching is not None:
+            self._searching.cancel()
+            await asyncio.gather(self._searching, return_exceptions=True)
+
+    async def look(self) -> bool:
+        return False
+
+    async def update_pairing_port(self, port: int) -> None:
+        raise UsageError("a simulated mesh has no door: start another host")
+
+    def states(self) -> dict[str, str]:
+        return {"simulated": "running"}
+
+    async def _search(self) -> None:
+        while True:
+            known = self._control.view()
+            for address in dict.fromkeys((*self._given, *(self._host.world.hosts if self._everybody else ()))):
+                if address != self._host.address and address not in known:
+                    self._control.dial((address,))
+            await asyncio.sleep(SEARCH_INTERVAL_S)
+
+
+class SimulatedSeal:
+    """The ``Seal`` of a simulated node: signatures of what it publishes."""
+
+    def __init__(self, node_id: str) -> None:
+        self._signatures = SimulatedSignatures()
+        self._node_id = node_id
+
+    def sign(self, published: bytes) -> bytes:
+        return self._signatures.seal(self._node_id, published)
+
+    def is_genuine(self, node_id: str, certificate: bytes, published: bytes, signature: bytes) -> bool:
+        return signature == self._signatures.seal(node_id, published)
+
+
+class OpenSimulatedPlanes:
+    def __init__(
+        self,
+        host: Host,
+        loop: VirtualLoop,
+        config: NetworkConfig,
+        incarnation: int,
+        notify: Callable[[ControlNotice], None],
+    ) -> None:
+        self._host = host
+        self._config = config
+        self.carrier = SimulatedCarrier(host, loop)
+        self.seal = SimulatedSeal(host.identity)
+        settings, rulings = membership_settings(config.effective_timings), SimulatedRulings(host, config.mesh_name)
+        self.process = ControlProcess(host, settings, incarnation, config.client, config.zone, notify, rulings)
+        self.control = SimulatedControl(self.process)
+        self.local_address = (host.identity, self.process.record.introduction_port)
+        self.is_serving = False  # the control plane
+        self.is_open = True
+
+    def problems(self) -> list[Incident]:
+        return self.process.incidents.problems()
+
+    def incident_counts(self) -> dict[str, int]:
+        return self.process.incidents.counts()
+
+    def policy(self) -> PolicyOrder | None:
+        return self.process.rulings.policy()
+
+    def make_record(self) -> NodeRecord:
+        return self.process.record
+
+    def new_search(
+        self,
+        record: NodeRecord,
+        addresses: Sequence[str],
+        hosts_changed: Callable[[tuple[str, ...], tuple[tuple[str, int], ...]], None],
+        incidents: IncidentLog,
+        nearby: Callable[[Any], None],
+    ) -> SimulatedSearch:
+        """A search for other nodes."""
+        everybody = self._config.mdns or bool(self._config.discover)
+        return SimulatedSearch(self._host, self.process, addresses, everybody)
+
+    def start_control(self, record: NodeRecord, alarms: Alarms) -> None:
+        self.is_serving = True
+        self.process.start(self._host.now)
+        if record != self.process.record:  # the node has more to say of itself than it had when this was made
+            self.process.update_record(record)
+
+    async def stop_control(self) -> None:
+        if self.is_serving:
+            self.process.leave(self._host.now)
+            self.process.close()
+            self.is_serving = False
+
+    async def close(self) -> None:
+        self.is_open = False
+
+    def abort(self) -> None:
+        self.is_open = False
+
+
+class SimulatedPlanes:
+    """What ``AgentNetwork(config, place.planes)`` stands on, for the program on one host. One network at a time."""
+
+    def __init__(self, host: Host, loop: VirtualLoop) -> None:
+        self._host = host
+        self._loop = loop
+        self._open: OpenSimulatedPlanes | None = None
+
+    async def take_credentials(self, config: NetworkConfig) -> SimulatedCredentials:
+        """Raises ``UsageError`` if the configuration names the node differently from its host."""
+        if config.node_id not in (None, self._host.identity):
+            raise UsageError(f"on the simulated host {self._host.identity} a node has that name, not {config.node_id}")
+        return SimulatedCredentials(self._host, config.mesh_name, is_client=config.client)
+
+    def open(
+        self, config: NetworkConfig, credentials: NodeCredentials, notify: Callable[[ControlNotice], None]
+    ) -> OpenSimulatedPlanes:
+        """Raises ``UsageError`` if this host has joined a network already."""
+        if self._open is not None and self._open.is_open:
+            raise UsageError(f"a network is joined on the simulated host {self._host.identity} already")
+        self._open = OpenSimulatedPlanes(self._host, self._loop, config, credentials.incarnation, notify)
+        return self._open
+
+    # -- for the process -----------------------------------------------------------------------------------------------
+
+    def receive(self, now: float, sender: str, message: Any) -> bool:
+        """Take in a message of a network. Returns False for a message that is for the program."""
+        planes = self._open
+        if isinstance(message, CARRIED):
+            if planes is not None and planes.is_open:
+                self._loop.call_soon(planes.carrier.take, sender, message)
+            return True
+        if is_control(message):
+            if planes is not None and planes.is_serving:
+                planes.process.receive(now, sender, message)
+            return True
+        return False
+
+    def disconnected(self, now: float, peer: str) -> None:
+        if self._open is not None and self._open.is_open:
+            self._loop.call_soon(self._open.carrier.disconnected, peer)
+            if self._open.is_serving:
+                self._open.process.disconnected(now, peer)
+
+    def handle_timeout(self, now: float) -> None:
+        due = self.next_deadline()
+        if due is not None and due <= now and self._open is not None:
+            self._open.process.handle_timeout(now)
+
+    def next_deadline(self) -> float | None:
+        return self._open.process.next_deadline() if self._open is not None and self._open.is_serving else None

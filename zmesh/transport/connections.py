@@ -1,0 +1,515 @@
+"""The data plane's carrier: Unix sockets within a machine and user, TLS between machines, and ZeroMQ.
+
+``PeerTransport`` is the connection to one peer. It first tries a *direct connection*, which the event loop reads
+itself: a Unix socket, or else TLS. If neither works, it uses ZeroMQ, and retries the direct connection from time to
+time. Frames stay in order when it switches: a marker sent over ZeroMQ tells the peer when to continue with the direct
+connection (``DealerTransport.send_marker``). After a connection has broken, the session above resends all
+unacknowledged frames.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from time import monotonic, time_ns
+from typing import Final
+
+import zmq
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.incidents import IncidentLog
+from zmesh.base.process.portability import clock_with_sleep, has_abstract_sockets
+from zmesh.base.process.tasks import Tasks
+from zmesh.security.crypto.keys import fingerprint_of
+from zmesh.transport.inbound import IncomingConnections
+from zmesh.transport.interfaces import (
+    FrameReceiver,
+    Inbound,
+    PeerAddress,
+    SharedPlaneState,
+    SubscriberReceiver,
+    Subscription,
+)
+from zmesh.transport.relay.thread import RelayThread
+from zmesh.transport.tls import TlsConnection, TlsListener
+from zmesh.transport.unix_sockets import UnixConnection, UnixListener, UnixSubscribers
+from zmesh.transport.zeromq import CurveKeys, DealerTransport, RouterInbound, SubSocket, XpubOutlet
+
+# How long a node of this machine may take to answer before frames go over ZeroMQ. Its event loop may be busy, or its
+# ZAP handler may not know this node yet.
+PATIENCE_S: Final = 0.5
+TLS_PATIENCE_S: Final = 0.05  # the same for another machine, whose firewall may drop packets to that port
+# The pause after a direct connection has broken. If the peer's process died, the kernel closes its sockets one after
+# the other: an immediate reconnection could still succeed at the next one.
+EXIT_S: Final = 0.05
+STEADY_S: Final = 5.0  # a direct connection that lasted this long is reopened at once
+RETRY: Final = Backoff(1.0, 60.0)  # before the next attempt at a direct connection
+
+
+class PeerTransport:
+    """Implements ``Transport``: the connection to one peer."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        keys: CurveKeys,
+        dealer: Callable[[Callable[[], None], Callable[[], None]], DealerTransport],
+        connected: Callable[[], None],
+        disconnected: Callable[[], None],
+        *,
+        uses_unix: bool,
+        uses_tls: bool,
+        opened: dict[str, PeerTransport],
+        tasks: Tasks,
+        least_wait_s: float = 0.0,
+        slowness: float = 1.0,
+    ) -> None:
+        """``dealer`` creates the ZeroMQ transport. Its arguments are called when that is connected and disconnected.
+
+        While the transport is open, ``opened`` lists it by the fingerprint of the peer's key.
+        """
+        self._opened, self._tasks = opened, tasks
+        self._least_wait_s, self._slowness = least_wait_s, slowness
+        self._may_use_unix, self._may_use_tls = uses_unix, uses_tls
+        self._loop = loop
+        self._keys = keys
+        self._dealer = dealer(self._dealer_connected, self._dealer_disconnected)
+        self._connected, self._disconnected = connected, disconnected
+        self._address = PeerAddress("", b"")
+        self._fingerprint = ""  # of the peer's key
+        self._direct: UnixConnection | TlsConnection | None = None
+        self.send = self._dealer.send  # of the connection in use
+        self._uses_direct = False
+        self._direct_since = 0.0
+        self._has_failed = False  # the last attempt at a direct connection
+        self._retry_s = RETRY.first_s
+        self._timer: asyncio.TimerHandle | None = None  # for switching to ZeroMQ, or for the next direct attempt
+        self.is_open = False
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether there is a connection now."""
+        return self._uses_direct or self._dealer.is_connected
+
+    @property
+    def connection(self) -> str:
+        """See ``NodeInfo.connection``."""
+        if self._uses_direct and self._direct is not None:
+            return self._direct.name
+        return "tcp" if self._dealer.is_connected else ""
+
+    def open(self, address: PeerAddress) -> None:
+        """Start connecting. Raises ``NoMoreFiles``."""
+        self._address = address
+        self._fingerprint = fingerprint_of(address.curve_public)
+        self._retry_s = RETRY.first_s
+        is_tried = self._try_direct()
+        if not is_tried:
+            self._dealer.open(address.endpoint, address.curve_public, address.way)
+        self.is_open = True
+        self._opened[self._fingerprint] = self
+        if not is_tried:
+            self._try_again_later()
+        elif self._has_failed:
+            self._open_dealer()  # at once: a port closed by a firewall should not cause a delay each time
+
+    def close(self, linger_ms: int = 0) -> None:
+        """Close the connection. Frames not sent within ``linger_ms`` are dropped; the session still has them."""
+        self.is_open = False
+        if self._opened.get(self._fingerprint) is self:
+            del self._opened[self._fingerprint]
+        self._stop_timer()
+        self._leave_direct()  # the peer reads frames that were already sent there
+        self._dealer.close(linger_ms)
+
+    # -- direct connections --------------------------------------------------------------------------------------------
+
+    def _try_direct(self) -> bool:
+        """Start a direct connection. Returns whether there is an address to try, which may belong to another node."""
+        self._stop_timer()
+        public_key, tls, way = self._address.curve_public, self._address.tls, self._address.way
+        callbacks = (self._welcomed, self._dealer.close, self._direct_ended)
+        patience_s = max(PATIENCE_S, self._least_wait_s)
+        if self._may_use_unix:
+            with suppress(OSError):  # no listener: the peer is on another machine, or belongs to another user
+                self._direct = UnixConnection(self._loop, self._keys, public_key, *callbacks)
+        if self._direct is None and self._may_use_tls and tls is not None:
+            with suppress(OSError):  # there are no free file descriptors; ZeroMQ will report it
+                self._direct = TlsConnection(
+                    self._loop,
+                    self._tasks,
+                    self._keys,
+                    public_key,
+                    tls,
+                    *callbacks,
+                    self._slowness,
+                    way,
+                )
+                patience_s = TLS_PATIENCE_S
+        if self._direct is None:
+            return False
+        self._timer = self._loop.call_later(patience_s, self._lose_patience)
+        return True
+
+    def _lose_patience(self) -> None:
+        """Use ZeroMQ until a late answer comes. A peer that is known to be slow is not helped by a second handshake."""
+        if not (self._slowness > 1 and isinstance(self._direct, TlsConnection) and self._direct.is_accepted):
+            self._open_dealer()
+
+    def _try_again(self) -> None:
+        if not self.is_connected:
+            self._disconnected()  # repeated: the first call may have come while the peer's process was exiting
+            if not self.is_open or self._direct is not None:
+                return
+        if not self._try_direct():
+            self._try_again_later()
+
+    def _try_again_later(self) -> None:
+        self._stop_timer()
+        if self._may_use_unix or (self._may_use_tls and self._address.tls is not None):
+            self._timer = self._loop.call_later(self._retry_s, self._try_again)
+            self._retry_s = RETRY.longer(self._retry_s)
+
+    def _welcomed(self) -> None:
+        """The peer has accepted the direct connection."""
+        direct = self._direct
+        if direct is None:
+            return
+        self._stop_timer()
+        self._has_failed = False
+        if self._dealer.is_connected:
+            marker = random.getrandbits(63) | 1
+            if not (direct.wait_for(marker) and self._dealer.send_marker(marker)):
+                self._direct_ended()
+                return
+            # The DEALER is closed when the peer has received the marker. If it breaks before that, both connections are
+            # closed.
+            self._use_direct(direct)
+        else:
+            self._dealer.close()
+            self._use_direct(direct)
+            self._connected()
+
+    def _use_direct(self, direct: UnixConnection | TlsConnection) -> None:
+        self.send, self._uses_direct, self._direct_since = direct.send, True, self._loop.time()
+
+    def _direct_ended(self) -> None:
+        """The direct connection broke, or was refused."""
+        was_in_use = self._uses_direct
+        self._leave_direct()
+        if was_in_use:
+            self._dealer.close()  # if it was still open, frames between the two connections may be lost
+            self._stop_timer()
+            self._timer = self._loop.call_later(EXIT_S, self._begin_again)
+        else:
+            self._has_failed = True
+            self._open_dealer()
+            if self.is_open:
+                self._try_again_later()
+
+    def _begin_again(self) -> None:
+        """Reconnect after a direct connection has broken."""
+        self._timer = None
+        self._disconnected()
+        if not self.is_open or self._direct is not None or self._dealer.is_open:
+            return  # a callback has closed this transport, or opened it again
+        if self._loop.time() - self._direct_since >= STEADY_S:
+            self._retry_s = RETRY.first_s
+            if self._try_direct():
+                return
+        self._open_dealer()
+        if self.is_open:
+            self._try_again_later()
+
+    def _leave_direct(self) -> None:
+        if self._direct is not None:
+            self._direct.close()
+        self._direct = None
+        self.send, self._uses_direct = self._dealer.send, False
+
+    # -- ZeroMQ --------------------------------------------------------------------------------------------------------
+
+    def _open_dealer(self) -> None:
+        if not self._dealer.is_open:
+            try:
+                self._dealer.open(self._address.endpoint, self._address.curve_public, self._address.way)
+            except OSError:  # too many open files
+                self.close()  # the link reopens it when it has something to send, and reports the cause
+
+    def _dealer_connected(self) -> None:
+        if not self._uses_direct:
+            self._connected()
+
+    def _dealer_disconnected(self) -> None:
+        if self._uses_direct:
+            # The marker may be lost, and the peer would wait for it.
+            self._direct_ended()
+        else:
+            self._disconnected()
+
+    def _stop_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+
+class NodeCarrier:
+    """Implements ``Carrier`` with a bound ROUTER, a bound XPUB, direct connections, and a SUB for each peer.
+
+    The callers close the objects that it creates. It does not own the context.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        context: zmq.Context[zmq.Socket[bytes]],
+        keys: CurveKeys,
+        router: zmq.Socket[bytes],
+        xpub: zmq.Socket[bytes],
+        plane_state: SharedPlaneState,
+        incidents: IncidentLog,
+        *,
+        uses_unix: bool,
+        uses_tls: bool,
+        tls_socket: socket.socket | None = None,
+        least_wait_s: float = 0.0,
+        slowness: float = 1.0,
+        relays: RelayThread | None = None,
+    ) -> None:
+        """``plane_state`` records every node from which anything is received.
+
+        ``tls_socket`` is a listening socket, on which other machines connect over TLS.
+        """
+        # Not ``loop.time``: uvloop's clock has steps of whole milliseconds, and acknowledgements are timed more finely.
+        # The wall clock is in nanoseconds, because a division is cheaper than a further function call.
+        self.clock: Callable[[], float] = monotonic
+        self.lease_clock: Callable[[], float] = clock_with_sleep()
+        self.wall_ns: Callable[[], int] = time_ns
+        self._loop = loop
+        self._context = context
+        self._keys = keys
+        self._router = router
+        self._xpub = xpub
+        self._plane_state = plane_state
+        self._incidents = incidents
+        self._uses_unix = uses_unix and has_abstract_sockets()
+        self._uses_tls, self._tls_socket = uses_tls, tls_socket
+        self._opened: dict[str, PeerTransport] = {}  # by fingerprint
+        self._tasks = Tasks(incidents)  # each transport ends its own
+        self._subscribers = UnixSubscribers()
+        self._relays = relays
+        self._least_wait_s, self._slowness = least_wait_s, slowness
+
+    def connection_to(self, fingerprint: str) -> str:
+        """The ``NodeInfo.connection`` of the node whose key has this fingerprint."""
+        transport = self._opened.get(fingerprint)
+        return transport.connection if transport is not None else ""
+
+    def new_transport(self, connected: Callable[[], None], disconnected: Callable[[], None]) -> PeerTransport:
+        """Create a transport over a Unix socket, TLS or a DEALER."""
+        return PeerTransport(
+            self._loop,
+            self._keys,
+            partial(DealerTransport, self._context, self._loop, self._keys),
+            connected,
+            disconnected,
+            uses_unix=self._uses_unix,
+            uses_tls=self._uses_tls,
+            opened=self._opened,
+            tasks=self._tasks,
+            least_wait_s=self._least_wait_s,
+            slowness=self._slowness,
+        )
+
+    def new_inbound(self, receiver: FrameReceiver) -> NodeInbound:
+        """Create the receivers at the ROUTER, the Unix socket and the TLS port."""
+        if not self._uses_unix and self._tls_socket is None:
+            return NodeInbound(RouterInbound(self._loop, self._router, receiver, self._plane_state))
+        connections = IncomingConnections(self._loop, self._context, receiver, self._plane_state, self._incidents)
+        router = RouterInbound(self._loop, self._router, receiver, self._plane_state, connections)
+        listeners: list[UnixListener | TlsListener] = []
+        if self._uses_unix:
+            listeners.append(UnixListener(connections, self._subscribers, self._keys))
+        if self._tls_socket is not None:
+            listeners.append(tls := TlsListener(connections, self._keys, self._tls_socket, self._slowness))
+            if self._relays is not None:
+                self._relays.take_tls = tls.adopt
+        return NodeInbound(router, *listeners, connections)
+
+    def new_outlet(self, receiver: SubscriberReceiver) -> NodeOutlet:
+        """Create the outlet over the XPUB and the Unix socket."""
+        return NodeOutlet(XpubOutlet(self._loop, self._xpub, receiver), self._subscribers, receiver)
+
+    def new_subscription(self, address: PeerAddress, received: Callable[[bytes], None]) -> Subscription:
+        """Subscribe over a Unix socket or a SUB."""
+        new_socket = partial(SubSocket, self._context, self._loop, self._keys, address, received, self._plane_state)
+        if not self._uses_unix:
+            return new_socket()
+        return ChosenSubscription(
+            self._loop, self._keys, address, received, self._plane_state, new_socket, self._least_wait_s
+        )
+
+
+class NodeOutlet:
+    """Implements ``Outlet`` with the XPUB and the subscribers at the Unix socket."""
+
+    def __init__(self, xpub: XpubOutlet, subscribers: UnixSubscribers, receiver: SubscriberReceiver) -> None:
+        self._xpub, self._subscribers, self._receiver = xpub, subscribers, receiver
+
+    def start(self) -> None:
+        """Start accepting subscriptions."""
+        self._xpub.start()
+        self._subscribers.start(self._receiver)
+
+    def publish(self, data: bytes) -> None:
+        """Send to all subscribers. Never waits: a slow subscriber misses the message."""
+        self._xpub.publish(data)
+        self._subscribers.publish(data)
+
+    def cut(self, node_id: str) -> None:
+        """End all subscriptions of a peer."""
+        self._xpub.cut(node_id)
+        self._subscribers.cut(node_id)
+
+    def close(self) -> None:
+        """Stop publishing."""
+        self._subscribers.stop()
+        self._xpub.close()
+
+
+class ChosenSubscription:
+    """Implements ``Subscription``: over the publisher's Unix socket if it runs on this machine, else over a SUB.
+
+    Messages published while it switches may arrive twice or not at all. They are numbered, and the subscriber has gaps
+    repaired (``messaging/protocol/topics.py``).
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        keys: CurveKeys,
+        address: PeerAddress,
+        received: Callable[[bytes], None],
+        plane_state: SharedPlaneState,
+        new_socket: Callable[[], SubSocket],
+        least_wait_s: float = 0.0,
+    ) -> None:
+        """Raises ``NoMoreFiles``."""
+        self._loop = loop
+        self._keys = keys
+        self._address = address
+        self._received, self._heard = received, plane_state.keys
+        self._new_socket = new_socket
+        self._patience_s = max(PATIENCE_S, least_wait_s)
+        self._topics: dict[bytes, None] = {}
+        self._unix: UnixConnection | None = None
+        self._is_welcome = False  # whether the Unix socket has accepted this node
+        self._socket: SubSocket | None = None
+        self._retry_s = RETRY.first_s
+        self._timer: asyncio.TimerHandle | None = None  # for switching to a SUB, or for the next attempt over Unix
+        self._try_unix()
+        if self._unix is None:
+            self._use_socket()
+
+    def subscribe(self, topic: bytes) -> None:
+        """Subscribe to a topic."""
+        self._topics[topic] = None
+        if self._unix is not None and self._is_welcome:
+            self._unix.subscribe(topic)
+        elif self._socket is not None:
+            self._socket.subscribe(topic)
+
+    def unsubscribe(self, topic: bytes) -> None:
+        """End all subscriptions to the topic."""
+        del self._topics[topic]
+        if self._unix is not None and self._is_welcome:
+            self._unix.unsubscribe(topic)
+        elif self._socket is not None:
+            self._socket.unsubscribe(topic)
+
+    def close(self) -> None:
+        """Close the connection."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._unix is not None:
+            self._unix.close()
+        if self._socket is not None:
+            self._socket.close()
+
+    def _try_unix(self) -> None:
+        try:
+            key = self._address.curve_public
+            callbacks = (self._welcomed, _ignore, self._ended)
+            self._unix = UnixConnection(self._loop, self._keys, key, *callbacks, sends_frames=False)
+        except OSError:
+            self._try_again_later()
+        else:
+            self._timer = self._loop.call_later(self._patience_s, self._use_socket_if_possible)
+
+    def _try_again_later(self) -> None:
+        self._timer = self._loop.call_later(self._retry_s, self._try_again)
+        self._retry_s = RETRY.longer(self._retry_s)
+
+    def _try_again(self) -> None:
+        self._try_unix()
+        if self._unix is None:
+            self._use_socket_if_possible()
+
+    def _welcomed(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._unix is not None:
+            self._is_welcome = True
+            self._unix.hear(self._hear)
+            for topic in self._topics:
+                self._unix.subscribe(topic)
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None
+
+    def _hear(self, data: bytes) -> None:
+        self._heard[self._address.curve_public] = None
+        self._received(data)
+
+    def _ended(self) -> None:
+        self._unix, self._is_welcome = None, False
+        if self._timer is not None:
+            self._timer.cancel()
+        self._use_socket_if_possible()
+        self._try_again_later()
+
+    def _use_socket(self) -> None:
+        """Subscribe over ZeroMQ. Raises ``NoMoreFiles``."""
+        if self._socket is None:
+            self._socket = self._new_socket()
+            for topic in self._topics:
+                self._socket.subscribe(topic)
+
+    def _use_socket_if_possible(self) -> None:
+        with suppress(OSError):  # too many open files: the next attempt at the Unix socket tries this again
+            self._use_socket()
+
+
+def _ignore() -> None:
+    """A subscription sends nothing over ZeroMQ, so it need not wait for a marker."""
+
+
+class NodeInbound:
+    """Implements ``Inbound`` with all receivers of this node."""
+
+    def __init__(self, *ways: Inbound) -> None:
+        self._ways = ways
+
+    def start(self) -> None:
+        """Start reading."""
+        for way in self._ways:
+            way.start()
+
+    def close(self) -> None:
+        """Stop reading."""
+        for way in self._ways:
+            way.close()

@@ -1,0 +1,278 @@
+"""Incoming connections that do not use ZeroMQ: their admission, and the order of their frames.
+
+The data plane's frames may arrive over Unix sockets and over TLS (``unix_sockets.py``, ``tls.py``). This module has the
+common part, after a node has proved its identity. ZeroMQ's ZAP handler decides whether the node is admitted, and is
+asked again regularly. When a node switches from ZeroMQ, its frames are read in the order in which it sent them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from functools import partial
+from typing import ClassVar, Final
+
+import zmq
+
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.process.portability import has_hung_up
+from zmesh.errors import ProtocolViolation
+from zmesh.transport.interfaces import FrameReceiver, SharedPlaneState
+from zmesh.transport.zeromq import NOBLOCK, OK, ZAP_DOMAINS, ZAP_ENDPOINT, ZAP_VERSION, has_input
+
+REVIEW_S: Final = 1.0  # a tenth of all connections is reviewed each time
+REVIEWS: Final = 10
+LISTENERS: Final = {
+    "unix": ("Unix socket", IncidentKind.REFUSED_UNIX_CONNECTION),
+    "tls": ("TLS port", IncidentKind.REFUSED_TLS_CONNECTION),
+}
+
+
+class ZapClient:
+    """Asks the context's ZAP handler whether a key may connect, with the same requests as libzmq.
+
+    Therefore the same rules apply to all connections. The handler runs on the control thread, and is reached over
+    ZeroMQ sockets.
+    """
+
+    def __init__(self, context: zmq.Context[zmq.Socket[bytes]], loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._waiting: dict[bytes, Callable[[str], None]] = {}
+        self._asked = 0
+        self._socket = context.socket(zmq.DEALER)
+        for option, value in {zmq.LINGER: 0, zmq.RCVHWM: 0, zmq.SNDHWM: 0}.items():
+            self._socket.setsockopt(option, value)
+        self._socket.connect(ZAP_ENDPOINT)
+        self._fd = int(self._socket.getsockopt(zmq.FD))
+        loop.add_reader(self._fd, self._read)
+
+    def ask(self, public_key: bytes, address: str, answered: Callable[[str], None]) -> None:
+        """Pass the node's name to ``answered``, or "" if it may not connect now.
+
+        This can take two seconds for an unknown key.
+        """
+        self._asked += 1
+        number = self._asked.to_bytes(8)
+        self._waiting[number] = answered
+        question = (b"", ZAP_VERSION, number, ZAP_DOMAINS[2].encode(), address.encode(), b"", b"CURVE", public_key)
+        self._socket.send_multipart(question, NOBLOCK)
+        self._loop.call_soon(self._read)  # the descriptor is edge-triggered
+
+    async def answer(self, public_key: bytes, address: str) -> str:
+        """Ask, and wait for the answer."""
+        answer: asyncio.Future[str] = self._loop.create_future()
+        self.ask(public_key, address, partial(_settle, answer))
+        return await answer
+
+    def close(self) -> None:
+        """Forget the unanswered requests."""
+        self._loop.remove_reader(self._fd)
+        self._socket.close(0)
+        self._waiting.clear()
+
+    def _read(self) -> None:
+        while not self._socket.closed and has_input(self._socket):
+            _, _, number, status, _, user_id, _ = self._socket.recv_multipart(NOBLOCK)
+            self._waiting.pop(number)(user_id.decode() if status == OK else "")
+
+
+def _settle(answer: asyncio.Future[str], node_id: str) -> None:
+    if not answer.done():
+        answer.set_result(node_id)
+
+
+class IncomingConnections:
+    """The incoming connections of a node, except those of ZeroMQ."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        context: zmq.Context[zmq.Socket[bytes]],
+        receiver: FrameReceiver,
+        plane_state: SharedPlaneState,
+        incidents: IncidentLog,
+    ) -> None:
+        self.loop, self.receiver, self.incidents = loop, receiver, incidents
+        self.receive_frame = receiver.receive_frame
+        self.heard, self.expelled = plane_state.names, plane_state.expelled
+        self.questions = ZapClient(context, loop)
+        self.by_node: dict[str, list[IncomingConnection]] = {}  # the latest last
+        self._all: dict[IncomingConnection, None] = {}  # in the order of their next review
+        self._reviewing: asyncio.TimerHandle | None = None
+        self._plane_state, self._skipped = plane_state, 0
+
+    def start(self) -> None:
+        """Review the connections regularly, while there are any."""
+        if self._all and self._reviewing is None:
+            self._reviewing = self.loop.call_later(REVIEW_S, self._review)
+
+    def close(self) -> None:
+        """Close all connections."""
+        if self._reviewing is not None:
+            self._reviewing.cancel()
+        for connection in list(self._all):
+            connection.end()
+        self.questions.close()
+
+    def read_all_from(self, node_id: str) -> None:
+        """Read all frames that the node has sent here, before a frame that it has sent over ZeroMQ since."""
+        for connection in self.by_node.get(node_id, ())[:]:
+            connection.read_all()
+
+    def caught_up(self, node_id: str, marker: int) -> None:
+        """Continue reading here: all frames sent over ZeroMQ before this marker have been read."""
+        for connection in self.by_node.get(node_id, ())[:]:
+            connection.caught_up(marker)
+
+    def opened(self, connection: IncomingConnection) -> None:
+        """Register a new connection."""
+        self._all[connection] = None
+        self.start()
+
+    def admitted(self, connection: IncomingConnection) -> None:
+        """Register the connection of a node that was admitted."""
+        self.by_node.setdefault(connection.node_id, []).append(connection)
+
+    def ended(self, connection: IncomingConnection) -> None:
+        """Remove a closed connection."""
+        self._all.pop(connection, None)
+        of_node = self.by_node.get(connection.node_id, [])
+        if connection in of_node:
+            of_node.remove(connection)
+            if not of_node:
+                del self.by_node[connection.node_id]
+
+    def refuse(self, way: str, source: str, what: str) -> None:
+        """Report a refused connection."""
+        listener, kind = LISTENERS[way]
+        self.incidents.report(kind, source=source, reason=f"a connection to this node's {listener} was refused: {what}")
+
+    def _review(self) -> None:
+        """Close the connections of nodes whose certificate has expired or was revoked."""
+        self._reviewing = None
+        self.start()
+        # Close those of all revoked nodes, even silent ones, because their names may soon belong to other keys.
+        for node_id in [each for each in self.by_node if each in self.expelled]:
+            for connection in self.by_node[node_id][:]:
+                connection.end()
+        # Questions wake the control thread. With a slow pulse they are put together, and each is still asked in time.
+        self._skipped += 1
+        if self._skipped < min(REVIEWS, self._plane_state.pulse_s // REVIEW_S):
+            return
+        turns, self._skipped = self._skipped, 0
+        for _ in range(-(-len(self._all) * turns // REVIEWS)):
+            connection = next(iter(self._all))
+            del self._all[connection]
+            self._all[connection] = None
+            connection.review()
+
+
+class IncomingConnection(ABC):
+    """A connection from a client that may turn out to be a node of the mesh."""
+
+    __slots__ = (
+        "_address",
+        "_connections",
+        "_descriptor",
+        "_marker",
+        "_public_key",
+        "_waits_for",
+        "is_open",
+        "node_id",
+    )
+    way: ClassVar[str]  # one of ``LISTENERS``
+
+    def __init__(self, connections: IncomingConnections, descriptor: int, address: str) -> None:
+        """``descriptor`` is the socket's file descriptor, and ``address`` the client's address."""
+        self._connections = connections
+        self._descriptor, self._address = descriptor, address
+        self.is_open = True
+        self.node_id = ""  # set when the node is admitted
+        self._public_key = b""
+        self._marker = 0  # the last one received over ZeroMQ
+        self._waits_for = 0  # a marker; nothing is read until it arrives
+        connections.opened(self)
+
+    def _admit(self, node_id: str, public_key: bytes) -> None:
+        """Register the node, which has proved its key and was admitted by the ZAP handler."""
+        self.node_id, self._public_key = node_id, public_key
+        self._connections.admitted(self)
+
+    def end(self) -> None:
+        """Close the connection. The peer notices it, and reconnects when it has something to send."""
+        if self.is_open:
+            self.is_open = False
+            self.close()
+            self._connections.ended(self)
+
+    def review(self) -> None:
+        """Close the connection if the node is no longer admitted, or has disconnected while reading was paused."""
+        if self._waits_for and has_hung_up(self._descriptor):
+            self.end()
+        elif self.node_id:
+            self._connections.questions.ask(self._public_key, self._address, self._reviewed)
+
+    def _reviewed(self, node_id: str) -> None:
+        if node_id != self.node_id and self.is_open:
+            self._connections.refuse(self.way, self.node_id, f"node {self.node_id} may not be connected any more")
+            self.end()
+
+    def _take_frame(self, data: bytes, attachment: bytes | memoryview | None) -> None:
+        """Pass a frame to the data plane. Raises ``ProtocolViolation``."""
+        connections = self._connections
+        if connections.expelled and self._is_expelled():
+            return
+        connections.heard[self.node_id] = None
+        connections.receive_frame(self.node_id, data, attachment)
+
+    def _is_expelled(self) -> bool:
+        """Whether the node is revoked. If so, this closes the connection."""
+        if self.node_id in self._connections.expelled:
+            self.end()
+            return True
+        return False
+
+    def _refuse(self, violation: ProtocolViolation) -> None:
+        """Count a forbidden frame, and close the connection. The peer's session continues after it reconnects."""
+        receiver = self._connections.receiver
+        receiver.refuse(self.node_id, violation)
+        receiver.statistics.connections_cut += 1
+        self.end()
+
+    def _wait_for(self, marker: int) -> None:
+        """Pause until all frames that the peer has sent over ZeroMQ before this marker have been read."""
+        if self._marker == marker:
+            self.say_caught_up()
+        else:
+            self._waits_for = marker
+            self.pause()
+
+    def caught_up(self, marker: int) -> None:
+        """Note that all frames sent over ZeroMQ before this marker have been read, and continue if this was awaited."""
+        self._marker = marker
+        if self._waits_for == marker:
+            self._waits_for = 0
+            self.say_caught_up()
+            if self.is_open:
+                self.resume()
+
+    @abstractmethod
+    def read_all(self) -> None:
+        """Read all frames that have arrived."""
+
+    @abstractmethod
+    def say_caught_up(self) -> None:
+        """Tell the peer that its frames over ZeroMQ have been read."""
+
+    @abstractmethod
+    def pause(self) -> None:
+        """Stop reading for now."""
+
+    @abstractmethod
+    def resume(self) -> None:
+        """Continue reading."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Close the socket."""

@@ -1,0 +1,239 @@
+"""Types and interfaces that the parts of a node share: the carrier, control notices, addresses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+
+from msgspec import Struct
+
+from zmesh.base.statistics import Counters
+from zmesh.errors import ProtocolViolation
+
+if TYPE_CHECKING:
+    import socket
+
+
+class Proxy(Protocol):
+    """Connects this node to others through their relays. Safe on any thread."""
+
+    def endpoint_for(self, host: str, port: int) -> str:
+        """A local endpoint that leads there. Raises ``OSError``."""
+
+    async def call(self, host: str, port: int) -> socket.socket:
+        """A new connection that leads there. Raises ``OSError``."""
+
+
+class Way(Struct, frozen=True):
+    """How connections to a peer are made. When it changes, they are all replaced."""
+
+    relay: str = ""  # the member that forwards them; the peer's host is then a name that only the proxy knows
+    proxy: Proxy | None = None
+    epoch: int = 0  # counts the changes of this node's network
+    is_hidden: bool = False  # this node cannot be dialled: a router may forget its connections while they are idle
+
+
+DIRECT: Final = Way()
+
+
+class PeerAddress(Struct, frozen=True):
+    """The address of one of a peer's sockets, and the key that the peer must prove."""
+
+    endpoint: str
+    curve_public: bytes
+    tls: tuple[str, int] | None = None  # the host and port at which it accepts frames over TLS, if it does
+    way: Way = DIRECT
+
+
+class ControlAddress(Struct, frozen=True):
+    """The address of a node's control socket, and the key that the node must prove."""
+
+    host: str
+    port: int
+    curve_public: bytes
+    way: Way = DIRECT
+
+
+def endpoint_of(host: str, port: int) -> str:
+    return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
+
+
+# The interfaces that carry the frames of the data plane: sockets, or a simulated network.
+#
+# A ``Carrier`` creates four things, and the protocol code of the data plane uses nothing else to reach other nodes. A
+# ``Transport`` sends to one peer, an ``Inbound`` receives what peers send, an ``Outlet`` publishes to subscribers, and
+# a ``Subscription`` receives what one peer publishes. All are used on the event loop's thread, and call back there.
+
+
+class Transport(Protocol):
+    """The connection to a peer. It is made at the first use, and again after each break, until it is closed."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it is connected, or tries to be."""
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether there is a connection now."""
+
+    def open(self, address: PeerAddress) -> None:
+        """Start connecting to the peer, which must prove the key. Raises ``OSError`` as ``new_subscription`` does."""
+
+    def close(self, linger_ms: int = 0) -> None:
+        """Close the connection. Frames not sent within ``linger_ms`` are dropped; the session still has them."""
+
+    def send(self, parts: tuple[bytes | memoryview, ...]) -> bool:
+        """Send one frame. Further parts arrive joined, as its attachment. Returns False if there is no connection."""
+
+
+class FrameReceiver(Protocol):
+    """Receives the frames of an ``Inbound``. This is the data plane."""
+
+    statistics: Counters
+
+    def receive_frame(self, node_id: str, data: bytes, attachment: bytes | memoryview | None) -> None:
+        """Handle a frame from the peer authenticated as ``node_id``. Raises ``ProtocolViolation``.
+
+        An attachment may be a view of memory that is reused once nothing refers to the view any more.
+        """
+
+    def refuse(self, node_id: str, violation: ProtocolViolation) -> None:
+        """Count a forbidden frame, and report the first one."""
+
+
+class Inbound(Protocol):
+    """Receives the frames that peers send to this node."""
+
+    def start(self) -> None:
+        """Start reading."""
+
+    def close(self) -> None:
+        """Stop reading."""
+
+
+class SubscriberReceiver(Protocol):
+    """Handles subscriptions of peers. These are the groups of a node."""
+
+    def subscribed(self, node_id: str, topic: bytes) -> bool:
+        """Handle a subscription of the peer authenticated as ``node_id``. Returns whether it is allowed."""
+
+    def refuse_subscription(self) -> None:
+        """Handle a subscription to a topic that does not exist."""
+
+
+class Outlet(Protocol):
+    """Publishes this node's messages."""
+
+    def start(self) -> None:
+        """Start reading subscriptions."""
+
+    def publish(self, data: bytes) -> None:
+        """Send to all subscribers of the topic that ``data`` begins with.
+
+        Never waits: a slow subscriber misses the message.
+        """
+
+    def cut(self, node_id: str) -> None:
+        """End all subscriptions of a peer. It reconnects, and subscribes to the topics that it is allowed."""
+
+    def close(self) -> None:
+        """Stop publishing."""
+
+
+class Subscription(Protocol):
+    """Receives what one peer publishes, from its creation on, and passes it to the callback given at its creation."""
+
+    def subscribe(self, topic: bytes) -> None:
+        """Subscribe to a topic. Subscriptions are counted, so several parts of the node may subscribe to one topic."""
+
+    def unsubscribe(self, topic: bytes) -> None:
+        """End all subscriptions to the topic."""
+
+    def close(self) -> None:
+        """Close the connection."""
+
+
+class Carrier(Protocol):
+    """Creates these four, and has the clocks."""
+
+    def clock(self) -> float:
+        """The monotonic clock, in seconds."""
+
+    def lease_clock(self) -> float:
+        """A monotonic clock that continues while the machine sleeps, because leases expire elsewhere meanwhile."""
+
+    def wall_ns(self) -> int:
+        """The wall clock, in ns since the epoch."""
+
+    def connection_to(self, fingerprint: str) -> str:
+        """The ``NodeInfo.connection`` of the node whose key has this fingerprint."""
+
+    def new_transport(self, connected: Callable[[], None], disconnected: Callable[[], None]) -> Transport:
+        """Create the transport to one peer. It is not open yet."""
+
+    def new_inbound(self, receiver: FrameReceiver) -> Inbound:
+        """Create the node's only ``Inbound``."""
+
+    def new_outlet(self, receiver: SubscriberReceiver) -> Outlet:
+        """Create the node's only ``Outlet``."""
+
+    def new_subscription(self, address: PeerAddress, received: Callable[[bytes], None]) -> Subscription:
+        """Connect to the peer that publishes at this address.
+
+        Raises ``OSError`` if there are no free file descriptors.
+        """
+
+
+# Signs of life: a frame on the data plane proves that its sender is alive, and the control thread has to know.
+#
+# The event loop stores the sender in a dictionary. The control thread empties it at each heartbeat, before it suspects
+# any node. Neither thread waits for the other. This is safe under CPython's lock, because storing a str or bytes key
+# and ``popitem`` are each one step of the interpreter. The dictionary is never iterated or replaced.
+
+Key = TypeVar("Key", str, bytes)
+Loads = tuple[tuple[int, int], ...]  # agent ids, and the load of each
+
+
+class SharedPlaneState:
+    """The peers that sent anything on the data plane since the control thread last looked."""
+
+    def __init__(self) -> None:
+        # Only the event loop writes these three.
+        self.names: dict[str, None] = {}  # nodes that sent to this one
+        self.keys: dict[bytes, None] = {}  # keys (Z85) of nodes that published: ZeroMQ does not name a publisher
+        self.pulse_s = 1.0  # of the node: see ``zmesh.base.process.timers``
+        self.loop_turns = 0  # the event loop increments it at each pulse at least, unless a handler blocks the loop
+        # The loads of agents. Each value is replaced as a whole.
+        self.own_loads: Loads = ()
+        self.loads: dict[str, Loads] = {}  # by node; only the control thread writes it
+        # Nodes that were members and are revoked: their frames are dropped. Only the control thread writes it.
+        self.expelled: dict[str, None] = {}
+
+    def take_names(self) -> list[str]:
+        """Return the names and forget them. Called by the control thread."""
+        return _drained(self.names)
+
+    def take_keys(self) -> list[bytes]:
+        """Return the keys and forget them. Called by the control thread."""
+        return _drained(self.keys)
+
+
+def _drained(heard: dict[Key, None]) -> list[Key]:
+    # Take only as many as there are now: the event loop may add keys faster than this removes them.
+    taken: list[Key] = []
+    for _ in range(len(heard)):
+        taken.append(heard.popitem()[0])
+    return taken
+
+
+# Broadcasts that other nodes relay are signed by their origin.
+
+
+class Seal(Protocol):
+    """Signs this node's broadcasts, and checks those of others."""
+
+    def sign(self, published: bytes) -> bytes:
+        """Sign a broadcast with this node's key."""
+
+    def is_genuine(self, node_id: str, certificate: bytes, published: bytes, signature: bytes) -> bool:
+        """Whether the owner of this certificate is that node, and has signed the broadcast."""
