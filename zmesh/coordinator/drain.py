@@ -23,9 +23,9 @@ from zmesh.errors import (
     UsageError,
 )
 from zmesh.messaging.links.data_plane import DataPlane
-from zmesh.messaging.links.dispatcher import Questions
 from zmesh.messaging.links.link import Link
 from zmesh.messaging.links.loopback import LocalOutbox
+from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, AskDrain, DrainReport
 from zmesh.registry.registry import Registry
@@ -66,13 +66,12 @@ class Maintenance:
         local: LocalOutbox,
         coordination: Callable[[], Coordination],
         unfinished_work: Callable[[], int],
-        link_to: Callable[[str], Link],
+        rpc: NodeRpc,
         announce: Callable[[bool], None],
         settling_s: float,
     ) -> None:
         """``settling_s`` is how long it takes until all nodes know an announcement and earlier messages are here."""
-        self._registry, self._link_to = registry, link_to
-        self._questions = Questions(plane.runtime, plane.dispatcher, DrainReport)
+        self._registry, self._rpc = registry, rpc
         plane.dispatcher.register_note(AskDrain, self._asked)
         self._runtime = plane.runtime
         self._links = plane.links
@@ -157,9 +156,7 @@ class Maintenance:
         wait_s = timeout_s + self._runtime.patient(ANSWER_S)
         try:
             async with asyncio.timeout(wait_s):
-                report = await self._questions.ask(
-                    self._link_to(node_id), lambda ticket: AskDrain(ticket, is_on, patience_ms)
-                )
+                report = await self._rpc.call(node_id, lambda ticket: AskDrain(ticket, is_on, patience_ms), DrainReport)
         except TimeoutError:
             late = f", and may still do it: 'zmesh drain {node_id} --end' puts it back into service" if is_on else ""
             raise RequestTimeout(f"node {node_id} did not answer within {wait_s:g} s{late}") from None

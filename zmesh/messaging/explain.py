@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -14,9 +15,9 @@ from zmesh.base.model import MessageState, NodeStatus
 from zmesh.errors import NetworkError, UsageError
 from zmesh.messaging.durable.service import report_from_journal
 from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.links.status_reports import UNKNOWN, is_durable_id, parse_message_id
-from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.frames import MessageReport
+from zmesh.messaging.protocol.frames import AskMessageReport, MessageReport
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.validation import is_text
 from zmesh.registry.registry import Registry
@@ -78,17 +79,13 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
         return "; ".join([head, *known, *trace, *([self.advice] if self.advice else [])])
 
 
-async def explain(plane: DataPlane, registry: Registry, message_id: object) -> Explanation:
+async def explain(plane: DataPlane, registry: Registry, rpc: NodeRpc, message_id: object) -> Explanation:
     """Ask the nodes that may know of a message. Raises ``UsageError`` if the id is no message id."""
     if not isinstance(message_id, str) or not is_text(message_id, 2 * MESSAGE_ID_BYTES):
         raise UsageError(f"a message id is text of 1 to {2 * MESSAGE_ID_BYTES} bytes, not {message_id!r:.100}")
     accounts = [await _own(plane, message_id)]
-
-    def outbox_to(node_id: str) -> Outbox:
-        return plane.links.link_to_incarnation(node_id, registry.incarnation_of(node_id))
-
     others = _others(plane.runtime.node_id, registry, message_id)
-    accounts += await asyncio.gather(*(_asked(plane, outbox_to, node_id, message_id) for node_id in others))
+    accounts += await asyncio.gather(*(_asked(plane, rpc, node_id, message_id) for node_id in others))
     return _judged(message_id, accounts)
 
 
@@ -113,11 +110,12 @@ async def _own(plane: DataPlane, message_id: str) -> NodeAccount:
     return _of_node(plane.runtime.node_id, await plane.message_reports.find(message_id))
 
 
-async def _asked(plane: DataPlane, outbox_to: Callable[[str], Outbox], node_id: str, message_id: str) -> NodeAccount:
+async def _asked(plane: DataPlane, rpc: NodeRpc, node_id: str, message_id: str) -> NodeAccount:
     wait_s = plane.runtime.patient(ANSWER_S)
     try:
         async with asyncio.timeout(wait_s):
-            return _of_node(node_id, await plane.message_reports.ask(outbox_to(node_id), message_id))
+            report = await rpc.call(node_id, partial(AskMessageReport, message_id=message_id), MessageReport)
+            return _of_node(node_id, report)
     except TimeoutError:
         return NodeAccount(node_id=node_id, state=UNKNOWN, detail=f"did not answer within {wait_s:g} s")
     except NetworkError as error:

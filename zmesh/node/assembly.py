@@ -29,7 +29,7 @@ from zmesh.errors import InvitationError, KeystoreError, PeerLost, RequestTimeou
 from zmesh.messaging.agent import Messenger
 from zmesh.messaging.durable.service import DurableMessages, report_messages_elsewhere
 from zmesh.messaging.links.data_plane import DataPlane
-from zmesh.messaging.links.link import Link
+from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.validation import check_seconds
 from zmesh.node.admin.activity import MeshActivity
@@ -176,17 +176,18 @@ class Node:
             lambda: self._identity, verifier, self.registry.certificate_of, self._wall_ms, self._revocation_of
         )
         self.plane = self._make_data_plane()
+        self.rpc = NodeRpc(self.plane, self.registry)
         self._join_wait_s = self.plane.runtime.patient(JOIN_PATIENCE_S)
         self.auditor = Auditor(
             self.plane,
             self.registry,
             credentials,
-            self._link_to,
+            self.rpc,
             self._planes.incident_counts,
             is_client=config.client,
         )
         self.audit_search = AuditSearch(
-            self.plane, self.registry, credentials.audit, self._link_to, lambda: self.reach.expected()
+            self.plane, self.registry, credentials.audit, self.rpc, lambda: self.reach.expected()
         )
         self._addresses: Sequence[str] = ()  # given to ``start``
         self.startup_peers = StartupPeers(
@@ -205,11 +206,11 @@ class Node:
         self._coordination = None if is_late else self._make_coordination()
         self.maintenance = self._make_maintenance()
         self.activity = MeshActivity(
-            self.plane, self.registry, self._link_to, self.statistics, self.problems, lambda up: self.reach.absent(up)
+            self.plane, self.registry, self.rpc, self.statistics, self.problems, lambda up: self.reach.absent(up)
         )
-        self.inventory = MeshInventory(self.plane, self.registry, credentials, self._link_to)
+        self.inventory = MeshInventory(self.plane, self.registry, credentials, self.rpc)
         self.reach = ReachCheck(
-            self.plane, self.registry, credentials, self.control, self._link_to, self.problems, self._revocation_of
+            self.plane, self.registry, credentials, self.control, self.rpc, self.problems, self._revocation_of
         )
         self._progress = ProgressWatch(self.plane, self.registry, self.messenger.groups.subscriptions, self._ways)
         self._coordinator = Coordinator(
@@ -224,7 +225,7 @@ class Node:
             self._control_notice,
             self._partitions,
         )
-        self.policy = MeshPolicy(self.plane, self.registry, self.messenger, self._link_to, lambda: self._rulings)
+        self.policy = MeshPolicy(self.plane, self.registry, self.messenger, self.rpc, lambda: self._rulings)
         self.pairing = self._make_pairing()
         self._search: Search | None = None
         self._peer_cache: PeerCache | None = None
@@ -318,7 +319,7 @@ class Node:
             self.plane,
             self.credentials.journal,
             mesh=lambda: self.messenger.recipients,
-            link_to=self._link_to,
+            link_to=self.rpc.link_to,
             limit_bytes=config.durable_limit_bytes,
             inbox_limit_bytes=config.durable_inbox_limit_bytes,
             attempts=config.durable_attempts,
@@ -349,7 +350,7 @@ class Node:
             self.registry,
             self.credentials,
             self.config,
-            self._link_to,
+            self.rpc.link_to,
             announce=self._change_record,
             peers=self.startup_peers,
         )
@@ -495,13 +496,10 @@ class Node:
         if node_id != self.record.node_id:
             try:
                 async with asyncio.timeout(timeout_s):
-                    await self._link_to(node_id).notes_taken()
+                    await self.rpc.link_to(node_id).notes_taken()
             except TimeoutError:
                 raise RequestTimeout(f"node {node_id} did not answer within {timeout_s:g} s") from None
         return self.plane.runtime.clock() - began
-
-    def _link_to(self, node_id: str) -> Link:
-        return self.plane.links.link_to_incarnation(node_id, self.registry.incarnation_of(node_id))
 
     def _make_coordination(self) -> Coordination:
         from zmesh.coordinator.coordination import Coordination
@@ -523,7 +521,7 @@ class Node:
             self.messenger.local,
             lambda: self.coordination,
             lambda: 0 if self._coordination is None else self._coordination.unfinished,
-            self._link_to,
+            self.rpc,
             announce=lambda is_on: self._change_record(maintenance=is_on),
             settling_s=self._settling_s,
         )

@@ -613,7 +613,8 @@ class AgentNetwork:
         Asks the nodes that the message id names, or else all nodes (up to 100), for up to 5 s. Raises ``UsageError``,
         ``NotJoined``.
         """
-        return await explain(self._own.plane, self._joined.registry, message_id)
+        node = self._own
+        return await explain(node.plane, node.registry, node.rpc, message_id)
 
     def invite(
         self, valid_s: float = 3600.0, *, free_name: str | None = None, roles: Sequence[str] = (), machines: int = 1

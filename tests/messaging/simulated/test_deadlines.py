@@ -319,7 +319,7 @@ async def test_a_node_that_does_not_answer_is_named(mesh: SimulatedMesh, monkeyp
     await receipt.delivered(PATIENCE_S)
     said = await a.why(receipt.message_id)
     assert said.state == "delivered"
-    assert not node_of(a).plane.message_reports.questions.open
+    assert not node_of(a).rpc.pending
 
 
 @simulated

@@ -5,10 +5,8 @@ A receiver knows the sender of a record: ``outbox.origin.node_id`` is the name t
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
-from itertools import count
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any
 
 from zmesh.errors import NetworkError, PeerLost, Refused
 from zmesh.messaging.context import NodeRuntime, unsealed
@@ -63,7 +61,8 @@ class RecordDispatcher:
         self.mailboxes = mailboxes
         self.requests = requests
         self.full_mailboxes = FullMailboxes()
-        self.questions: list[Questions[Any]] = []
+        # Called with a node, an error, and the record number below which its replies are lost (None: all of them).
+        self.on_session_lost: list[Callable[[str, NetworkError, int | None], None]] = []
         self._undeliverable = Undeliverable(runtime.node_id, runtime.losses)
         self._admitted = runtime.access.admitted
         self._gate = MessageGate(runtime, self._undeliverable, self._deliver_to_agent)
@@ -182,8 +181,8 @@ class RecordDispatcher:
         self.requests.fail(outbox, error)
         self.delivery_status.fail(outbox, error)
         self.full_mailboxes.fail(outbox, error)
-        for questions in self.questions:
-            questions.fail(outbox.origin.node_id, error)
+        for callback in self.on_session_lost:
+            callback(outbox.origin.node_id, error, None)
 
     def peer_forgot(self, outbox: Outbox, below: int) -> None:
         """Stop waiting for answers that the peer has lost with its session: those to the records ``below`` a number."""
@@ -194,50 +193,5 @@ class RecordDispatcher:
         self.requests.fail_below(outbox, below, PeerLost(reason))
         self.delivery_status.ask_again(outbox)
         self.full_mailboxes.forget(outbox)
-        for questions in self.questions:
-            questions.fail(outbox.origin.node_id, PeerLost(reason), below)
-
-
-class _Answer(Protocol):
-    @property
-    def ticket(self) -> int: ...
-
-
-A = TypeVar("A", bound=_Answer)
-
-
-class Questions(Generic[A]):
-    """Questions to other nodes, sent as notes. Each answer carries the ticket of its question."""
-
-    def __init__(self, runtime: NodeRuntime, dispatcher: RecordDispatcher, answer: type[A]) -> None:
-        """``answer`` is the type of the notes with the answers."""
-        self._runtime = runtime
-        self._tickets = count(1)
-        self.open: dict[tuple[str, int], asyncio.Future[A]] = {}  # by the node that was asked: no other may answer
-        self._records: dict[int, int] = {}  # by ticket: the number of the record with the question
-        dispatcher.register_note(answer, self._told)  # type: ignore[arg-type]  # it is a NodeNote
-        dispatcher.questions.append(self)
-
-    async def ask(self, outbox: Outbox, question: Callable[[int], NodeNote]) -> A:
-        """Ask the node at the other end of ``outbox``; ``question`` is made with the ticket. Raises ``PeerLost``."""
-        outbox.check_open()
-        ticket = next(self._tickets)
-        key = outbox.origin.node_id, ticket
-        future: asyncio.Future[A] = self._runtime.loop.create_future()
-        self.open[key], self._records[ticket] = future, outbox.next_record
-        try:
-            outbox.append_note(question(ticket))
-            return await future
-        finally:
-            del self.open[key], self._records[ticket]
-
-    def fail(self, node_id: str, error: NetworkError, below: int | None = None) -> None:
-        """End the open questions to a node whose session is over: all, or those in the records ``below`` a number."""
-        for (asked, ticket), future in self.open.items():
-            if asked == node_id and not future.done() and (below is None or self._records[ticket] < below):
-                future.set_exception(PeerLost(str(error)))
-
-    def _told(self, outbox: Outbox, answer: A) -> None:
-        future = self.open.get((outbox.origin.node_id, answer.ticket))
-        if future is not None and not future.done():
-            future.set_result(answer)
+        for callback in self.on_session_lost:
+            callback(outbox.origin.node_id, PeerLost(reason), below)

@@ -1,4 +1,4 @@
-"""Reports on messages by their ids: this node's own, and those of other nodes.
+"""Reports on messages by their ids, for this node and for other nodes that ask.
 
 Nothing is stored for a report: it follows from the message's number, the sessions, the mailboxes and the loss ledger.
 """
@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from zmesh.base.model import MessageState
 from zmesh.errors import JournalError
 from zmesh.messaging.context import NodeRuntime
-from zmesh.messaging.links.dispatcher import Questions, RecordDispatcher
+from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.link import LinkTable
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, AskMessageReport, MessageReport
@@ -29,7 +29,7 @@ UNKNOWN_ID: Final = (
 
 
 class MessageReports:
-    """Reports what this node knows of a message, by its id, and asks other nodes for their reports."""
+    """Reports what this node knows of a message, by its id, to its own user and to other nodes."""
 
     def __init__(self, runtime: NodeRuntime, dispatcher: RecordDispatcher, links: LinkTable, local: Outbox) -> None:
         """``local`` is the outbox for messages within this node."""
@@ -38,15 +38,10 @@ class MessageReports:
         self._links = links
         self._local = local
         dispatcher.register_note(AskMessageReport, self.asked)
-        self.questions = Questions(runtime, dispatcher, MessageReport)
         self.sources: list[Callable[[str], Awaitable[MessageReport | None]]] = []  # asked first; the journal is one
         self.topics: list[Callable[[MessageIdParts, str], MessageReport | None]] = []  # report published messages
 
     # -- over the mesh -----------------------------------------------------------------------------------------------
-
-    async def ask(self, outbox: Outbox, message_id: str) -> MessageReport:
-        """Ask the node at the other end of ``outbox`` what it knows. Raises ``PeerLost``."""
-        return await self.questions.ask(outbox, lambda ticket: AskMessageReport(ticket, message_id))
 
     def asked(self, outbox: Outbox, note: AskMessageReport) -> None:
         """Answer another node that asks."""

@@ -17,8 +17,7 @@ from zmesh.base.records import NodeRecord
 from zmesh.base.statistics import Durations, NodeActivity, Statistics
 from zmesh.errors import NetworkError, PeerLost, ProtocolViolation, RequestTimeout, UsageError
 from zmesh.messaging.links.data_plane import DataPlane
-from zmesh.messaging.links.dispatcher import Questions
-from zmesh.messaging.links.link import Link
+from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.frames import (
     MAX_DETAIL_CHARS,
@@ -50,7 +49,7 @@ class MeshActivity:
         self,
         plane: DataPlane,
         registry: Registry,
-        link_to: Callable[[str], Link],
+        rpc: NodeRpc,
         statistics: Callable[[], Statistics],
         problems: Callable[[], list[Incident]],
         absent: Callable[[Collection[str]], Awaitable[set[str]]],
@@ -59,9 +58,7 @@ class MeshActivity:
         self._problems, self._absent = problems, absent
         self._own = plane.runtime.node_id
         self._links, self._mailboxes = plane.links, plane.mailboxes
-        self._registry, self._link_to, self._statistics = registry, link_to, statistics
-        self._questions = Questions(plane.runtime, plane.dispatcher, ActivityReport)
-        self._loss_questions = Questions(plane.runtime, plane.dispatcher, LossReport)
+        self._registry, self._rpc, self._statistics = registry, rpc, statistics
         self._runtime = plane.runtime
         plane.dispatcher.register_note(AskActivity, self._asked)
         plane.dispatcher.register_note(AskLosses, self._asked_for_losses)
@@ -84,7 +81,7 @@ class MeshActivity:
             raise UsageError(f"node {node_id} runs an earlier version of zmesh, which does not report its activity")
         try:
             async with asyncio.timeout(timeout_s):
-                report = await self._questions.ask(self._link_to(node_id), AskActivity)
+                report = await self._rpc.call(node_id, AskActivity, ActivityReport)
         except TimeoutError:
             raise RequestTimeout(f"node {node_id} did not answer within {timeout_s:g} s") from None
         return NodeActivity(
@@ -149,7 +146,7 @@ class MeshActivity:
             return Unreached(name, "earlier_version", "an earlier version, which does not tell its losses")
         try:
             async with asyncio.timeout(timeout_s):
-                report = await self._loss_questions.ask(self._link_to(name), AskLosses)
+                report = await self._rpc.call(name, AskLosses, LossReport)
         except TimeoutError:
             return Unreached(name, "silent", f"no answer within {timeout_s:g} s")
         except NetworkError:

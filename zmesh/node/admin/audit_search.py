@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from itertools import count
 from typing import Final
 
 import msgspec
@@ -16,7 +15,7 @@ from zmesh.base.model import NodeStatus
 from zmesh.base.process.threads import in_thread
 from zmesh.errors import KeystoreError, NetworkError
 from zmesh.messaging.links.data_plane import DataPlane
-from zmesh.messaging.links.link import Link
+from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, AskAudit, AuditReport
 from zmesh.registry.registry import Registry
@@ -37,14 +36,6 @@ SILENT: Final = "it did not answer"
 _CAUSES: Final[dict[str, Cause]] = {AWAY: "off", EARLIER: "earlier_version"}
 
 
-class _Answer:
-    """The entries that one node has sent so far, the newest first."""
-
-    def __init__(self) -> None:
-        self.entries: list[bytes] = []
-        self.trouble: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-
-
 class AuditSearch:
     """Searches audit logs, for this node and for others. Used on the event loop's thread."""
 
@@ -53,17 +44,14 @@ class AuditSearch:
         plane: DataPlane,
         registry: Registry,
         files: AuditFiles | None,
-        link_to: Callable[[str], Link],
+        rpc: NodeRpc,
         expected: Callable[[], Awaitable[list[Machine]]],
     ) -> None:
         """``files`` is the log of this machine, if there is one. ``expected`` returns the other machines."""
         self._expected = expected
-        self._runtime, self._registry, self._files, self._link_to = plane.runtime, registry, files, link_to
-        self._tickets = count(1)
-        self._answers: dict[tuple[str, int], _Answer] = {}  # by the node that was asked, and the ticket
+        self._runtime, self._registry, self._files, self._rpc = plane.runtime, registry, files, rpc
         self._searching = asyncio.Lock()  # one search at a time, since it may take a second of processor time
         plane.dispatcher.register_note(AskAudit, self._asked)
-        plane.dispatcher.register_note(AuditReport, self._told)
 
     async def find(self, query: AuditQuery, timeout_s: float) -> list[AuditFindings]:
         """See ``AgentNetwork.search_audit_logs``."""
@@ -98,27 +86,24 @@ class AuditSearch:
         return AuditFindings(node_id, tuple(_decoded(entries))[::-1], trouble, unreached)
 
     async def _ask(self, node_id: str, query: AuditQuery, timeout_s: float) -> tuple[Sequence[bytes], str]:
-        key = node_id, next(self._tickets)
-        answer = self._answers[key] = _Answer()
+        entries: list[bytes] = []  # the newest first
+
+        def make_request(ticket: int) -> AskAudit:
+            return AskAudit(ticket, query.words, query.since_ms, query.until_ms, query.refused)
+
+        def collect(report: AuditReport) -> bool:
+            if len(entries) < MAX_FOUND:
+                entries.extend(report.entries)
+            return report.is_last
+
         try:
             async with asyncio.timeout(timeout_s):
-                link = self._link_to(node_id)
-                link.check_open()
-                link.append_note(AskAudit(key[1], query.words, query.since_ms, query.until_ms, query.refused))
-                return answer.entries, await answer.trouble
+                last = await self._rpc.call_multipart(node_id, make_request, AuditReport, collect)
+                return entries, last.trouble
         except TimeoutError:
-            return answer.entries, f"{SILENT} within {timeout_s:g} s"
+            return entries, f"{SILENT} within {timeout_s:g} s"
         except NetworkError as error:
-            return answer.entries, str(error)
-        finally:
-            del self._answers[key]
-
-    def _told(self, outbox: Outbox, report: AuditReport) -> None:
-        answer = self._answers.get((outbox.origin.node_id, report.ticket))
-        if answer is not None and len(answer.entries) < MAX_FOUND:
-            answer.entries += report.entries
-        if answer is not None and report.is_last and not answer.trouble.done():
-            answer.trouble.set_result(report.trouble)
+            return entries, str(error)
 
     # -- for other nodes -----------------------------------------------------------------------------------------------
 

@@ -23,7 +23,7 @@ from zmesh.base.process.threads import in_thread
 from zmesh.base.records import MemberEventKind, NodeRecord
 from zmesh.errors import KeystoreError, Refused, UsageError
 from zmesh.messaging.links.data_plane import DataPlane
-from zmesh.messaging.links.link import Link
+from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.node.admin.witness import Witness
 from zmesh.node.environment import NodeCredentials
 from zmesh.registry.control_events import ControlNotice, ExpelledNotice, PeerNotice, PolicyNotice
@@ -86,7 +86,7 @@ class Auditor:
         plane: DataPlane,
         registry: Registry,
         credentials: NodeCredentials,
-        link_to: Callable[[str], Link],
+        rpc: NodeRpc,
         counted: Callable[[], Mapping[str, int]],
         *,
         is_client: bool,
@@ -114,7 +114,7 @@ class Auditor:
         self._review_at = 0.0
         self._checkpoint_at: float | None = None  # None if nothing was written since the last one
         self._checkpointed_at = -CHECKPOINT_S
-        self.witness = Witness(plane, registry, credentials, files, link_to, self.note, self._begin_anew)
+        self.witness = Witness(plane, registry, credentials, files, rpc, self.note, self._begin_anew)
         self._noted_at = 0.0
         self._check_at = self._runtime.clock() + FIRST_CHECKPOINT_S  # when the whole log is checked next
         self._damaged_log: str | None = None  # the log's id, while an alarm about it stands

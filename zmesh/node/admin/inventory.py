@@ -7,7 +7,6 @@ never started even while the holder is off.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -20,8 +19,7 @@ from zmesh.base.process.threads import in_thread
 from zmesh.base.records import AuthorityPart, MemberEventKind, NodeRecord
 from zmesh.errors import KeystoreError, NetworkError, UsageError
 from zmesh.messaging.links.data_plane import DataPlane
-from zmesh.messaging.links.dispatcher import Questions
-from zmesh.messaging.links.link import Link
+from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, AskInventory, InventoryNews, InventoryPage
 from zmesh.node.environment import NodeCredentials
@@ -46,16 +44,13 @@ MAX_ANSWERING: Final = 32  # questions that wait for the disk
 class MeshInventory:
     """Used on the event loop's thread."""
 
-    def __init__(
-        self, plane: DataPlane, registry: Registry, credentials: NodeCredentials, link_to: Callable[[str], Link]
-    ) -> None:
-        self._runtime, self._registry, self._credentials, self._link_to = plane.runtime, registry, credentials, link_to
+    def __init__(self, plane: DataPlane, registry: Registry, credentials: NodeCredentials, rpc: NodeRpc) -> None:
+        self._runtime, self._registry, self._credentials, self._rpc = plane.runtime, registry, credentials, rpc
         self._heard: dict[str, tuple[NodeRecord, int]] = {}  # by machine: contacts that are not stored yet
         self._certificates: dict[str, bytes] = {}  # by node that is here: the one that was noted
         self._to_ask: set[str] = set()  # holders of the authority that have news
         self._answering = 0
         self._news = plane.runtime.alarms.news()
-        self._questions = Questions(plane.runtime, plane.dispatcher, InventoryPage)
         plane.dispatcher.register_note(AskInventory, self._asked)
         plane.dispatcher.register_note(InventoryNews, lambda outbox, _: self._to_ask.add(outbox.origin.node_id))
 
@@ -207,7 +202,7 @@ class MeshInventory:
         for record in others:
             if record.tells_rulings:
                 with suppress(NetworkError):  # it asks when it is back
-                    self._link_to(record.node_id).append_note(InventoryNews())
+                    self._rpc.notify(record.node_id, InventoryNews())
 
     async def _fetch(self, record: NodeRecord, timeout_s: float) -> Unreached | None:
         """Store the entries of a holder."""
@@ -217,7 +212,7 @@ class MeshInventory:
         try:
             async with asyncio.timeout(timeout_s):
                 while (first or not pages) and len(pages) < MAX_PAGES:
-                    page = await self._questions.ask(self._link_to(name), partial(AskInventory, first=first))
+                    page = await self._rpc.call(name, partial(AskInventory, first=first), InventoryPage)
                     if page.refusal:
                         return Unreached(name, "refused", page.refusal)
                     pages.append(page.entries)

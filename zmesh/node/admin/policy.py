@@ -19,8 +19,7 @@ from zmesh.base.process.threads import in_thread
 from zmesh.errors import NetworkError, ProtocolViolation, UsageError
 from zmesh.messaging.agent import Messenger
 from zmesh.messaging.links.data_plane import DataPlane
-from zmesh.messaging.links.dispatcher import Questions
-from zmesh.messaging.links.link import Link
+from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, MAX_REFUSALS, AskPolicy, PolicyReport, RefusalsLeft
 from zmesh.registry.registry import Registry
@@ -75,14 +74,13 @@ class MeshPolicy:
         plane: DataPlane,
         registry: Registry,
         messenger: Messenger,
-        link_to: Callable[[str], Link],
+        rpc: NodeRpc,
         rulings: Callable[[], Rulings],
     ) -> None:
         """``rulings`` returns those of this machine, and may block."""
         self._runtime = plane.runtime
         self._access = plane.runtime.access
-        self._registry, self._messenger, self._link_to = registry, messenger, link_to
-        self._questions = Questions(self._runtime, plane.dispatcher, PolicyReport)
+        self._registry, self._messenger, self._rpc = registry, messenger, rpc
         self._rulings = rulings
         self._order: PolicyOrder | None = None
         self._texts = b"", b""  # of the policy in force, and of the observed one
@@ -218,7 +216,7 @@ class MeshPolicy:
     async def _report_of(self, node_id: str, question: Callable[[int], AskPolicy]) -> PolicyReport | None:
         try:
             async with asyncio.timeout(self._runtime.patient(ANSWER_S)):
-                return await self._questions.ask(self._link_to(node_id), question)
+                return await self._rpc.call(node_id, question, PolicyReport)
         except (TimeoutError, NetworkError):
             return None
 
@@ -294,7 +292,7 @@ class MeshPolicy:
         ]
         if heirs:
             with suppress(NetworkError):  # that node is leaving too
-                self._link_to(min(heirs)[-1]).append_note(RefusalsLeft(order.number, *lists))
+                self._rpc.notify(min(heirs)[-1], RefusalsLeft(order.number, *lists))
 
     def _inherit(self, outbox: Outbox, note: RefusalsLeft) -> None:
         if self._order is None or self._order.number != note.number:

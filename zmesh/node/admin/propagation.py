@@ -15,8 +15,7 @@ from zmesh.base.process.threads import in_thread
 from zmesh.base.records import NodeRecord
 from zmesh.errors import KeystoreError, NetworkError
 from zmesh.messaging.links.data_plane import DataPlane
-from zmesh.messaging.links.dispatcher import Questions
-from zmesh.messaging.links.link import Link
+from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.frames import AskRulings, RulingsReport
 from zmesh.node.environment import Control, NodeCredentials
@@ -43,16 +42,15 @@ class ReachCheck:
         registry: Registry,
         credentials: NodeCredentials,
         control: Control,
-        link_to: Callable[[str], Link],
+        rpc: NodeRpc,
         problems: Callable[[], list[Incident]],
         revocation_of: Callable[[str], str],
     ) -> None:
         """``problems`` returns those of this node, and ``revocation_of`` why a listed node was revoked."""
         self._runtime, self._registry, self._credentials, self._control = plane.runtime, registry, credentials, control
-        self._link_to, self._problems, self._revocation_of = link_to, problems, revocation_of
+        self._rpc, self._problems, self._revocation_of = rpc, problems, revocation_of
         self._stored: Rulings | None = None  # it learns only from the disk
         self._answering: dict[Outbox, list[int]] = {}  # the tickets that wait for an answer
-        self._questions = Questions(plane.runtime, plane.dispatcher, RulingsReport)
         plane.dispatcher.register_note(AskRulings, self._asked)
 
     async def wait(
@@ -151,7 +149,7 @@ class ReachCheck:
             digest = self._control.rulings_digest(record.node_id)
             return RulingsReport(0, digest, digest)
         try:
-            return await self._questions.ask(self._link_to(record.node_id), AskRulings)
+            return await self._rpc.call(record.node_id, AskRulings, RulingsReport)
         except NetworkError:  # it has restarted, or is gone
             return None
 

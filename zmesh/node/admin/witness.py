@@ -17,8 +17,7 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.threads import in_thread
 from zmesh.errors import KeystoreError, NetworkError, ProtocolViolation, Refused
 from zmesh.messaging.links.data_plane import DataPlane
-from zmesh.messaging.links.dispatcher import Questions
-from zmesh.messaging.links.link import Link
+from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.frames import (
     MAX_CHECKPOINTS,
@@ -63,7 +62,7 @@ class Witness:
         registry: Registry,
         credentials: NodeCredentials,
         files: AuditFiles | None,
-        link_to: Callable[[str], Link],
+        rpc: NodeRpc,
         note: Note,
         begin_anew: Callable[[SignedBeginning], Awaitable[None]],
     ) -> None:
@@ -73,9 +72,8 @@ class Witness:
         self._registry = registry
         self._credentials = credentials
         self._files = files
-        self._link_to = link_to
+        self._rpc = rpc
         self._note = note
-        self._questions = Questions(self._runtime, plane.dispatcher, CheckpointReport)
         self._signed: SignedLogs | None = None
         self._signed_at: dict[str, float] = {}
         self._signing, self._loading = asyncio.Lock(), asyncio.Lock()
@@ -187,7 +185,7 @@ class Witness:
         """None if the node does not answer."""
         try:
             async with asyncio.timeout(self._runtime.patient(timeout_s)):
-                return await self._questions.ask(self._link_to(node_id), question)
+                return await self._rpc.call(node_id, question, CheckpointReport)
         except (TimeoutError, NetworkError):
             return None
 

@@ -1,0 +1,133 @@
+"""Requests from one node to another, such as for its statistics, its policy or its audit log."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from itertools import count
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
+
+from zmesh.errors import NetworkError, PeerLost
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.link import Link
+from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.protocol.frames import (
+    ActivityReport,
+    AuditReport,
+    CheckpointReport,
+    DrainReport,
+    InventoryPage,
+    LossReport,
+    MessageReport,
+    NodeNote,
+    PolicyReport,
+    RulingsReport,
+)
+from zmesh.registry.registry import Registry
+
+# Registered from the start: a reply may arrive that was meant for this node's previous process.
+REPLY_TYPES: Final = (
+    ActivityReport,
+    AuditReport,
+    CheckpointReport,
+    DrainReport,
+    InventoryPage,
+    LossReport,
+    MessageReport,
+    PolicyReport,
+    RulingsReport,
+)
+
+
+class _TicketedReply(Protocol):
+    @property
+    def ticket(self) -> int: ...
+
+
+R = TypeVar("R", bound=_TicketedReply)
+
+
+class _PendingCall(NamedTuple):
+    """A request that waits for its reply."""
+
+    future: asyncio.Future[Any]
+    record_number: int  # of the request, in the session with the node
+    on_part: Callable[[Any], bool] | None  # only if the reply comes in several parts
+
+
+class NodeRpc:
+    """Sends requests to other nodes, and matches their replies. Used on the event loop's thread.
+
+    Nodes call each other to administer the mesh. Requests and replies are control messages on the link between the two
+    nodes, so no agent or mailbox is involved. Each request carries a *ticket*, a number that its reply repeats. Only
+    the node that was called can reply.
+
+    A call has no timeout of its own: wrap it in ``asyncio.timeout``. To serve a type of request, register a handler
+    with ``RecordDispatcher.register_note``.
+    """
+
+    def __init__(self, plane: DataPlane, registry: Registry) -> None:
+        self._loop = plane.runtime.loop
+        self._links = plane.links
+        self._registry = registry
+        self._tickets = count(1)
+        self.pending: dict[tuple[str, type, int], _PendingCall] = {}  # by node, type of the reply, and ticket
+        for reply_type in REPLY_TYPES:
+            plane.dispatcher.register_note(reply_type, self._receive_reply)
+        plane.dispatcher.on_session_lost.append(self._fail_calls)
+
+    def link_to(self, node_id: str) -> Link:
+        """The link to the current incarnation of a node, created on first use."""
+        return self._links.link_to_incarnation(node_id, self._registry.incarnation_of(node_id))
+
+    def notify(self, node_id: str, message: NodeNote) -> None:
+        """Send a control message that has no reply. Raises ``NetworkError``."""
+        self.link_to(node_id).append_note(message)
+
+    async def call(self, node_id: str, make_request: Callable[[int], NodeNote], reply_type: type[R]) -> R:
+        """Send ``make_request(ticket)`` to a node, and return its reply. Raises ``PeerLost`` if the session ends."""
+        return await self._call(node_id, make_request, reply_type, None)
+
+    async def call_multipart(
+        self, node_id: str, make_request: Callable[[int], NodeNote], reply_type: type[R], on_part: Callable[[R], bool]
+    ) -> R:
+        """Like ``call``, for a reply that comes in several parts. Returns the last part.
+
+        ``on_part`` gets each part, and returns whether it is the last. If the session ends after the request was sent,
+        the call keeps waiting: the caller's timeout ends it.
+        """
+        return await self._call(node_id, make_request, reply_type, on_part)
+
+    async def _call(
+        self,
+        node_id: str,
+        make_request: Callable[[int], NodeNote],
+        reply_type: type[R],
+        on_part: Callable[[R], bool] | None,
+    ) -> R:
+        link = self.link_to(node_id)
+        link.check_open()
+        ticket = next(self._tickets)
+        key = node_id, reply_type, ticket
+        future: asyncio.Future[R] = self._loop.create_future()
+        self.pending[key] = _PendingCall(future, link.next_record, on_part)
+        try:
+            link.append_note(make_request(ticket))
+            return await future
+        finally:
+            del self.pending[key]
+
+    def _receive_reply(self, outbox: Outbox, reply: _TicketedReply) -> None:
+        call = self.pending.get((outbox.origin.node_id, type(reply), reply.ticket))
+        if call is None or call.future.done():
+            return
+        if call.on_part is None or call.on_part(reply):
+            call.future.set_result(reply)
+
+    def _fail_calls(self, node_id: str, error: NetworkError, below: int | None) -> None:
+        """Fail the calls to a node that has lost its session: all, or those in the records ``below`` a number."""
+        for (called, _, _), call in self.pending.items():
+            if called != node_id or call.future.done() or call.on_part is not None:
+                continue
+            if below is None or call.record_number < below:
+                call.future.set_exception(PeerLost(str(error)))
