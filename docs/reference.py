@@ -126,7 +126,7 @@ INTERNAL: Final[Mapping[str, str]] = {
     "StoredDeadLetters": "inbox",
     "KeyedAgents": "answer begin close leave_within nodes_changed owned rename rest",
     "MachineProcess": "bury next_deadline",
-    "Registry": "names records_up address_of home_of incarnation_of is_alive check_alive capable "
+    "Registry": "table names records_up address_of home_of incarnation_of is_alive check_alive capable "
     "is_offered queues_of members is_there distance_to forget_agents forget close "
     "has_met_nobody certificate_of agents_of",
     "Retention": "new_records",

@@ -83,7 +83,8 @@ from zmesh.node.blocking.client import BlockingClient, connect
 from zmesh.node.blocking.remotes import BlockingJob, BlockingNamedRemote, BlockingRemote, BlockingRemoteStream
 from zmesh.node.network import AgentNetwork, Context
 from zmesh.registry.health import HealthCheck
-from zmesh.registry.registry import Registry, RegistryEvent, RegistryEventKind, RegistryView
+from zmesh.registry.member_table import RegistryEvent, RegistryEventKind
+from zmesh.registry.registry import Registry, RegistryView
 
 if TYPE_CHECKING:
     from zmesh.coordinator.coordination import Coordination, Holder

@@ -6,7 +6,7 @@ import pytest
 
 from zmesh.base.records import AgentRecord
 from zmesh.errors import UnknownAgent
-from zmesh.registry.registry import NAMED_IDLERS, AgentIndex
+from zmesh.registry.agent_index import NAMED_IDLERS, AgentIndex
 
 
 def reason(directory: AgentIndex, capability: str, idle: dict[str, str]) -> str:

@@ -14,8 +14,10 @@ from msgspec.structs import replace
 
 from zmesh.base.records import AgentRecord, MemberEvent, MemberEventKind, NodeRecord
 from zmesh.errors import NetworkError
-from zmesh.registry.registry import EventStream, Registry, RegistryEvent, RegistryView
-from zmesh.registry.registry import RegistryEventKind as Kind
+from zmesh.registry.event_stream import EventStream
+from zmesh.registry.member_table import RegistryEvent
+from zmesh.registry.member_table import RegistryEventKind as Kind
+from zmesh.registry.registry import Registry, RegistryView
 from zmesh.testing.environment import make_record
 
 NAMES = ("a", "b", "c")  # a is this node
@@ -54,16 +56,16 @@ def change(registry: Registry, step: tuple[Any, ...]) -> None:
     """Do to the registry what the coordinator would."""
     match step:
         case ("apply", NodeRecord(node_id="a") as record, _, _):
-            registry._update_self(record)
+            registry.table.update_self(record)
         case ("apply", record, kind, host):
-            registry._apply(MemberEvent(kind, record), host, "print")
+            registry.table.apply(MemberEvent(kind, record), host, "print")
         case (name, node_id):
             getattr(registry, name)(node_id)
 
 
 def new_registry() -> Registry:
     registry = Registry(lambda node_id: None, lambda: 0)
-    registry._add_self(make_record("a", 1, "h"), "h", "print")
+    registry.table.add_self(make_record("a", 1, "h"), "h", "print")
     return registry
 
 
@@ -184,7 +186,7 @@ def test_the_snapshot_is_of_when_the_iteration_begins() -> None:
     async def main() -> None:
         registry = new_registry()
         watch = registry.watch()
-        registry._update_self(replace(make_record("a", 1, "h"), agents=(AgentRecord(7),)))
+        registry.table.update_self(replace(make_record("a", 1, "h"), agents=(AgentRecord(7),)))
         registry.close()
         events = [event async for event in watch]
         assert [event.kind for event in events] == [Kind.NODE_JOINED, Kind.AGENT_ADDED]
@@ -196,7 +198,7 @@ def test_the_snapshot_tells_nodes_that_left_from_those_that_died() -> None:
     async def main() -> None:
         registry = new_registry()
         for name, kind in (("b", MemberEventKind.LEFT), ("c", MemberEventKind.DIED)):
-            registry._apply(MemberEvent(kind, make_record(name, 1, "h")), "h", "print")
+            registry.table.apply(MemberEvent(kind, make_record(name, 1, "h")), "h", "print")
         registry.close()
         events = [(event.node.node_id, event.kind) async for event in registry.watch()]
         assert [each for each in events if each[1] is not Kind.NODE_JOINED] == [
@@ -209,7 +211,7 @@ def test_the_snapshot_tells_nodes_that_left_from_those_that_died() -> None:
 
 def test_one_that_is_too_slow_gets_what_it_had_room_for_and_then_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also where it reads on and there is room again: what was missed is a gap for ever. Nobody else notices."""
-    monkeypatch.setattr("zmesh.registry.registry.WATCHER_QUEUE_EVENTS", 5)
+    monkeypatch.setattr("zmesh.registry.event_stream.WATCHER_QUEUE_EVENTS", 5)
 
     async def main() -> None:
         registry = new_registry()
@@ -217,10 +219,10 @@ def test_one_that_is_too_slow_gets_what_it_had_room_for_and_then_an_error(monkey
         await anext(slow)
         await fast.read(2)
         for number in range(7):
-            registry._update_self(replace(make_record("a", 1, "h"), agents=(AgentRecord(number),)))
+            registry.table.update_self(replace(make_record("a", 1, "h"), agents=(AgentRecord(number),)))
             await fast.read(9)
         told = [await anext(slow) for _ in range(3)]
-        registry._update_self(make_record("a", 1, "h"))
+        registry.table.update_self(make_record("a", 1, "h"))
         await fast.read(9)
         told += [await anext(slow) for _ in range(3)]
         with pytest.raises(NetworkError, match="5 events behind"):
@@ -240,7 +242,7 @@ def test_many_changes_wait_for_a_slow_reader() -> None:
         reader = Reader(registry)
         await reader.read(1)
         for number in range(20_000):
-            registry._update_self(replace(make_record("a", 1, "h"), agents=(AgentRecord(number),)))
+            registry.table.update_self(replace(make_record("a", 1, "h"), agents=(AgentRecord(number),)))
         registry.close()
         await reader.read_to_the_end()
         assert listed(reader.view) == listed(registry)

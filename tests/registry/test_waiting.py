@@ -12,7 +12,8 @@ from tests.support.meshes import simulated
 from tests.support.real_meshes import until
 from zmesh.base.model import Capability
 from zmesh.errors import NotJoined, RequestTimeout, UnknownAgent, UsageError
-from zmesh.registry.registry import MEETING_S, PATIENCE_S, Registry, StartupPeers
+from zmesh.registry.initial_sync import MEETING_S, PATIENCE_S, StartupPeers
+from zmesh.registry.registry import Registry
 
 
 def alone() -> Registry:

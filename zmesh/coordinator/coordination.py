@@ -24,7 +24,8 @@ from zmesh.errors import NotJoined, UsageError
 from zmesh.messaging.agent import Messenger
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.validation import check_seconds
-from zmesh.registry.registry import Registry, RegistryEventKind
+from zmesh.registry.member_table import RegistryEventKind
+from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import KEYED
 from zmesh.security.policy.rules import Act
 from zmesh.state.strong.access_check import LOCKS, WORK
@@ -324,7 +325,7 @@ class Coordination:
         if not current or str(current) != incarnation:
             return bool(current)
         link = self._links.get(name)
-        is_cut = link is not None and link.is_seeking and self._registry._is_suspected(name)
+        is_cut = link is not None and link.is_seeking and self._registry.table.is_suspected(name)
         return is_cut or not self._registry.is_alive(name)
 
     def _is_up(self, process: str) -> bool:

@@ -147,7 +147,7 @@ class Maintenance:
         check_timeout(timeout_s, is_optional=False)
         if node_id not in self._registry.names():
             raise UsageError(f"no node {node_id!r} is in the mesh{nearest(node_id, self._registry.names())}")
-        if not self._registry._tells_activity(node_id):
+        if not self._registry.table.tells_activity(node_id):
             raise UsageError(
                 f"node {node_id} runs an earlier version of zmesh: drain it at its own prompt, or by drain() in its "
                 "program"
@@ -205,14 +205,16 @@ async def flushed(plane: DataPlane, registry: Registry, timeout_s: float) -> int
             for link in links:
                 link.flush()
             for link in links:
-                if link.unacknowledged and link.is_reachable and not registry._is_gone(link.node_id):
+                if link.unacknowledged and link.is_reachable and not registry.table.is_gone(link.node_id):
                     with suppress(NetworkError):  # the other peers are still waited for
                         await plane.requests.unless_dead(link, link.acknowledged(link.next_record - 1))
     except TimeoutError:
         pass  # the remaining records are counted below, and the links report them when they close
     deadline = plane.runtime.clock() + min(timeout_s, plane.runtime.patient(CONNECTING_S))
     for link in links:  # else a peer would take for lost what a short program has received
-        while link.owes_acknowledgement and not registry._is_gone(link.node_id) and plane.runtime.clock() < deadline:
+        while (
+            link.owes_acknowledgement and not registry.table.is_gone(link.node_id) and plane.runtime.clock() < deadline
+        ):
             link.open()
             await asyncio.sleep(CONNECTING_STEP_S)
     return sum(link.unacknowledged for link in links)

@@ -143,7 +143,7 @@ class Coordinator:
         relay = notice.way.relay if notice.host else next((via.relay for via in record.via), "")
         # the first address that the node states, until one has answered
         host = ("" if relay else notice.host) or next(iter(record.hosts), "")
-        self._registry._apply(event, host, notice.fingerprint, 0 if relay else notice.shift, relay)
+        self._registry.table.apply(event, host, notice.fingerprint, 0 if relay else notice.shift, relay)
         self._partitions.take(event)
         if event.kind not in (MemberEventKind.SUSPECTED, MemberEventKind.DIED, MemberEventKind.LEFT):
             self._connect(record, notice)

@@ -15,7 +15,8 @@ from msgspec import Struct
 from zmesh.base.model import MeshStatus, MissingNode
 from zmesh.base.records import MemberEvent, MemberEventKind
 from zmesh.messaging.context import NodeRuntime
-from zmesh.registry.registry import EventStream, Registry
+from zmesh.registry.event_stream import EventStream
+from zmesh.registry.registry import Registry
 
 REVIEW_S: Final = 0.25
 # the longest time between two nodes that fall silent in one partition, since they are not detected at once
@@ -124,7 +125,7 @@ class Partitions:
         """Handle an event of a member."""
         record, now = event.record, self._runtime.clock()
         if event.kind is MemberEventKind.DIED and not event.has_ended and not record.client:
-            since_ms = self._registry._last_heartbeat_of(record.node_id) or self._runtime.wall_ms()
+            since_ms = self._registry.table.last_heartbeat_of(record.node_id) or self._runtime.wall_ms()
             self._detector.add_silent(now, record.node_id, record.machine, since_ms)
         elif event.kind is not MemberEventKind.SUSPECTED:
             self._detector.is_known(now, record.node_id)

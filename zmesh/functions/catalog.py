@@ -95,7 +95,7 @@ class Catalog:
 
     def unknown(self, name: str) -> UnknownFunction:
         error = unknown_function(name, {worker.version[0] for worker in self.workers()} - {name})
-        return UnknownFunction(f"{error} ({why})") if (why := self._registry._why_missing()) else error
+        return UnknownFunction(f"{error} ({why})") if (why := self._registry.table.why_missing()) else error
 
     async def wait_for(self, name: str, timeout_s: float = inf) -> bool:
         """Whether the function is served. If not, wait a moment for nodes that have only just started."""
@@ -105,7 +105,9 @@ class Catalog:
             age_s = (self._runtime.wall_ms() - max(starts_ms, default=0)) / 1000
             with suppress(RequestTimeout):
                 if abs(age_s) < YOUNG_S:  # its clock may be ahead
-                    await registry._wait(lambda: registry.is_offered(name), min(YOUNG_S - max(age_s, 0), timeout_s), "")
+                    await registry.table.wait(
+                        lambda: registry.is_offered(name), min(YOUNG_S - max(age_s, 0), timeout_s), ""
+                    )
         return registry.is_offered(name)
 
     async def wait_until_heard(self, name: str, timeout_s: float) -> bool:
@@ -121,7 +123,7 @@ class Catalog:
         if is_heard() or not (workers and 0 <= age_s < WAY_BACK_S and any(node.relays for node in nodes)):
             return False
         with suppress(RequestTimeout):
-            await registry._wait(is_heard, min(WAY_BACK_S - age_s, timeout_s), "")
+            await registry.table.wait(is_heard, min(WAY_BACK_S - age_s, timeout_s), "")
         return is_heard()
 
     def parameters(self, name: str) -> list[str] | None:

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Protocol
 from zmesh.base.config import NetworkConfig
 from zmesh.messaging.agent import Messenger
 from zmesh.messaging.links.data_plane import DataPlane
-from zmesh.registry.registry import Registry, StartupPeers
+from zmesh.registry.initial_sync import StartupPeers
+from zmesh.registry.registry import Registry
 
 if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
     from zmesh.coordinator.coordination import Coordination

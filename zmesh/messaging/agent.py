@@ -62,7 +62,8 @@ from zmesh.messaging.validation import (
     checked_payload,
 )
 from zmesh.registry.health import HealthCheck, HealthMonitor
-from zmesh.registry.registry import Registry, StartupPeers
+from zmesh.registry.initial_sync import StartupPeers
+from zmesh.registry.registry import Registry
 from zmesh.security.crypto.sealing import purpose_of_message
 from zmesh.transport.interfaces import Seal
 
@@ -721,7 +722,7 @@ class Messenger:
                 tuple(sorted(agent.queues.items())),
                 known.since_ms if known is not None else self._runtime.wall_ms(),
             )
-        self._registry._change_own_agent(agent_id, self._records.get(agent_id))
+        self._registry.table.change_own_agent(agent_id, self._records.get(agent_id))
         self.forget_routes()
         if self._announcing is None:
             wait_s = self._announced_at + ANNOUNCE_AGENT_S * len(self._records) - self._runtime.clock()
@@ -919,13 +920,13 @@ class Messenger:
         to_agent = self.router.choose(to, from_agent).agent_id if isinstance(to, Capability) else to
         node_id = self._runtime.node_id if to_agent in self._agents else self._home_of(to_agent)
         if node_id is None and is_durable:
-            node_id = self._registry._last_home_of(to_agent)
+            node_id = self._registry.table.last_home_of(to_agent)
         if node_id is None:
             raise UnknownAgent(
                 f"nothing can be sealed for agent {to_agent}, because no node has it now: "
                 f"wait for it with network.registry.wait_for_agent({to_agent}), and send again"
             )
-        if self._runtime.sealer is None or not self._registry._is_current(node_id):
+        if self._runtime.sealer is None or not self._registry.table.is_current(node_id):
             raise UsageError(f"node {node_id} runs an earlier version of zmesh, which cannot open sealed messages")
         data = checked_payload(payload, self._runtime.max_message_bytes)
         data = self._runtime.sealer.seal(data, [node_id], purpose_of_message(from_agent, to_agent))
@@ -1017,7 +1018,7 @@ class Messenger:
             return self.local
         node_id = self._home_of(agent_id)
         if node_id is None:
-            reason = f": {why}" if (why := self._registry._why_missing()) else ""
+            reason = f": {why}" if (why := self._registry.table.why_missing()) else ""
             raise UnknownAgent(f"agent {agent_id!r} is not on any node known to this one{reason}")
         return self._links.link_to_incarnation(node_id, self._registry.incarnation_of(node_id))
 

@@ -46,7 +46,8 @@ from zmesh.node.files.file_service import FileService
 from zmesh.node.peer_cache import PeerCache, take_later_number
 from zmesh.registry.control_events import ControlNotice, PeerNotice, RelaysNotice, RolesNotice
 from zmesh.registry.discovery.addresses import is_loopback
-from zmesh.registry.registry import Registry, StartupPeers
+from zmesh.registry.initial_sync import StartupPeers
+from zmesh.registry.registry import Registry
 from zmesh.security import Identity, PolicyStatus, Verifier
 from zmesh.security.ca.administration import Administration, Outcome, UnknownNode, holders
 from zmesh.security.ca.inventory import named_roles, role_warnings
@@ -301,7 +302,7 @@ class Node:
             self.access.rights_changed()
         elif isinstance(notice, RelaysNotice):
             self.record = self.record.changed(via=notice.via)
-            self.registry._update_self(self.record)
+            self.registry.table.update_self(self.record)
             with suppress(KeystoreError):  # only ``zmesh invite`` reads it, for a warning
                 self._tell_neighbours()
         elif isinstance(notice, PeerNotice):
@@ -538,7 +539,9 @@ class Node:
             voter_count=self.config.voter_count or 0,
         )
         self.record = replace(self.record, tells_rulings=True, parcel_bytes=self.config.max_message_bytes)
-        self.registry._add_self(self.record, self.record.hosts[0] if self.record.hosts else "", identity.fingerprint)
+        self.registry.table.add_self(
+            self.record, self.record.hosts[0] if self.record.hosts else "", identity.fingerprint
+        )
         self._planes.start_control(self.record, self.plane.runtime.alarms)
         self.plane.start()
         self.auditor.start()
@@ -877,7 +880,9 @@ class Node:
             AuthorityHolder(
                 address,
                 record.authority is AuthorityPart.FOUNDING,
-                None if self.registry._direct_address_of(record.node_id) else partial(self.control.stand_ins, record),
+                None
+                if self.registry.table.direct_address_of(record.node_id)
+                else partial(self.control.stand_ins, record),
             )
             for record in self.registry.records_up()
             if record.authority and (address := self.registry.address_of(record.node_id))
@@ -889,4 +894,4 @@ class Node:
         self.plane.runtime.alarms.stir()
         before, self.record = self.record, self.record.changed(**changes)
         self.auditor.own_record_changed(before, self.record)
-        self.registry._update_self(self.record)
+        self.registry.table.update_self(self.record)

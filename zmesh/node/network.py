@@ -62,8 +62,9 @@ from zmesh.node.admin.connectivity import DialCheck, check_dialling
 from zmesh.node.admin.pairing import JoinRequest, NearbyMesh
 from zmesh.node.assembly import AuthorityMember, NetworkInfo, Node
 from zmesh.node.environment import Planes
+from zmesh.registry.event_stream import EventStream
 from zmesh.registry.health import HealthCheck
-from zmesh.registry.registry import EventStream, Registry
+from zmesh.registry.registry import Registry
 from zmesh.security import Act, PolicyAnswer, PolicyOrder, PolicySentence, PolicyStatus
 from zmesh.security.auditing.log import AuditEvent, AuditFindings, AuditQuery
 from zmesh.security.auditing.verify import AuditVerdict
@@ -857,7 +858,7 @@ class AgentNetwork:
         """
         check_seconds(timeout_s=timeout_s)
         node = await self._own_with_news()
-        return await check_dialling(node.record, node.registry._records_here(), node.control, timeout_s)
+        return await check_dialling(node.record, node.registry.table.records_here(), node.control, timeout_s)
 
     async def ask_to_join(self, mesh: NearbyMesh, show: Callable[[str], None]) -> str:
         """Ask a nearby mesh for a join string, which makes this machine a member (``NetworkConfig(join=...)``).

@@ -171,7 +171,7 @@ class PeerCache:
 
     def _current(self) -> tuple[str, ...]:
         """The addresses to store: first those of members, preferably stored ones, and then those of earlier members."""
-        address_of = self._registry._direct_address_of
+        address_of = self._registry.table.direct_address_of
         kept = {name: address for name in self._members if (address := address_of(name))}
         if len(kept) < MAX_REMEMBERED:
             names = self._registry.names()

@@ -23,7 +23,8 @@ from zmesh.base.model import (
 from zmesh.errors import NetworkError, Refused, UsageError
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import Link
-from zmesh.registry.registry import Registry, StartupPeers
+from zmesh.registry.initial_sync import StartupPeers
+from zmesh.registry.registry import Registry
 from zmesh.security.crypto.sealing import FOR_DATA, Sealer, purpose_of_value, sealed_purpose
 from zmesh.security.policy.rules import Act
 from zmesh.state.channel import Channel, Service

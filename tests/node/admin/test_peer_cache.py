@@ -24,7 +24,7 @@ def _record(name: str, *, client: bool = False) -> NodeRecord:
 
 
 def _tell(registry: Registry, name: str, kind: MemberEventKind, host: str, *, client: bool = False) -> None:
-    registry._apply(MemberEvent(kind, _record(name, client=client)), host, "")
+    registry.table.apply(MemberEvent(kind, _record(name, client=client)), host, "")
 
 
 class Case:
@@ -35,7 +35,7 @@ class Case:
         self.credentials = KeystoreCredentials(taken.keystore, taken.claim, invited_at)
         self.file = home / "lab" / "nodes" / "self" / "addresses"
         self.registry = Registry(lambda name: None, now_ms)
-        self.registry._add_self(_record("self"), "10.0.0.1", "")
+        self.registry.table.add_self(_record("self"), "10.0.0.1", "")
         self.dialled: list[list[tuple[str, int]]] = []
         self.reports: list[Incident] = []
         self.looks: list[bool] = []
@@ -123,7 +123,7 @@ def test_the_addresses_of_a_join_string_are_stored_at_once(tmp_path: Path) -> No
 
 def test_the_address_of_a_relayed_member_is_not_remembered(case: Case) -> None:
     case.joined("n1")
-    case.registry._apply(MemberEvent(MemberEventKind.JOINED, _record("laptop")), "192.168.1.2", "", relay="n1")
+    case.registry.table.apply(MemberEvent(MemberEventKind.JOINED, _record("laptop")), "192.168.1.2", "", relay="n1")
     asyncio.run(_one_life(case))
     assert case.lines() == [_address(1)]
 

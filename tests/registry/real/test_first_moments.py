@@ -88,7 +88,7 @@ async def test_what_is_published_first_is_heard(home: Path, is_broadcast: bool) 
 
 @in_loop
 async def test_a_busy_node_of_the_same_machine_is_given_more_time(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.registry.registry.MEETING_S", 0.01)
+    monkeypatch.setattr("zmesh.registry.initial_sync.MEETING_S", 0.01)
     async with Mesh(home) as mesh:
         worker = await mesh.node("worker")
         await worker.register_agent(AGENT, handler=lambda message: b"done")

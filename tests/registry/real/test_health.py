@@ -15,7 +15,7 @@ from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, until
 from zmesh import Capability, NodeStatus
 from zmesh import RegistryEventKind as Kind
 from zmesh.base.records import AgentRecord
-from zmesh.registry.registry import AgentIndex
+from zmesh.registry.agent_index import AgentIndex
 
 OFTEN_S = 0.01
 WORK = Capability("work")

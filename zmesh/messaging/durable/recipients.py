@@ -100,11 +100,11 @@ class Recipients:
         return bool(self._registry.incarnation_of(node_id)) and self._registry.is_alive(node_id)
 
     def shares_work(self, node_id: str) -> bool:
-        return self._registry._is_current(node_id)
+        return self._registry.table.is_current(node_id)
 
     def knows_no_epochs(self, agent_id: int) -> bool:
-        node_id = self.home_of(agent_id) or self._registry._last_home_of(agent_id)
-        return node_id is not None and self._registry._is_without_tenure(node_id)
+        node_id = self.home_of(agent_id) or self._registry.table.last_home_of(agent_id)
+        return node_id is not None and self._registry.table.is_without_tenure(node_id)
 
     def may_pass_on(self, job: StoredRun, to_agent: int) -> bool:
         """Another node judges the job as one of this node's own. So this node checks its first sender too."""
@@ -204,7 +204,7 @@ class Recipients:
         for copy in copies:
             to_agent = copy.to_agent
             try:
-                node_id = self._node_of_member(to_agent) or self._registry._last_home_of(to_agent)
+                node_id = self._node_of_member(to_agent) or self._registry.table.last_home_of(to_agent)
                 if node_id is None:
                     raise UsageError(f"nothing can be sealed for agent {to_agent}: its node is no longer known")
                 sealed = sealer.seal(data, [node_id], purpose_of_message(from_agent, to_agent))
@@ -215,7 +215,7 @@ class Recipients:
                 yield copy, checked_payload(sealed, ATTACHMENT_BYTES, "the limit of a durable message")
 
     def _knows_members(self, node_id: str) -> bool:
-        return node_id == self._runtime.node_id or self._registry._is_current(node_id)
+        return node_id == self._runtime.node_id or self._registry.table.is_current(node_id)
 
     def _copies(self, from_agent: int, group: str) -> Iterator[Copy]:
         keys = self._keys_of(group)

@@ -65,7 +65,7 @@ from zmesh.messaging.validation import (
     checked_payload,
     checked_queue,
 )
-from zmesh.registry.registry import StartupPeers
+from zmesh.registry.initial_sync import StartupPeers
 from zmesh.security.crypto.sealing import purpose_of_publication
 from zmesh.security.policy.enforcer import Pauses
 from zmesh.security.policy.rules import EVERYONE, Act

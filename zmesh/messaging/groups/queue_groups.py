@@ -125,7 +125,7 @@ class Queues:
             outbox = self._router.outbox_to(destination)
             message.tried += (destination,)
             has_to_wait = not has_room(outbox, destination.agent_id)
-            if (has_to_wait or self._is_crowded(message)) and self._registry._is_gone(destination.node_id):
+            if (has_to_wait or self._is_crowded(message)) and self._registry.table.is_gone(destination.node_id):
                 continue
             self._ask_soon()  # first, so that the question leaves in the frame of the message
             route = self._route(message, destination, outbox)

@@ -26,7 +26,7 @@ from zmesh.messaging.routes.router import Destination, Router
 from zmesh.messaging.rpc.failover import Attempts
 from zmesh.messaging.rpc.slot_requests import ANY_AGENT, Turns
 from zmesh.messaging.validation import check_hedge, check_seconds, check_terms
-from zmesh.registry.registry import StartupPeers
+from zmesh.registry.initial_sync import StartupPeers
 
 MAX_TERMS: Final = 256  # combinations of options that a process remembers as checked
 MAX_ROUTES: Final = 4096  # that one agent remembers for its requests

@@ -147,7 +147,7 @@ class Auditor:
         if not event.startswith("log."):
             self._noted_at = self._runtime.clock()
             self._unsigned_since = self._noted_at if self._unsigned_since is None else self._unsigned_since
-        more.setdefault("key", self._registry._fingerprint_of(who))
+        more.setdefault("key", self._registry.table.fingerprint_of(who))
         now_ms = self._runtime.wall_ms()
         self._log.note(
             AuditEntry(at_ms=now_ms, event=event, node=self._runtime.node_id, who=who, target=target, **more)
@@ -191,7 +191,7 @@ class Auditor:
                 _MEMBER_EVENTS[kind],
                 name,
                 notice.host,
-                key=notice.fingerprint or self._registry._fingerprint_of(name),
+                key=notice.fingerprint or self._registry.table.fingerprint_of(name),
                 outcome="allowed" if is_new else "",
                 rule="certificate" if is_new else "",
                 detail=detail,

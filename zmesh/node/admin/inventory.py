@@ -73,7 +73,7 @@ class MeshInventory:
             *inventory.own,
             *(
                 machine_of(each.node_id)
-                for each in self._registry._records_here()
+                for each in self._registry.table.records_here()
                 if each.authority and not each.client
             ),
         }
@@ -97,7 +97,7 @@ class MeshInventory:
 
     def _is_shown_by(self, record: NodeRecord, fingerprint: str) -> bool:
         """Whether a running node has this key: an earlier machine of its name is listed too."""
-        return "/" in record.node_id or self._registry._fingerprint_of(record.node_id) == fingerprint
+        return "/" in record.node_id or self._registry.table.fingerprint_of(record.node_id) == fingerprint
 
     async def _open(self) -> Inventory:
         inventory = await in_thread(self._credentials.inventory)
@@ -116,7 +116,7 @@ class MeshInventory:
             self._to_ask.add(name)
         if kind in (MemberEventKind.DIED, MemberEventKind.LEFT):
             self._certificates.pop(name, None)
-            self._note(record, self._registry._last_heartbeat_of(name))
+            self._note(record, self._registry.table.last_heartbeat_of(name))
         elif self._certificates.get(name) != record.certificate:
             self._certificates[name] = record.certificate
             self._note(record, self._runtime.wall_ms())
@@ -126,9 +126,11 @@ class MeshInventory:
             self._heard[machine] = record, at_ms
 
     def _note_all(self) -> None:
-        for record in self._registry._records_here():
+        for record in self._registry.table.records_here():
             is_own = record.node_id == self._runtime.node_id
-            self._note(record, self._runtime.wall_ms() if is_own else self._registry._last_heartbeat_of(record.node_id))
+            self._note(
+                record, self._runtime.wall_ms() if is_own else self._registry.table.last_heartbeat_of(record.node_id)
+            )
 
     async def store(self, slack_ms: int = 0) -> None:
         """Store the contacts that were noted."""
@@ -191,7 +193,7 @@ class MeshInventory:
 
     def _other_holders(self) -> list[NodeRecord]:
         """One node of each other machine that says that it holds the authority. Its signature proves it."""
-        here = [each for each in self._registry._records_here() if each.authority]
+        here = [each for each in self._registry.table.records_here() if each.authority]
         own = {_directory_of(each) for each in here if each.node_id == self._runtime.node_id}
         found = {
             _directory_of(each): each for each in sorted(here, key=lambda each: each.tells_rulings) if not each.client

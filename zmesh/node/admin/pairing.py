@@ -22,7 +22,7 @@ from zmesh.base.process.loop import outcome
 from zmesh.base.process.threads import in_thread
 from zmesh.errors import InvitationError, NetworkError
 from zmesh.registry.discovery.addresses import Announcement, is_numeric
-from zmesh.registry.registry import EventStream
+from zmesh.registry.event_stream import EventStream
 from zmesh.security.crypto.pairing_code import (
     CODE_DIGITS,
     MESSAGE_BYTES,

@@ -64,7 +64,7 @@ class ReachCheck:
         own = self._runtime.node_id
         records = [
             record
-            for record in self._registry._records_here()
+            for record in self._registry.table.records_here()
             if (not record.client or record.node_id == own) and concerns(machine_of(record.node_id))
             if not self._revocation_of(record.node_id)
         ]
@@ -107,7 +107,7 @@ class ReachCheck:
     async def _lost(self, expected: list[Machine]) -> set[str]:
         """Nodes that may be frozen or cut off, although another node of their machine has answered."""
         machines = {each.name for each in expected}
-        gone = [each for each in self._registry.nodes() if self._registry._is_gone(each.node_id)]
+        gone = [each for each in self._registry.nodes() if self._registry.table.is_gone(each.node_id)]
         silent = {each.node_id for each in gone if not (each.has_left or each.is_client)}
         running: set[str] = set()  # on this machine, the others are known to have ended
         if silent:
@@ -130,7 +130,7 @@ class ReachCheck:
         pause_s = FIRST_POLL_S
         with suppress(TimeoutError):
             async with asyncio.timeout(max(until - self._runtime.clock(), FIRST_POLL_S)):
-                while not self._registry._is_gone(name):
+                while not self._registry.table.is_gone(name):
                     report = await self._report_of(record)
                     if report is not None and report.digest == self._control.rulings_digest(self._runtime.node_id):
                         if report.stored == report.digest:

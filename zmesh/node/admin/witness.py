@@ -205,7 +205,7 @@ class Witness:
         if files is not None:
             async with self._signing:  # one at a time, since each depends on the earlier ones
                 signed = await self._load(files)
-                key = self._registry._fingerprint_of(node_id)
+                key = self._registry.table.fingerprint_of(node_id)
                 proofs = signed.proofs(node_id, key) if end is None else self._countersign(signed, node_id, key, end)
         if outbox.closed is None:
             outbox.append_note(CheckpointReport(ticket, proofs, refusal))

@@ -11,7 +11,8 @@ from typing import Final
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.records import NodeRecord, StrongPart, Tenure
 from zmesh.errors import KeystoreError, MinorityPartition
-from zmesh.registry.registry import Registry, StartupPeers
+from zmesh.registry.initial_sync import StartupPeers
+from zmesh.registry.registry import Registry
 from zmesh.state.protocol.raft import RaftStatus
 from zmesh.state.storage import VoterMemory
 

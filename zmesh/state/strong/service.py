@@ -19,7 +19,8 @@ from zmesh.base.process.threads import in_thread
 from zmesh.base.process.timers import Alarms
 from zmesh.base.records import RecordChanges, StrongPart, Tenure
 from zmesh.errors import NetworkError
-from zmesh.registry.registry import Registry, StartupPeers
+from zmesh.registry.initial_sync import StartupPeers
+from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import AccessControl, Pauses
 from zmesh.state.channel import Channel, Service
 from zmesh.state.protocol.kv_codec import (
@@ -440,7 +441,7 @@ class StrongService:
         """Returns when to call this again."""
         has_requests = self._requests.handle_timeout(now)
         is_idle = not (has_requests or self._is_used or self.member is not None or self._seat.has_file)
-        later_s = max(0.0, IDLE_REVIEW_S * self._registry._count() - REVIEW_S) if is_idle else 0.0
+        later_s = max(0.0, IDLE_REVIEW_S * self._registry.table.count() - REVIEW_S) if is_idle else 0.0
         if now >= self._review_at + later_s:
             self._review_at = now + REVIEW_S
             if not self._review(now) and not has_requests:

@@ -1,0 +1,126 @@
+"""Finds agents by id, by capability and by queue, without a scan of all nodes."""
+
+from __future__ import annotations
+
+from bisect import insort
+from collections.abc import Callable, Hashable
+from typing import Final, TypeVar
+
+from zmesh.base.records import AgentRecord
+from zmesh.base.wildcards import matches
+from zmesh.errors import UnknownAgent
+
+NAMED_IDLERS: Final = 5  # in one error's text
+
+MAX_REMEMBERED: Final = 4096  # groups whose queues are cached
+Entry = tuple[int, str, bool, int]
+Key = TypeVar("Key", bound=Hashable)
+
+
+class AgentIndex:
+    """Agents by id, by capability and by queue. The caller knows which of their nodes take work."""
+
+    def __init__(self) -> None:
+        # agent id -> the nodes that announce it, and since when; the first one has the right to it
+        self._homes: dict[int, list[tuple[int, str]]] = {}
+        # capability -> (id, node id, healthy, weight), in order
+        self._capable: dict[str, list[Entry]] = {}
+
+        # (group, queue) -> (id, node id, healthy, weight), in order
+        self._queued: dict[tuple[str, str], list[Entry]] = {}
+        self._queues_of: dict[str, list[tuple[str, str]]] = {}  # a cache, by the name of a group
+
+    def add(self, node_id: str, agent: AgentRecord, since_ms: int = 0) -> None:
+        """Add an agent that is on a node since this time."""
+        insort(self._homes.setdefault(agent.agent_id, []), (since_ms, node_id))
+        self._list(node_id, agent)
+
+    def claim(self, node_id: str, agent_id: int, since_ms: int) -> None:
+        """Correct since when an agent is on a node."""
+        others = [home for home in self._homes[agent_id] if home[1] != node_id]
+        self._homes[agent_id] = sorted([*others, (since_ms, node_id)])
+
+    def change(self, node_id: str, before: AgentRecord, after: AgentRecord) -> None:
+        """Replace the description of an agent."""
+        self._unlist(node_id, before)
+        self._list(node_id, after)
+
+    def remove(self, node_id: str, agent: AgentRecord) -> None:
+        """Remove an agent from a node."""
+        homes = [home for home in self._homes.pop(agent.agent_id) if home[1] != node_id]
+        if homes:
+            self._homes[agent.agent_id] = homes
+        self._unlist(node_id, agent)
+
+    def _list(self, node_id: str, agent: AgentRecord) -> None:
+        entry = (agent.agent_id, node_id, agent.healthy, agent.weight)
+        for capability in agent.capabilities:
+            insort(self._capable.setdefault(capability, []), entry)
+        for queue in agent.queues:
+            insort(self._queued.setdefault(queue, []), entry)
+            self._queues_of.clear()
+
+    def _unlist(self, node_id: str, agent: AgentRecord) -> None:
+        entry = (agent.agent_id, node_id, agent.healthy, agent.weight)
+        for capability in agent.capabilities:
+            _remove(self._capable, capability, entry)
+        for queue in agent.queues:
+            _remove(self._queued, queue, entry)
+            self._queues_of.clear()
+
+    def homes_of(self, agent_id: int) -> list[str]:
+        """The nodes that announce an agent, beginning with the one that registered it first."""
+        return [node_id for _, node_id in self._homes.get(agent_id, ())]
+
+    def is_offered(self, name: str | tuple[str, str]) -> bool:
+        """Whether any agent has this capability, or is in this queue."""
+        return name in self._capable if isinstance(name, str) else name in self._queued
+
+    def capable(self, capability: str, idle: Callable[[str], str]) -> list[tuple[int, str, int]]:
+        """The healthy agents with a capability on nodes that take work: (agent id, node id, weight), in order.
+
+        ``idle`` returns why a node takes no work, for example "is in maintenance", or "" for a node that does. Raises
+        ``UnknownAgent`` if there is no such agent.
+        """
+        capable = self._capable.get(capability, ())
+        found = [(agent_id, node_id, weight) for agent_id, node_id, is_well, weight in capable if is_well]
+        found = [(agent_id, node_id, weight) for agent_id, node_id, weight in found if not idle(node_id)]
+        if not found:
+            raise UnknownAgent(f"no active agent has the capability {capability!r}{self._instead(capability, idle)}")
+        return found
+
+    def queues_of(self, group: str) -> list[tuple[str, str]]:
+        """The queues that get what is published to a group, by its name or by a pattern."""
+        if not self._queued:
+            return []
+        found = self._queues_of.get(group)
+        if found is None:
+            if len(self._queues_of) >= MAX_REMEMBERED:
+                self._queues_of.clear()
+            found = self._queues_of[group] = sorted(queue for queue in self._queued if matches(queue[0], group))
+        return found
+
+    def members(self, queue: tuple[str, str], idle: Callable[[str], str]) -> list[tuple[int, str, int]]:
+        """The members of a queue that are healthy and take work. If there are none, all members."""
+        members = self._queued.get(queue, ())
+        ready = [one for one in members if one[2] and not idle(one[1])]
+        return [(agent_id, node_id, weight) for agent_id, node_id, _, weight in ready or members]
+
+    def _instead(self, capability: str, idle: Callable[[str], str]) -> str:
+        """Name the agents with the capability that get no work, and why. If there are none, name all capabilities."""
+        capable = self._capable.get(capability, ())
+        if not capable:
+            return f"; capabilities known: {', '.join(sorted(self._capable)) or 'none'}"
+        idlers = [
+            f"agent {agent_id} is not well" if not healthy else f"agent {agent_id} is on node {node_id}, which {why}"
+            for agent_id, node_id, healthy, _ in capable[:NAMED_IDLERS]
+            for why in [idle(node_id)]
+        ]
+        more = f", and {len(capable) - NAMED_IDLERS} more" if len(capable) > NAMED_IDLERS else ""
+        return f" now: {', '.join(idlers)}{more}"
+
+
+def _remove(lists: dict[Key, list[Entry]], key: Key, entry: Entry) -> None:
+    lists[key].remove(entry)
+    if not lists[key]:
+        del lists[key]

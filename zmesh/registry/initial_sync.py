@@ -1,0 +1,101 @@
+"""The first moments of a node, before it knows which other nodes exist."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from math import inf
+from typing import Final
+
+from zmesh.base.model import Capability, NodeStatus
+from zmesh.errors import RequestTimeout
+from zmesh.registry.registry import Registry
+
+MEETING_S: Final = 2.0  # after this node's start; expected nodes that have not even answered by then count as absent
+PATIENCE_S: Final = 15.0  # the same for nodes that have answered, or run on this machine: the line or the node is slow
+TELLING_S: Final = 0.1  # for the nodes that were met to name all others
+COUNT_S: Final = 0.25  # between two looks at how many nodes are expected
+LOOK_S: Final = 0.05  # between two looks at who has answered
+
+
+class StartupPeers:
+    """The nodes that a new node should meet before it decides anything as if it were alone."""
+
+    def __init__(
+        self,
+        registry: Registry,
+        count_expected: Callable[[], tuple[int, bool]],
+        awaited: Callable[[], set[str]],
+        clock: Callable[[], float],
+        least_wait_s: float = 0.0,
+    ) -> None:
+        """``count_expected`` returns how many other nodes there should be, and whether they run on this machine.
+
+        It is only called when that matters. ``awaited`` is that of ``Control``.
+        """
+        self._registry, self._count_expected, self._awaited, self._clock = registry, count_expected, awaited, clock
+        self._began_at = clock()
+        self._patient_until = self._began_at + max(PATIENCE_S, least_wait_s)
+        self._expected, self._are_neighbours, self._count_at = 0, False, 0.0
+        self._are_met = False
+        self._told_at = 0.0
+        self._unreported: set[str] | None = None  # the nodes that those that were met have named
+        self.have_told = False  # whether they have named all others, as ``wait_for_agent`` found last
+
+    def are_met(self) -> bool:
+        """Whether the expected nodes have been met, or have had enough time."""
+        now = self._clock()
+        if not self._are_met and now >= self._patient_until:
+            self._are_met = True
+        elif not self._are_met:
+            if now >= self._count_at:  # again and again, since some may be about to leave
+                self._expected, self._are_neighbours = self._count_expected()
+                self._count_at = now + COUNT_S
+            has_met = len(self._registry.records_up()) > self._expected  # this node is one of them
+            self._are_met = has_met or not self._may_come(now)
+            self._told_at = now + TELLING_S if has_met and self._expected else 0.0
+        return self._are_met
+
+    def _may_come(self, now: float) -> bool:
+        return self._are_neighbours or now < self._began_at + MEETING_S or bool(self._awaited())
+
+    def has_news(self) -> bool:
+        """Whether the nodes that were met have named all others, and those are in the registry."""
+        now = self._clock()
+        if not self.are_met() or now < self._told_at:
+            return False
+        if not self._told_at or now >= self._patient_until:
+            return True
+        self._unreported = self._awaited() if self._unreported is None else self._unreported & self._awaited()
+        return not self._unreported
+
+    async def wait(self) -> None:
+        """Wait until the expected nodes have been met, or have had enough time."""
+        await self._wait(self.are_met, inf)
+
+    async def wait_for_news(self) -> bool:
+        """Wait until the expected nodes have named all others, too. Returns False if time ran out before that."""
+        await self._wait(self.has_news, inf)
+        return self._has_met_all()
+
+    def _has_met_all(self) -> bool:
+        if not self._told_at and len(self._registry.records_up()) <= self._expected:
+            return False
+        return not (self._unreported and self._unreported & self._awaited())
+
+    async def wait_for_agent(self, to: int | Capability, timeout_s: float = inf) -> None:
+        """Wait until the agent is known, the expected nodes have named all that they know, or the timeout is over."""
+        await self._wait(lambda: self._is_known(to) or self.has_news(), timeout_s)
+        self.have_told = self.has_news()
+
+    async def _wait(self, condition: Callable[[], bool], timeout_s: float) -> None:
+        """Wait until the condition is true. Not only the registry's changes can make it true."""
+        ends_at = self._clock() + timeout_s
+        while not condition() and (left_s := ends_at - self._clock()) > 0:
+            with suppress(RequestTimeout):
+                await self._registry.table.wait(condition, min(LOOK_S, left_s), "nobody was met")
+
+    def _is_known(self, to: int | Capability) -> bool:
+        if isinstance(to, Capability):
+            return bool(self._registry.agents(to.name, NodeStatus.ACTIVE))
+        return self._registry.home_of(to) is not None

@@ -1,0 +1,459 @@
+"""The table of nodes and agents, which the components of a node read and the coordinator updates.
+
+``ListedNode.info`` and ``ListedNode.agent`` make the ``NodeInfo`` and the ``AgentNode`` that users get. A new field of
+either begins there and in ``zmesh.base.model``; ``zmesh members`` and ``zmesh agents`` print it in
+``tools/commands/members.py``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from zmesh.base.model import AgentNode, NodeInfo, NodeStatus, check_timeout
+from zmesh.base.process.loop import LoopThread
+from zmesh.base.records import AgentRecord, MemberEvent, MemberEventKind, NodeRecord, Tenure
+from zmesh.errors import NotJoined, RequestTimeout
+from zmesh.registry.agent_index import AgentIndex
+from zmesh.registry.event_stream import EventStream
+from zmesh.transport.interfaces import endpoint_of
+
+CLOCKS_APART_MS: Final = 60_000  # clocks of members that differ by more are set wrong
+MET_NOBODY: Final = "no other node of the mesh has been found"
+
+
+class RegistryEventKind(enum.Enum):
+    """The kind of a ``RegistryEvent``."""
+
+    NODE_JOINED = "node_joined"  # it was not listed before
+    NODE_CHANGED = "node_changed"  # its address, its maintenance, or something else that is listed of it
+    NODE_RESTARTED = "node_restarted"  # a new process has its name
+    NODE_SUSPECTED = "node_suspected"  # it has missed heartbeats
+    NODE_RECOVERED = "node_recovered"  # it is heard from again
+    NODE_DIED = "node_died"  # it was declared dead
+    NODE_LEFT = "node_left"  # it has left the mesh by itself
+    NODE_FORGOTTEN = "node_forgotten"  # gone for so long that it is no longer listed
+    AGENT_ADDED = "agent_added"  # its node has registered it
+    AGENT_CHANGED = "agent_changed"  # its health, its capabilities, its metadata, or its port
+    AGENT_REMOVED = "agent_removed"  # it was closed, or its node has been gone for ``resume_window_s``
+
+
+LIVENESS_AFTER: Final = {  # a CHANGED event does not affect it
+    MemberEventKind.JOINED: NodeStatus.ACTIVE,
+    MemberEventKind.RESTARTED: NodeStatus.ACTIVE,
+    MemberEventKind.RECOVERED: NodeStatus.ACTIVE,
+    MemberEventKind.SUSPECTED: NodeStatus.INACTIVE,
+    MemberEventKind.DIED: NodeStatus.DISCONNECTED,
+    MemberEventKind.LEFT: NodeStatus.DISCONNECTED,
+}
+KIND_OF: Final = {kind: RegistryEventKind[f"NODE_{kind.name}"] for kind in MemberEventKind}
+
+
+class RegistryEvent(msgspec.Struct, frozen=True, kw_only=True):
+    """One change. ``node`` is the node right after it.
+
+    ``agent`` is set for the events of agents; ``reason`` says why a node was suspected or died.
+    """
+
+    kind: RegistryEventKind  # what happened
+    node: NodeInfo  # the node that it happened to, or whose agent it was
+    agent: AgentNode | None = None  # None for an event of a node
+    reason: str = ""  # a sentence, or empty
+
+
+class ListedNode:
+    """A node, as this one knows it. ``routable`` is false once messages for the node are no longer held."""
+
+    __slots__ = (
+        "agents",
+        "fingerprint",
+        "former_agents",
+        "has_left",
+        "heard_ms",
+        "host",
+        "is_self",
+        "liveness",
+        "record",
+        "relay",
+        "routable",
+        "seen_ms",
+        "shift",
+    )
+
+    def __init__(self, record: NodeRecord, host: str, fingerprint: str, *, is_self: bool = False) -> None:
+        self.record = replace(record, agents=())
+        self.agents: dict[int, AgentRecord] = {}  # by id
+        self.former_agents: frozenset[int] = frozenset()  # those that it had when it last went away or restarted
+        self.host = host
+        self.fingerprint = fingerprint
+        self.is_self = is_self
+        self.liveness = NodeStatus.ACTIVE  # ACTIVE, INACTIVE or DISCONNECTED: what the membership has seen
+        self.has_left = False  # it has announced that it leaves
+        self.routable = True
+        self.relay = ""  # see ``NodeInfo``
+        self.shift = 0  # see ``PeerNotice``
+        self.heard_ms = 0  # never
+        self.seen_ms = 0  # when its agents were last listed here
+
+    @property
+    def status(self) -> NodeStatus:
+        """MAINTENANCE if the node is alive and has asked for it, otherwise what the membership has seen."""
+        in_maintenance = self.record.maintenance and self.liveness is NodeStatus.ACTIVE
+        return NodeStatus.MAINTENANCE if in_maintenance else self.liveness
+
+    def info(self, heard_ms: int, connection: str = "") -> NodeInfo:
+        """The node as users see it."""
+        record = self.record
+        return NodeInfo(
+            node_id=record.node_id,
+            status=self.status,
+            address=self.host,
+            port=record.introduction_port + self.shift,
+            incarnation=record.incarnation,
+            last_heartbeat=heard_ms,
+            agents=tuple(sorted(self.agents)),
+            fingerprint=self.fingerprint,
+            is_self=self.is_self,
+            is_client=record.client,
+            zone=record.zone,
+            connection=connection,
+            has_left=self.has_left,
+            relays=tuple(via.relay for via in record.via),
+            relay=self.relay,
+        )
+
+    def agent(self, record: AgentRecord, heard_ms: int) -> AgentNode:
+        """One of its agents as users see it."""
+        return AgentNode(
+            node_id=self.record.node_id,
+            agent_id=record.agent_id,
+            address=self.host,
+            port=self.record.data_port + self.shift,
+            capabilities=list(record.capabilities),
+            status=agent_status(self.status, record.healthy),
+            last_heartbeat=heard_ms,
+            metadata=dict(record.metadata),
+            healthy=record.healthy,
+            weight=record.weight,
+        )
+
+
+def agent_status(node: NodeStatus, healthy: bool) -> NodeStatus:
+    """An agent has the status of its node, unless the node is up and the agent is not healthy."""
+    is_up = node in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)
+    return NodeStatus.INACTIVE if is_up and not healthy else node
+
+
+class MemberTable:
+    """The nodes that this node knows, with their agents: the state behind ``Registry``.
+
+    The control plane decides who is a member. The coordinator applies each of its changes to this table, on the event
+    loop. The table keeps one ``ListedNode`` per node and an index of all agents, and turns every change into events
+    for the watchers and a wake-up for the calls that wait. A node that is gone stays listed until ``forget``.
+
+    Other components reach the table as ``registry.table``. It is no part of the public API.
+    """
+
+    def __init__(
+        self,
+        last_heard_ms: Callable[[str], int | None],
+        wall_ms: Callable[[], int],
+        shared_id: Callable[[int, str], None],
+        connection_to: Callable[[str], str],
+        why_not_dialled: Callable[[], str],
+    ) -> None:
+        """The parameters are those of ``Registry``."""
+        self.nodes: dict[str, ListedNode] = {}  # by name, in the order in which they were first seen
+        self.own: ListedNode | None = None
+        self.index = AgentIndex()
+        self.thread = LoopThread(asyncio._get_running_loop())
+        self._last_heard_ms = last_heard_ms
+        self._wall_ms = wall_ms
+        self._shared_id = shared_id
+        self._connection_to = connection_to
+        self._why_not_dialled = why_not_dialled
+        self._up: list[NodeRecord] | None = None  # the result of ``records_up``, until a node changes
+        self._events: EventStream[RegistryEvent] = EventStream()
+        self._changed = asyncio.Event()
+        self._is_closed = False
+
+    # -- queries about the whole mesh ----------------------------------------------------------------------------------
+
+    def count(self) -> int:
+        """How many nodes are listed."""
+        return len(self.nodes)
+
+    @property
+    def has_met_nobody(self) -> bool:
+        """Whether this node knows no other, not even one that is gone."""
+        return len(self.nodes) <= 1
+
+    def why_missing(self) -> str:
+        """Why this node may not know an agent that exists, or ""."""
+        return self._why_not_dialled() or (MET_NOBODY if self.has_met_nobody else "")
+
+    def records_up(self) -> list[NodeRecord]:
+        """The records of all nodes that are up, this one included."""
+        if self._up is None:
+            self._up = [node.record for node in self.nodes.values() if node.liveness is NodeStatus.ACTIVE]
+        return list(self._up)
+
+    def records_here(self) -> list[NodeRecord]:
+        """As ``records_up``, with suspected nodes: a report on the whole mesh must not leave those out."""
+        return [node.record for node_id, node in self.nodes.items() if self.is_here(node_id)]
+
+    def last_home_of(self, agent_id: int) -> str | None:
+        """The node that had an agent when it went away or restarted, as long as the node is listed."""
+        homes = [node for node in self.nodes.values() if agent_id in node.former_agents]
+        return max(homes, key=lambda node: node.heard_ms).record.node_id if homes else None
+
+    # -- queries about one node ----------------------------------------------------------------------------------------
+
+    def address_of(self, node_id: str) -> str:
+        """The node's address, as "tcp://HOST:PORT"; "" for this node, a client, and a node that is not up."""
+        node = self.nodes.get(node_id)
+        if node is None or node.is_self or node.record.client or node.liveness is NodeStatus.DISCONNECTED:
+            return ""
+        return endpoint_of(node.host, node.record.introduction_port + node.shift) if node.host else ""
+
+    def direct_address_of(self, node_id: str) -> str:
+        """As ``address_of``, but "" for a node that is reached through a relay."""
+        node = self.nodes.get(node_id)
+        return "" if node is None or node.relay else self.address_of(node_id)
+
+    def fingerprint_of(self, node_id: str) -> str:
+        """The fingerprint of the key that a node has proved to hold; "" if the node is not known."""
+        node = self.nodes.get(node_id)
+        return node.fingerprint if node is not None else ""
+
+    def last_heartbeat_of(self, node_id: str) -> int:
+        """``NodeInfo.last_heartbeat`` of a node; 0 if it is not known."""
+        node = self.nodes.get(node_id)
+        return self.heard(node) if node is not None else 0
+
+    def is_here(self, node_id: str) -> bool:
+        return self.nodes[node_id].liveness is not NodeStatus.DISCONNECTED
+
+    def is_gone(self, node_id: str) -> bool:
+        """Whether the node has left, or was declared dead. Other nodes may be unknown here."""
+        node = self.nodes.get(node_id)
+        return node is not None and not self.is_here(node_id)
+
+    def is_suspected(self, node_id: str) -> bool:
+        """Whether the node is silent, and not declared dead yet."""
+        return self.nodes[node_id].liveness is NodeStatus.INACTIVE
+
+    def _is_up(self, node_id: str) -> bool:
+        return self.nodes[node_id].liveness is NodeStatus.ACTIVE
+
+    def is_current(self, node_id: str) -> bool:
+        """Whether the node's version has policies, notes about them, and sealed messages."""
+        node = self.nodes.get(node_id)
+        return node is not None and node.record.has_policies
+
+    def is_without_tenure(self, node_id: str) -> bool:
+        """Whether the node is known to run a version up to 0.3.0."""
+        node = self.nodes.get(node_id)
+        return node is not None and node.record.tenure == Tenure.UNKNOWN
+
+    def tells_activity(self, node_id: str) -> bool:
+        """Whether the node can be asked for its activity."""
+        node = self.nodes.get(node_id)
+        return node is not None and node.record.tells_activity
+
+    def tells_audit(self, node_id: str) -> bool:
+        """Whether the node can be asked for the audit log of its machine."""
+        node = self.nodes.get(node_id)
+        return node is not None and node.record.tells_audit
+
+    def heard(self, node: ListedNode) -> int:
+        if node.is_self:
+            return self._wall_ms()
+        return max(node.heard_ms, self._last_heard_ms(node.record.node_id) or 0)
+
+    def info(self, node: ListedNode) -> NodeInfo:
+        return node.info(self.heard(node), self._connection_to(node.fingerprint))
+
+    # -- changes -------------------------------------------------------------------------------------------------------
+
+    def add_self(self, record: NodeRecord, host: str, fingerprint: str) -> None:
+        """Add this node itself."""
+        node = self.own = self.nodes[record.node_id] = ListedNode(record, host, fingerprint, is_self=True)
+        self._up = None
+        self._emit(self._event(node, RegistryEventKind.NODE_JOINED))
+
+    def update_self(self, record: NodeRecord) -> None:
+        """Update this node's own record."""
+        node = self.nodes[record.node_id]
+        old, node.record = node.record, replace(record, agents=())
+        self._up = None
+        if replace(node.record, version=old.version, publishes=old.publishes) != old:  # these two are not listed
+            self._emit(self._event(node, RegistryEventKind.NODE_CHANGED))
+        self._replace_agents(node, record.agents, has_moved=old.data_port != record.data_port)
+
+    def apply(self, event: MemberEvent, host: str, fingerprint: str, shift: int = 0, relay: str = "") -> None:
+        """Apply a change of the membership."""
+        record = event.record
+        node = self.nodes.get(record.node_id)
+        is_watched = self._events.is_watched
+        before = node.info(0) if node is not None and is_watched else None
+        if node is None:
+            node = self.nodes[record.node_id] = ListedNode(record, host, fingerprint)
+        node.host, node.fingerprint = host or node.host, fingerprint or node.fingerprint
+        node.shift, node.relay = shift, relay
+        node.liveness = LIVENESS_AFTER.get(event.kind, node.liveness)
+        node.has_left = event.kind is MemberEventKind.LEFT or (
+            node.has_left and node.liveness is NodeStatus.DISCONNECTED
+        )
+        node.heard_ms = self.heard(node)  # the control plane may forget the node first
+        has_moved = node.record.data_port != record.data_port
+        has_restarted = node.record.incarnation != record.incarnation
+        node.record = replace(record, agents=())  # each agent has an event of its own, below
+        self._up = None
+        node.routable = node.routable or node.liveness is not NodeStatus.DISCONNECTED
+        if event.kind is MemberEventKind.LEFT:
+            self.forget_agents(record.node_id)
+        if not is_watched:
+            self._emit()
+        elif event.kind is not MemberEventKind.CHANGED or node.info(0) != before:  # else only its agents have changed
+            self._emit(self._event(node, KIND_OF[event.kind], event.reason))
+        if event.kind is not MemberEventKind.LEFT:
+            self._replace_agents(node, record.agents, has_moved, has_restarted)
+
+    def change_own_agent(self, agent_id: int, after: AgentRecord | None) -> None:
+        """Add, change or remove (None) an agent of this node. This costs the same with thousands of agents."""
+        node = self.own
+        if node is None:
+            return
+        node_id, before = node.record.node_id, node.agents.pop(agent_id, None)
+        if after is not None:
+            node.agents[agent_id] = after
+        if before is None and after is not None:
+            self._add_agent(node_id, after)
+            self._emit_agents(node, RegistryEventKind.AGENT_ADDED, [after])
+        elif before is not None and after is not None:
+            self.index.change(node_id, before, after)
+            self._emit_agents(node, RegistryEventKind.AGENT_CHANGED, [after])
+        elif before is not None:
+            self.index.remove(node_id, before)
+            self._emit_agents(node, RegistryEventKind.AGENT_REMOVED, [before])
+
+    def forget_agents(self, node_id: str) -> None:
+        """Remove the agents of a node until it returns, because messages for it are no longer held."""
+        node = self.nodes.get(node_id)
+        if node is not None:
+            node.routable = False
+            self._replace_agents(node, ())
+
+    def forget(self, node_id: str) -> None:
+        """Remove a node that has been gone for a long time."""
+        self.forget_agents(node_id)
+        node, self._up = self.nodes.pop(node_id, None), None
+        if node is not None:
+            self._emit(self._event(node, RegistryEventKind.NODE_FORGOTTEN))
+
+    def close(self) -> None:
+        """End the watchers, and fail the calls that wait."""
+        self._events.close()
+        self._is_closed = True
+        self._changed.set()
+
+    def _replace_agents(
+        self, node: ListedNode, agents: tuple[AgentRecord, ...], has_moved: bool = False, has_restarted: bool = False
+    ) -> None:
+        before = node.agents
+        after = {agent.agent_id: agent for agent in agents}
+        gone = [agent for agent_id, agent in before.items() if agent_id not in after]
+        added = [agent for agent_id, agent in after.items() if agent_id not in before]
+        kept = [agent for agent_id, agent in after.items() if agent_id in before]
+        changed = [agent for agent in kept if has_moved or before[agent.agent_id] != agent]
+        node_id = node.record.node_id
+        if gone and (has_restarted or not node.routable):
+            node.former_agents = frozenset(before)
+        if has_restarted:  # others may have taken over its ids: it has registered its agents anew
+            node.seen_ms = 0
+            for agent in kept:
+                self.index.claim(node_id, agent.agent_id, self._since(node, agent))
+        for agent in gone:
+            self.index.remove(node_id, agent)
+        for agent in changed:
+            self.index.change(node_id, before[agent.agent_id], agent)
+        for agent in added:
+            self._add_agent(node_id, agent)
+        node.seen_ms = self._wall_ms()
+        node.agents = after
+        self._emit_agents(node, RegistryEventKind.AGENT_REMOVED, gone)
+        self._emit_agents(node, RegistryEventKind.AGENT_CHANGED, changed)
+        self._emit_agents(node, RegistryEventKind.AGENT_ADDED, added)
+
+    def _since(self, node: ListedNode, agent: AgentRecord) -> int:
+        """The time from which the id belongs to the node, in ms since the epoch.
+
+        The node itself says so. Thus all nodes agree, also those that join later, and those of two parts of a mesh that
+        meet again. But no agent is older than its node's start, nor much older than the last record without it.
+        """
+        since_ms = max(agent.since_ms, node.record.incarnation)
+        return node.seen_ms if since_ms < node.seen_ms - CLOCKS_APART_MS else since_ms
+
+    def _add_agent(self, node_id: str, agent: AgentRecord) -> None:
+        self.index.add(node_id, agent, self._since(self.nodes[node_id], agent))
+        up = [home for home in self.index.homes_of(agent.agent_id) if self._is_up(home)]
+        if self.own is not None and len(up) > 1 and self.own.record.node_id in up:
+            other = next(home for home in up if home != self.own.record.node_id)
+            self._shared_id(agent.agent_id, other)
+
+    # -- events --------------------------------------------------------------------------------------------------------
+
+    def watch(self) -> AsyncIterator[RegistryEvent]:
+        """See ``Registry.watch``."""
+        self.thread.check()
+        return self._events.watch(self._snapshot)
+
+    async def wait(self, condition: Callable[[], bool], timeout_s: float, complaint: str) -> None:
+        self.thread.check()
+        check_timeout(timeout_s)
+        try:
+            async with asyncio.timeout(timeout_s):
+                while not condition():
+                    if self._is_closed:
+                        raise NotJoined(f"{complaint}, and this node has left the mesh")
+                    self._changed.clear()
+                    await self._changed.wait()
+        except TimeoutError:
+            reason = f": {why}" if (why := self.why_missing()) else ""
+            raise RequestTimeout(f"{complaint} within {timeout_s:g} s{reason}") from None
+
+    def _snapshot(self) -> list[RegistryEvent]:
+        events = []
+        for node in self.nodes.values():
+            events.append(self._event(node, RegistryEventKind.NODE_JOINED))
+            events += self._agent_events(node, RegistryEventKind.AGENT_ADDED, node.agents.values())
+            if node.status is NodeStatus.INACTIVE:
+                events.append(self._event(node, RegistryEventKind.NODE_SUSPECTED))
+            elif node.status is NodeStatus.DISCONNECTED:
+                kind = RegistryEventKind.NODE_LEFT if node.has_left else RegistryEventKind.NODE_DIED
+                events.append(self._event(node, kind))
+        return events
+
+    def _event(self, node: ListedNode, kind: RegistryEventKind, reason: str = "") -> RegistryEvent:
+        return RegistryEvent(kind=kind, node=self.info(node), reason=reason)
+
+    def _agent_events(
+        self, node: ListedNode, kind: RegistryEventKind, agents: Iterable[AgentRecord]
+    ) -> list[RegistryEvent]:
+        info = self.info(node)  # once, because it lists all agents of the node
+        return [RegistryEvent(kind=kind, node=info, agent=node.agent(one, info.last_heartbeat)) for one in agents]
+
+    def _emit_agents(self, node: ListedNode, kind: RegistryEventKind, agents: Sequence[AgentRecord]) -> None:
+        if agents:
+            self._emit(*(self._agent_events(node, kind, agents) if self._events.is_watched else ()))
+
+    def _emit(self, *events: RegistryEvent) -> None:
+        self._changed.set()
+        for event in events:
+            self._events.emit(event)
