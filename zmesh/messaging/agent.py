@@ -565,6 +565,7 @@ class Messenger:
         self.health = HealthMonitor(self._announce_health, runtime.tasks)
         self._agents: dict[int, Agent] = {}
         self.recipients = Recipients(plane, registry, self.router, self.groups, durable, self._agents, member_absence_s)
+        durable.locator = self.recipients
         self._records: dict[int, AgentRecord] = {}  # by agent id
         # Agents that have sent a message here before their node's record named them: the node, and when the entry
         # expires.

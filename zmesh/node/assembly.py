@@ -319,7 +319,6 @@ class Node:
         return DurableMessages(
             self.plane,
             self.credentials.journal,
-            mesh=lambda: self.messenger.recipients,
             link_to=self.rpc.link_to,
             limit_bytes=config.durable_limit_bytes,
             inbox_limit_bytes=config.durable_inbox_limit_bytes,

@@ -74,12 +74,13 @@ class Copy(NamedTuple):
 class DurableMessages:
     """The durable messages of a running node. The journal is made on first use: a node without any has no file."""
 
+    locator: MeshView  # set by the owner of the agents, which is created after this object and before ``start``
+
     def __init__(
         self,
         plane: DataPlane,
         storage: MessageStorage | None,
         *,
-        mesh: Callable[[], MeshView],
         link_to: Callable[[str], Outbox],
         limit_bytes: int,
         inbox_limit_bytes: int,
@@ -96,7 +97,6 @@ class DurableMessages:
         self._dispatcher = plane.dispatcher
         self._mailboxes = plane.mailboxes
         self._storage = storage
-        self._mesh = mesh
         self._silence_s = silence_s
         self._takeover_s = takeover_s
         self._link_to = link_to
@@ -157,7 +157,7 @@ class DurableMessages:
             self._journal, outbox, inbox = await in_thread(self._read, self._storage)
             self.outbox, self.inbox = outbox, inbox
         self._reviews = (
-            JobTakeover(self._runtime, self._mesh(), inbox, outbox),
+            JobTakeover(self._runtime, self.locator, inbox, outbox),
             WaitingMessages(self._runtime, inbox, outbox),
         )
         self._incidents.end(IncidentKind.JOURNAL_FAILED, source=str(self._storage))
@@ -175,7 +175,7 @@ class DurableMessages:
                 self._runtime,
                 journal,
                 self._limit_bytes,
-                mesh=self._mesh(),
+                mesh=self.locator,
                 takeover_s=self._takeover_s,
                 link_to=self._link_to,
                 deliver_here=self._receive_own_post,
@@ -188,7 +188,7 @@ class DurableMessages:
                 self._notes,
                 self._attempts,
                 self._silence_s,
-                mesh=self._mesh(),
+                mesh=self.locator,
                 room_made=self._room_made,
             )
         except BaseException:
@@ -307,7 +307,7 @@ class DurableMessages:
         """Like ``publish``, for a member that the policy no longer lets hear the group: its copy is a dead letter."""
         if self.inbox is None:
             raise NotJoined("this node has left the mesh: join again, then publish")
-        runtime, node_id = self._runtime, self._mesh().home_of(copy.to_agent) or self._runtime.node_id
+        runtime, node_id = self._runtime, self.locator.home_of(copy.to_agent) or self._runtime.node_id
         kind = MessageType.BROADCAST + SEALED * is_sealed
         message_id = f"{new_epoch():012x}:{copy.to_agent:x}:{priority}:1"
         head = copy.to_agent, priority, 1, 1, [from_agent], kind, message_id, runtime.wall_ms(), 0
@@ -466,7 +466,7 @@ class DurableMessages:
             letter: run
             for letter, runs in zip(letters, found, strict=True)
             for run in runs
-            if run.node and self._mesh().may_hear(run.to_agent, run.group)
+            if run.node and self.locator.may_hear(run.to_agent, run.group)
         }
         await asyncio.gather(*map(outbox.send_withheld, allowed.values()))
         return await inbox.purge(list(allowed)) if allowed else 0
@@ -476,7 +476,7 @@ class DurableMessages:
     ) -> Awaitable[Receipt]:
         if not isinstance(to, Capability):
             return outbox.resend_dead_letter(letter, to, "")
-        agent_id = self._mesh().stand_in(to, letter.to_agent)
+        agent_id = self.locator.stand_in(to, letter.to_agent)
         if agent_id is None:
             raise UnknownAgent(f"no active agent has the capability {to.name!r}")
         return outbox.resend_dead_letter(letter, agent_id, text_of(to))
