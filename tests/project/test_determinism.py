@@ -16,12 +16,17 @@ import pytest
 pytestmark = pytest.mark.computes
 
 ROOT = Path(__file__).parents[2]
-FOLDERS = ("core", "testing", "wire", "messaging", "registry")
+FOLDERS = ("messaging", "registry/protocol", "security/protocol", "state/protocol", "testing")
 SIMULATED = [path for name in FOLDERS for path in sorted((ROOT / "zmesh" / name).rglob("*.py"))]
+SIMULATED += sorted((ROOT / "zmesh" / "registry").glob("*.py"))
 SIMULATED += sorted((ROOT / "tests" / "subjects").glob("*.py"))
 # The rest of a simulated AgentNetwork, without ``network`` and ``model``, which have calls that only real nodes make.
-FILES = ("coordinator/coordinator", "node", "planes", "interfaces", "incidents", "statistics")
-SIMULATED += [ROOT / f"zmesh/{name}.py" for name in FILES]
+FILES = """
+    base/backoff base/decoders base/incidents base/limits base/records base/statistics base/wildcards
+    coordinator/drain coordinator/member_events node/assembly node/environment node/peer_cache
+    transport/interfaces transport/relay/codec
+"""
+SIMULATED += [ROOT / f"zmesh/{name}.py" for name in FILES.split()]
 # These start simulations but do not run in them: they count CPU seconds, cores and processes.
 OUTSIDE = {
     "zmesh/testing/__main__.py",

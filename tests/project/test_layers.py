@@ -7,8 +7,10 @@ the graph of imports.
 
 from __future__ import annotations
 
+import ast
 import configparser
 import functools
+import os
 import re
 import shutil
 import subprocess
@@ -32,59 +34,66 @@ PURE = frozenset(
     {"__future__", "abc", "bisect", "collections", "contextlib", "dataclasses", "enum", "functools", "hashlib", "heapq"}
     | {"itertools", "math", "numbers", "operator", "re", "struct", "types", "typing"}
 )
-# What each layer may import from outside zmesh: a set of roots, where * is the standard library.
+PROTOCOL = PURE | {"io", "msgpack", "msgspec"}  # io for BytesIO
+# What each part may import from outside zmesh, where * is the standard library. The longest matching path applies.
 OUTSIDE: dict[str, frozenset[str]] = {
+    "api.py": PURE,
     "errors.py": PURE,
-    "version.py": PURE,
-    "model.py": PURE
-    | {"base64", "contextvars", "msgspec", "os", "time"},  # now_ms and message ids are the user's convenience
-    "incidents.py": PURE | {"msgspec"},
-    "core": PURE | {"io", "msgspec"},  # BytesIO; msgspec for its structures alone: see below
-    "wire": PURE | {"msgspec", "msgpack"},
-    "process": frozenset({"*", "uvloop"}),
-    "config.py": frozenset({"*", "msgspec"}),
+    "base": frozenset({"*", "msgspec"}),
+    "base/backoff.py": PURE,
+    "base/decoders.py": PROTOCOL,
+    "base/etcd_client.py": frozenset({"*", "aiohttp", "msgspec"}),
+    "base/incidents.py": PURE | {"msgspec"},
+    "base/limits.py": PURE,
+    "base/model.py": PURE | {"base64", "contextvars", "msgspec", "os", "time"},  # for now_ms and message ids
+    "base/process": frozenset({"*", "uvloop"}),
+    "base/records.py": PROTOCOL,
+    "base/sqlite": frozenset({"*", "msgspec", "sqlcipher3"}),
+    "base/version.py": PURE,
+    "base/wildcards.py": PURE,
     "security": frozenset({"*", "cryptography", "msgspec", "nacl", "spake2"}),
-    "discovery": frozenset({"*", "aiohttp", "dns", "msgspec", "zeroconf"}),
-    "storage": frozenset({"*", "msgspec", "sqlcipher3"}),
-    "messaging": frozenset({"*", "msgspec", "opentelemetry"}),
-    "blocking": frozenset({"*"}),
-    "functions": frozenset({"*", "msgspec"}),  # neither numpy nor pydantic
+    "security/protocol": PROTOCOL,
+    "transport": frozenset({"*", "msgspec", "zmq"}),
+    "transport/relay/codec.py": PROTOCOL,
     "registry": frozenset({"*", "msgspec"}),
-    "coordinator": frozenset({"*", "msgspec"}),
-    "monitoring": frozenset({"*", "msgspec"}),
+    "registry/discovery": frozenset({"*", "aiohttp", "dns", "msgspec", "zeroconf"}),
+    "registry/protocol": PROTOCOL,
+    "messaging": frozenset({"*", "msgspec", "opentelemetry"}),
+    "messaging/protocol": PROTOCOL,
     "state": frozenset({"*", "msgpack", "msgspec", "pycrdt"}),
+    "state/protocol": PROTOCOL,
     "state/strong": frozenset({"*", "msgspec"}),
     "state/strong/etcd_store.py": frozenset({"*"}),
-    "etcd.py": frozenset({"*", "aiohttp", "msgspec"}),
-    "transport": frozenset({"*", "msgspec", "zmq"}),
-    "control": frozenset({"*", "msgspec", "zmq"}),
+    "coordinator": frozenset({"*", "msgspec"}),
+    "functions": frozenset({"*", "msgspec"}),  # neither numpy nor pydantic
+    "node": frozenset({"*", "msgspec", "zmq"}),
+    "node/admin": frozenset({"*", "msgspec"}),
+    "node/blocking": frozenset({"*"}),
     "gateway": frozenset({"*", "h11", "msgpack", "msgspec", "prometheus_client", "starlette", "uvicorn"}),
     "patterns": frozenset({"*", "zmq"}),
     "tools": frozenset({"*", "msgpack", "msgspec"}),
     "testing": frozenset({"*", "msgspec", "pytest"}),
 }
-COMPOSITION = frozenset({"*", "msgspec", "uvloop", "zmq"})  # the four components and what ties them together
-OUTSIDE |= {path.name: COMPOSITION for path in sorted(PACKAGE.glob("[a-z]*.py")) if path.name not in OUTSIDE}
+MAX_MODULES_IN_FOLDER = 15
 BROKEN_ON_PURPOSE = {
-    "a layer imports only lower layers": ("wire/planted.py", "import zmesh.messaging"),
+    "a layer imports only lower layers": ("base/planted.py", "import zmesh.messaging"),
+    "components import only the interfaces of transport": ("registry/planted.py", "import zmesh.transport.tls"),
     "errors, model and config use no event loop, threads, sockets or logging": ("errors.py", "import socket"),
-    "protocol cores do no input or output, and read no clock": ("core/planted.py", "import time"),
-    "wire does no input or output, and reads no clock": ("wire/planted_too.py", "import zmq"),
+    "a protocol folder does no I/O and reads no clock": ("state/protocol/planted.py", "import time"),
     "security uses no event loop": ("security/planted.py", "import asyncio"),
-    "storage uses no event loop, sockets, protocol cores or wire": ("storage/planted.py", "import zmesh.core"),
-    "the simulator opens no sockets, and uses no discovery": ("testing/planted.py", "import socket"),
-    "the simulator needs no ZeroMQ, whatever it imports": (
-        "messaging/links/link.py",
-        "import zmesh.transport.zeromq",
+    "the SQLite code uses no event loop, sockets or protocols": (
+        "base/sqlite/planted.py",
+        "import zmesh.state.protocol",
     ),
-    "no component imports a transport": ("registry/planted.py", "import zmesh.transport.tls"),
-    "only transport, control and patterns import zmq": ("discovery/planted.py", "import zmq"),
-    "only security imports cryptography, nacl and spake2": ("discovery/planted.py", "import nacl"),
-    "only process imports uvloop": ("discovery/planted.py", "import uvloop"),
-    "only the gateway imports starlette, uvicorn and prometheus_client": ("discovery/planted.py", "import uvicorn"),
-    "patterns work without a mesh: they import only errors, core and process": (
+    "the simulator opens no sockets, and uses no discovery": ("testing/planted.py", "import socket"),
+    "the simulator needs no ZeroMQ, whatever it imports": ("messaging/links/link.py", "import zmesh.transport.zeromq"),
+    "only transport, patterns and a node's own sockets import zmq": ("base/planted.py", "import zmq"),
+    "only security imports cryptography, nacl and spake2": ("base/planted.py", "import nacl"),
+    "only base.process imports uvloop": ("base/planted.py", "import uvloop"),
+    "only the gateway imports starlette, uvicorn and prometheus_client": ("base/planted.py", "import uvicorn"),
+    "patterns work without a mesh: they import only errors, base and messaging.protocol": (
         "patterns/planted.py",
-        "import zmesh.base.config",
+        "import zmesh.security",
     ),
     "the gateway imports public names, and a few listed modules": ("gateway/planted.py", "import zmesh.node.network"),
     "the programs import public names, the gateway, and a few listed modules": (
@@ -124,8 +133,9 @@ def test_each_contract_fails_when_it_is_broken(tmp_path: Path) -> None:
     for file, line in BROKEN_ON_PURPOSE.values():
         with (tmp_path / "zmesh" / file).open("a", encoding="utf-8") as planted:
             planted.write(f"\n{line}\n")
+    wide = os.environ | {"COLUMNS": "200"}  # so that no name is wrapped
     command = [str(Path(sys.executable).with_name("lint-imports")), "--no-cache"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, env=wide)
     assert done.returncode != 0
     broken = set(re.findall(r"^(.+) BROKEN(?: \(.*\))?$", done.stdout, re.MULTILINE))
     assert broken == set(BROKEN_ON_PURPOSE) == set(_contracts()), done.stdout + done.stderr
@@ -138,36 +148,48 @@ def test_the_architecture_page_has_the_layers_and_rules_that_are_checked() -> No
     assert drawn == _contracts()["a layer imports only lower layers"]["layers"].strip().splitlines()
 
 
-def test_the_architecture_page_names_each_folder_and_only_files_that_exist() -> None:
+def _folders() -> list[Path]:
+    return [path.parent for top in (PACKAGE, ROOT / "tools") for path in sorted(top.rglob("__init__.py"))]
+
+
+def test_the_architecture_page_names_each_folder() -> None:
     tree = ARCHITECTURE.partition("## The tree")[2].split("```")[1]
-    folders = {f"{path.parent.name}/" for path in PACKAGE.rglob("__init__.py")}
-    assert (folders | {path.name for path in PACKAGE.glob("[a-z]*.py")}) - set(tree.split()) == {"version.py"}
-    missing = []
-    for part in re.split(r"\n(?= {0,2}\S)", tree.strip()):  # a folder of zmesh, or of the top, with its lines
-        first = part.split()[0]
-        folder = next((each for each in (PACKAGE / first, ROOT / first) if each.is_dir()), None)
-        paths = [path for each in ([folder] if folder else [PACKAGE, ROOT / "tools"]) for path in each.rglob("*.py")]
-        missing += set(re.findall(r"(?<![\w/])\w+\.py", part)) - {path.name for path in paths}
-    assert missing == []
+    assert {f"{folder.name}/" for folder in _folders()} - set(tree.split()) == set()
+
+
+def test_the_docstring_of_each_package_lists_its_modules() -> None:
+    unlisted = []
+    for folder in _folders():
+        docstring = ast.get_docstring(ast.parse((folder / "__init__.py").read_text(encoding="utf-8"))) or ""
+        modules = [path for path in sorted(folder.glob("[a-z]*.py")) if folder != PACKAGE]
+        unlisted += [str(path) for path in modules if not re.search(rf"\b{path.stem}\b", docstring)]
+    assert unlisted == []
+
+
+def test_no_folder_has_too_many_modules() -> None:
+    sizes = {str(folder): len(list(folder.glob("[a-z]*.py"))) for folder in _folders()}
+    assert {folder: size for folder, size in sizes.items() if size > MAX_MODULES_IN_FOLDER} == {}
 
 
 @pytest.mark.parametrize("layer", OUTSIDE)
 def test_a_layer_imports_only_what_it_may_from_outside(layer: str) -> None:
-    strangers = {
+    with_own_rule = {module for other in OUTSIDE if other.startswith(f"{layer}/") for module in _modules(other)}
+    forbidden = {
         (module, name)
-        for module in _modules(layer)
+        for module in _modules(layer) - with_own_rule
         for name in _graph().find_modules_directly_imported_by(module)
         if not _is_allowed(name.partition(".")[0], OUTSIDE[layer])
         if name != "random" or _graph(at_run_time=True).direct_import_exists(importer=module, imported=name)
     }
-    assert strangers == set()
+    assert forbidden == set()
 
 
-def test_structures_are_all_that_the_core_has_of_msgspec() -> None:
-    """The bytes are made and read in ``wire``."""
-    sources = [path.read_text(encoding="utf-8") for path in (PACKAGE / "core").rglob("*.py")]
-    lines = {line for source in sources for line in source.splitlines() if "import" in line}
-    taken = {name for line in lines if "msgspec" in line for name in line.partition(" import ")[2].split(", ")}
+def test_state_machines_use_only_the_structures_of_msgspec() -> None:
+    """Bytes are encoded and decoded in the codecs beside them."""
+    paths = [path for path in PACKAGE.glob("*/protocol/**/*.py") if not path.stem.endswith(("codec", "frames"))]
+    sources = [path.read_text(encoding="utf-8") for path in paths if path.stem != "amendments"]
+    lines = {line for source in sources for line in source.splitlines() if line.startswith(("import ", "from "))}
+    taken = {name for line in lines if " msg" in line for name in line.partition(" import ")[2].split(", ")}
     assert taken == {"Meta", "Struct", "field", "replace"}
 
 

@@ -97,7 +97,7 @@ from pathlib import Path
 sys.modules["zmesh"] = types.ModuleType("zmesh")
 sys.modules["zmesh"].__path__ = ["zmesh"]
 from tests.base.sqlite.kinds import KINDS
-from zmesh.storage.journal import Journal
+from zmesh.base.sqlite.journal import Journal
 
 kind = KINDS[sys.argv[2]]
 journal = Journal(Path(sys.argv[1]), kind.schema)

@@ -271,8 +271,6 @@ def test_choosing_voters_needs_the_right_to_administer() -> None:
 
 
 def test_a_forked_process_is_a_worker_though_it_imports_zmesh_later() -> None:
-    program = (
-        "import os\nif os.fork(): os.wait()\nfrom zmesh.process.forks import is_worker\nprint(is_worker(), flush=True)"
-    )
+    program = "import os\nif os.fork(): os.wait()\nfrom zmesh.base.process.forks import is_worker\nprint(is_worker(), flush=True)"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["True", "False"]

@@ -210,7 +210,7 @@ for module in (fcntl, os):
     for name in [name for name in dir(module) if "SEAL" in name or name.startswith(("MFD_", "memfd"))]:
         delattr(module, name)
 
-from zmesh.process.system import open_memory_file
+from zmesh.base.process.portability import open_memory_file
 from zmesh.transport.shared_memory import SharedMemoryReader, SharedMemoryWriter
 from zmesh.transport.tls import ListenerContext
 

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 PROGRAM = """
-from zmesh.process.memory import return_freed_memory
+from zmesh.base.process.memory import return_freed_memory
 
 def resident_pages():
     return int(open("/proc/self/statm").read().split()[1])

@@ -52,8 +52,8 @@ class Busy:
 @pytest.fixture
 def unchained(monkeypatch: pytest.MonkeyPatch) -> None:
     """The stores write to the journal itself."""
-    for store in ("shards", "raft_log"):
-        monkeypatch.setattr(f"zmesh.storage.{store}.DependentWrites", lambda journal: journal)
+    for store in ("weak", "strong"):
+        monkeypatch.setattr(f"zmesh.state.{store}.tables.DependentWrites", lambda journal: journal)
 
 
 def weak_store(path: Path) -> tuple[bytes, list[str], int]:

@@ -168,8 +168,8 @@ def test_errors_are_those_of_sqlite(keystore: Keystore, file: Path) -> None:
 OPENED = """
 import sys
 from pathlib import Path
-from zmesh.storage.journal import Journal
-from zmesh.storage.shards import SHARDS_FILE
+from zmesh.base.sqlite.journal import Journal
+from zmesh.state.weak.tables import SHARDS_FILE
 
 journal = Journal(Path(sys.argv[1]), SHARDS_FILE)
 print("open", flush=True)

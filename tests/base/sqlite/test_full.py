@@ -24,8 +24,8 @@ LIMITED = """
 import resource, sys
 from pathlib import Path
 from tests.base.sqlite.makers import Told, outgoing, settle
-from zmesh.storage.journal import Journal
-from zmesh.storage.messages import MESSAGES_FILE, OutboxTable
+from zmesh.base.sqlite.journal import Journal
+from zmesh.messaging.durable.tables import MESSAGES_FILE, OutboxTable
 
 journal = Journal(Path(sys.argv[1]), MESSAGES_FILE)
 outbox = OutboxTable(journal)

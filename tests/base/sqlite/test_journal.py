@@ -24,8 +24,8 @@ CHILD = """
 import sys
 from pathlib import Path
 from zmesh.errors import JournalError
-from zmesh.storage.journal import Journal, wait_for
-from zmesh.storage.messages import MESSAGES_FILE
+from zmesh.base.sqlite.journal import Journal, wait_for
+from zmesh.messaging.durable.tables import MESSAGES_FILE
 try:
     Journal(Path(sys.argv[1]), MESSAGES_FILE).close()
     print("opened")
@@ -262,7 +262,7 @@ def test_a_second_journal_in_this_process_is_refused(tmp_path: Path) -> None:
 def test_without_the_lock_a_second_process_gets_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     settings = tuple(each.replace("EXCLUSIVE", "NORMAL") for each in files.SETTINGS)
     monkeypatch.setattr(files, "SETTINGS", settings)
-    program = f"import zmesh.base.sqlite.files\nzmesh.storage.files.SETTINGS = {settings!r}\n" + CHILD
+    program = f"import zmesh.base.sqlite.files\nzmesh.base.sqlite.files.SETTINGS = {settings!r}\n" + CHILD
     with opened(tmp_path / "j"):
         child = in_a_child(program, tmp_path / "j")
         assert child.communicate(timeout=60)[0].strip() == "opened"

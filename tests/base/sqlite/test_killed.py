@@ -22,8 +22,8 @@ WRITER = """
 import os, random, sys, threading
 from pathlib import Path
 from tests.base.sqlite.makers import AGENT, PRIORITY, outgoing
-from zmesh.storage.journal import Journal
-from zmesh.storage.messages import MESSAGES_FILE, OutboxTable
+from zmesh.base.sqlite.journal import Journal
+from zmesh.messaging.durable.tables import MESSAGES_FILE, OutboxTable
 
 path, seed, calls = Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3])
 choice = random.Random(seed)
@@ -165,8 +165,8 @@ READER = """
 import os, sys
 from pathlib import Path
 from tests.base.sqlite.makers import AGENT, PRIORITY, outgoing
-from zmesh.storage.journal import Journal
-from zmesh.storage.messages import MESSAGES_FILE, OutboxTable
+from zmesh.base.sqlite.journal import Journal
+from zmesh.messaging.durable.tables import MESSAGES_FILE, OutboxTable
 
 journal = Journal(Path(sys.argv[1]), MESSAGES_FILE)
 for _ in OutboxTable(journal).load_now():

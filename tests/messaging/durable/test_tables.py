@@ -1,4 +1,4 @@
-"""What groups and shared work keep in the journal's file. The rest of it is tested in ``tests/storage``."""
+"""What groups and shared work keep in the journal's file. The rest of it is tested in ``tests/base/sqlite``."""
 
 import sqlite3
 from contextlib import closing

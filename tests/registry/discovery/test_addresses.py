@@ -149,7 +149,7 @@ def test_a_peers_loopback_is_dialled_only_on_the_same_machine() -> None:
 
 
 def _machine_id_in(*command: str) -> str:
-    program = "from zmesh.discovery.addresses import machine_id; print(machine_id())"
+    program = "from zmesh.registry.discovery.addresses import machine_id; print(machine_id())"
     done = subprocess.run(
         [*command, sys.executable, "-c", program], capture_output=True, text=True, check=True, cwd=ROOT
     )
@@ -170,7 +170,7 @@ def test_a_change_of_address_is_seen(namespaces: MachineFactory) -> None:
     (machine,) = namespaces(1)
     program = (
         "import asyncio\n"
-        "from zmesh.discovery.addresses import usable_addresses, watch_addresses\n"
+        "from zmesh.registry.discovery.addresses import usable_addresses, watch_addresses\n"
         "async def main():\n"
         "    changes = watch_addresses(0.05)\n"
         "    change = asyncio.ensure_future(anext(changes))\n"

@@ -141,7 +141,7 @@ def test_the_content_is_synced_before_the_rename_and_the_rename_before_the_retur
 
 def test_a_reader_never_sees_half_a_file_even_if_the_writer_is_killed(tmp_path: Path) -> None:
     code = (
-        "import sys, pathlib; from zmesh.security.keys import *\n"
+        "import sys, pathlib; from zmesh.security.crypto.keys import *\n"
         "path = pathlib.Path(sys.argv[1]); save(path, AuthorityFile(b'x')); print('up', flush=True)\n"
         "while True:\n    for size in (1, 100_000): save(path, AuthorityFile(b'x' * size))"
     )

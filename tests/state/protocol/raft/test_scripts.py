@@ -1,4 +1,5 @@
-"""Golden scripts: what a group does and says, line by line, to be read and reviewed (tests/core/raft/scripts).
+"""Golden scripts: what a group does and says, line by line, to be read and reviewed
+(tests/state/protocol/raft/scripts).
 
 A script is a list of commands, each with what came of it. ``REWRITE_SCRIPTS=1 pytest
 tests/state/protocol/raft/test_scripts.py`` writes anew what comes of them; the difference is what is to be reviewed.
