@@ -18,7 +18,7 @@ from pathlib import Path
 from harness.runner import at_least, file_to_write, run_script
 
 import zmesh
-from zmesh.base.wildcards import PatternIndex
+from zmesh.base.wildcards import WildcardIndex
 
 CASES = [(names, how) for names in (1, 10, 100, 1000) for how in ("name", "pattern")]
 BASE = (1, "name")
@@ -58,7 +58,7 @@ async def _rate(home: Path, names: int, how: str, messages: int) -> float:
 
 
 def _lookup_us(patterns: int) -> float:
-    index: PatternIndex[int] = PatternIndex()
+    index: WildcardIndex[int] = WildcardIndex()
     for number in range(patterns):
         index.add(f"rooms.{number}.*" if number % 2 else f"*.{number}.>", number)
     names = [f"rooms.{number}.temp" for number in range(1000)]

@@ -26,7 +26,7 @@ from throughput import ONE_WAY, run_one_way
 from zmesh.base.limits import FRAME_BYTES, RECORD_OVERHEAD_BYTES, WIRE_VERSION
 from zmesh.base.model import AgentMessage, MessagePriority, MessageType, Overflow, now_ms
 from zmesh.base.process.loop import LoopThread
-from zmesh.base.process.timers import Alarms
+from zmesh.base.process.timers import Timers
 from zmesh.base.statistics import Counters
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.losses import Losses
@@ -125,7 +125,7 @@ class Bench:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.outbox = DeafOutbox(loop, WINDOW_BYTES, Origin("peer", "peer:1:me:"), "me:1:peer:")
         self.starter = EagerStarter(loop)
-        handlers = RunningHandlers(self.starter, {}, monotonic, Alarms(asyncio.get_running_loop(), monotonic, print))
+        handlers = RunningHandlers(self.starter, {}, monotonic, Timers(asyncio.get_running_loop(), monotonic, print))
         statistics = Counters()
         losses = Losses("me", statistics, lambda: 0)
         terms = MailboxLimits(DEFAULT_LIMIT, Overflow.BLOCK, ParkedBytes(4 * 1024 * 1024), ParkedBytes(4 * 1024 * 1024))

@@ -50,12 +50,12 @@ def audit(keystore: Keystore) -> None:
     def note() -> float:
         """On the thread of the caller alone: the log's own thread has not begun."""
         log = AuditLog(keystore.audit(), lambda trouble: None)
-        return per_call(lambda: log.note(entry()), ENTRIES)
+        return per_call(lambda: log.record(entry()), ENTRIES)
 
     def write() -> float:
         log, done = AuditLog(keystore.audit(), lambda trouble: None), threading.Event()
         for _ in range(ENTRIES // 4):
-            log.note(entry())
+            log.record(entry())
         begun = time.perf_counter()
         log.start()
         log.call_with_end(lambda end: done.set())

@@ -80,7 +80,7 @@ def test_an_incident_without_a_source_is_reported_only_if_none_of_its_kind_has_o
     log.report_nameless(IncidentKind.SILENT_CONNECTION, reason="second")
     log.report_nameless(IncidentKind.REFUSED_KEY, reason="nameless")
     log.report(IncidentKind.REFUSED_KEY, source="a", reason="named")
-    log.review()
+    log.flush_nameless()
     assert [(each.source, each.reason, each.count) for each in told] == [("a", "named", 2), (UNKNOWN, "first", 2)]
 
 

@@ -268,7 +268,7 @@ async def test_a_certificate_that_could_not_be_renewed_is_tried_again_soon(desk,
 
     monkeypatch.setattr("asyncio.to_thread", in_place)
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
-    tasks.keep("renewing", Renewal(lambda: 1 // (len(attempts) - 1), every_s=10.0).run)
+    tasks.supervise("renewing", Renewal(lambda: 1 // (len(attempts) - 1), every_s=10.0).run)
     await asyncio.sleep(15.0)
     await tasks.close()
     assert [round(each - attempts[0]) for each in attempts] == [0, 0]

@@ -41,8 +41,8 @@ class Bench:
     def __init__(self, overflow: Overflow, *, is_read: bool, limit: int = 4, concurrency: int = 2) -> None:
         self.now, self.is_read = 0.0, is_read
         loop = asyncio.get_running_loop()
-        carrier: Any = SimpleNamespace(clock=self.clock, wall_ns=lambda: 0)
-        runtime = NodeRuntime(loop, carrier, "a", 1, 4000, 1 << 20, IncidentLog(lambda incident: None))
+        transports: Any = SimpleNamespace(clock=self.clock, wall_ns=lambda: 0)
+        runtime = NodeRuntime(loop, transports, "a", 1, 4000, 1 << 20, IncidentLog(lambda incident: None))
         self.statistics = runtime.statistics
         mailboxes = Mailboxes(runtime)
         dispatcher = RecordDispatcher(runtime, mailboxes, Requests(loop, runtime.statistics, self.clock))

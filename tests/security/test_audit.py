@@ -331,7 +331,7 @@ def test_entries_wait_while_the_log_cannot_be_written_and_those_without_room_are
     files, told, ends = AuditFiles(tmp_path / "lab"), SimpleQueue(), SimpleQueue()
     log = AuditLog(files, told.put)
     for _ in range(MAX_PENDING + 3):
-        log.note(entry())
+        log.record(entry())
     log.call_with_end(ends.put)
     log.start()
     try:
@@ -340,7 +340,7 @@ def test_entries_wait_while_the_log_cannot_be_written_and_those_without_room_are
         (tmp_path / "lab").mkdir()
         log.call_with_end(ends.put)  # which also makes it try again at once
         assert (told.get(timeout=30), ends.get(timeout=30).number) == ("", MAX_PENDING + 1)
-        log.note(entry("later"))
+        log.record(entry("later"))
     finally:
         log.close()
     written = [(each.event, each.count) for each in files.entries(after=MAX_PENDING)]
@@ -364,7 +364,7 @@ def test_a_full_disk_is_told_and_nothing_is_lost_when_there_is_room_again(founde
         try:
             names = [f"later{number}" for number in range(100)]  # more than what is left of the last page
             for name in names:
-                log.note(entry(name, detail="x" * 500))
+                log.record(entry(name, detail="x" * 500))
             assert has_told.wait(30)
             assert "the disk is full; make room" in told[0]
             assert founder.check_audit().problem is None  # nothing is left of what was written in part

@@ -31,7 +31,7 @@ from zmesh.base.statistics import Counters
 from zmesh.errors import ProtocolViolation
 from zmesh.node.control.admission import HOLD_S, AllowList, ZapHandler
 from zmesh.security import Identity, Verifier
-from zmesh.transport.connections import RETRY, NodeCarrier
+from zmesh.transport.connections import RETRY, NodeTransports
 from zmesh.transport.interfaces import PeerAddress, SharedPlaneState, Transport
 from zmesh.transport.tls import TlsConnection, tls_socket
 from zmesh.transport.unix_sockets import UnixConnection
@@ -153,7 +153,7 @@ class End:
         self.dialled_at = 0  # where others are told that the TLS port is, if not at that port
         self.received = Received()
         self.plane_state = SharedPlaneState()
-        self.carrier = NodeCarrier(
+        self.transports = NodeTransports(
             self.loop,
             self.context,
             self.keys,
@@ -165,7 +165,7 @@ class End:
             uses_tls="tls" in ways,
             tls_socket=self.tls_socket,
         )
-        self.inbound = self.carrier.new_inbound(self.received)
+        self.inbound = self.transports.new_inbound(self.received)
         self._opened = ExitStack()
         self.loop.add_reader(self.zap.socket.getsockopt(zmq.FD), self.zap.handle)
         self.zap.handle()
@@ -190,7 +190,7 @@ class End:
     def open_to(self, other: End) -> tuple[Transport, list[str]]:
         """A transport to another end, and what it tells."""
         told: list[str] = []
-        transport = self.owning(self.carrier.new_transport(*_telling(told, "connected", "disconnected")))
+        transport = self.owning(self.transports.new_transport(*_telling(told, "connected", "disconnected")))
         transport.open(other.address)
         return transport, told
 
@@ -249,7 +249,7 @@ class End:
         return PeerAddress(f"tcp://127.0.0.1:{self.bound.base_port + 3}", self.identity.curve_public)
 
     def connection_to(self, other: End) -> str:
-        return self.carrier.connection_to(other.identity.fingerprint)
+        return self.transports.connection_to(other.identity.fingerprint)
 
     def incidents_of(self, kind: str) -> list[str]:
         return [notice.reason for notice in self.incidents if notice.kind == kind]

@@ -21,11 +21,11 @@ class Publisher:
 
     def __init__(self, end, *, starts=True):
         self.asked = []
-        self.outlet = end.owning(end.carrier.new_outlet(self))
-        self.publish = self.outlet.publish
+        self.publish_socket = end.owning(end.transports.new_publish_socket(self))
+        self.publish = self.publish_socket.publish
         self._end = end
         if starts:
-            self.outlet.start()
+            self.publish_socket.start()
 
     def subscribed(self, node_id, topic):
         self.asked.append((node_id, topic))
@@ -37,7 +37,7 @@ class Publisher:
     async def subscriber(self, end, *topics):
         """A subscription of that end which has arrived, and what it hears."""
         heard, before = [], len(self.asked)
-        subscription = end.owning(end.carrier.new_subscription(self._end.publish_address, heard.append))
+        subscription = end.owning(end.transports.new_subscription(self._end.publish_address, heard.append))
         for topic in topics:
             subscription.subscribe(topic)
         await self.until_asked(before + len(topics))
@@ -103,7 +103,7 @@ async def test_cutting_one_subscriber_leaves_the_others(tmp_path, way):
     async with ends(tmp_path, "b", "a", "c", way=way) as (b, a, c):
         publisher = Publisher(b)
         (_, cut), (_, other) = [await publisher.subscriber(end, b"news\0") for end in (a, c)]
-        publisher.outlet.cut("a")
+        publisher.publish_socket.cut("a")
         publisher.publish(b"news\0secret")
         await until(lambda: publisher.asked.count(("a", b"news\0")) == 2, "it subscribes again")
         await until(lambda: publisher.publish(b"news\0open") or (cut and other), "both hear")
@@ -160,7 +160,7 @@ async def test_a_subscription_uses_zeromq_until_the_publisher_has_a_unix_socket(
 async def test_a_subscription_uses_zeromq_if_the_unix_socket_is_slow(tmp_path):
     async with ends(tmp_path, "b", "a") as (b, a):
         b.allowed.forget("a")
-        a.owning(a.carrier.new_subscription(b.publish_address, pytest.fail))
+        a.owning(a.transports.new_subscription(b.publish_address, pytest.fail))
         await a.clock.advance(PATIENCE_S)
         await until(b.bound.monitors[3].events, "ZeroMQ connects")
 
@@ -173,7 +173,7 @@ async def test_a_subscriber_asks_again_if_the_node_did_not_publish_yet(tmp_path)
         subscription.subscribe(b"news\0")
         await turns()
         assert cut_all() == 0
-        publisher.outlet.start()
+        publisher.publish_socket.start()
         await publisher.until_asked(1)
 
 
@@ -181,7 +181,7 @@ async def test_a_subscriber_asks_again_if_the_node_did_not_publish_yet(tmp_path)
 @in_loop
 async def test_a_closed_subscription_tries_nothing(tmp_path, listening):
     async with ends(tmp_path, "b", "a", listening=listening) as (b, a):
-        a.carrier.new_subscription(b.publish_address, pytest.fail).close()
+        a.transports.new_subscription(b.publish_address, pytest.fail).close()
         if not listening:
             b.inbound.start()
         await a.clock.advance(4 * RETRY.first_s)

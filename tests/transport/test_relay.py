@@ -24,21 +24,21 @@ from zmesh.security.crypto.handshake import PROOF_BYTES
 from zmesh.transport.interfaces import ControlAddress
 from zmesh.transport.relay import pipes
 from zmesh.transport.relay import port_forwards as stand_ins
-from zmesh.transport.relay.client import Line, ask_relay
+from zmesh.transport.relay.client import Tunnel, ask_relay
 from zmesh.transport.relay.codec import (
     PROTOCOL,
     SIGNAL_BYTES,
+    RelayPurpose,
     RelayRequest,
+    RelaySignal,
     Reply,
-    Signal,
-    Wish,
-    Word,
+    SignalKind,
     decode_signal,
     encode_request,
     encode_signal,
     name_hash,
 )
-from zmesh.transport.relay.pipes import Pipes, dial, hear, own, release, say
+from zmesh.transport.relay.pipes import Pipes, dial, own, receive_exactly, release, send_now
 from zmesh.transport.relay.server import RelayLimits, RelayRefused
 from zmesh.transport.relay.thread import OwnPorts, RelayThread, relayed_address
 
@@ -108,7 +108,7 @@ class Scene:
         return self.kept(await ask_relay(member.keys, self.address, request))
 
     async def call(self, caller, name="guest", port=0):
-        return await self.ask(caller, RelayRequest(Wish.CALL, INCARNATION, port, name_hash(name)))
+        return await self.ask(caller, RelayRequest(RelayPurpose.CALL, INCARNATION, port, name_hash(name)))
 
 
 @asynccontextmanager
@@ -120,14 +120,14 @@ async def scene(limits=PATIENT):
 
 
 async def echoes(connection, data=b"hello"):
-    say(connection, data)
-    return await hear(connection, len(data)) == data
+    send_now(connection, data)
+    return await receive_exactly(connection, len(data)) == data
 
 
 async def has_ended(connection):
     """Wait for its end, or for a byte."""
     try:
-        await asyncio.wait_for(hear(connection, 1), PATIENCE_S)
+        await asyncio.wait_for(receive_exactly(connection, 1), PATIENCE_S)
     except ConnectionError:
         return True
     return False
@@ -140,10 +140,10 @@ async def refusal(asking):
 
 
 def test_the_bytes_are_those_of_the_specification():
-    call = RelayRequest(Wish.CALL, 0x0102, 3, name_hash("laptop"))
+    call = RelayRequest(RelayPurpose.CALL, 0x0102, 3, name_hash("laptop"))
     assert encode_request(call)[:10] == bytes.fromhex("02 03 0000000000000102")
     assert len(encode_request(call)) == 26
-    assert encode_signal(Signal(Word.RING, 9, 5)) == bytes.fromhex("03 09 0000000000000005")
+    assert encode_signal(RelaySignal(SignalKind.RING, 9, 5)) == bytes.fromhex("03 09 0000000000000005")
 
 
 @pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
@@ -154,7 +154,7 @@ async def test_bytes_arrive_whole_in_both_directions_and_the_end_comes_after_the
         await made.guest()
         caller = made.members.get(caller_name) or made.add(caller_name)
         host, port = relayed_address(Contact("guest", INCARNATION, (), 1, ""), Via("relay", made.offset, 1))
-        stand_in = caller.thread.way_to(host).proxy.endpoint_for(host, port)
+        stand_in = caller.thread.path_to(host).proxy.endpoint_for(host, port)
         reader, writer = await asyncio.open_connection(HOST, int(stand_in.rpartition(":")[2]))
         data = random.Random(1).randbytes(6 << 20)
         writer.write(data)
@@ -163,7 +163,7 @@ async def test_bytes_arrive_whole_in_both_directions_and_the_end_comes_after_the
         writer.close()
 
 
-@pytest.mark.parametrize("wish", Wish)
+@pytest.mark.parametrize("wish", RelayPurpose)
 @in_loop
 async def test_a_key_that_is_not_admitted_is_refused(wish):
     async with scene() as made:
@@ -178,12 +178,12 @@ async def test_a_key_that_is_not_admitted_is_refused(wish):
 @in_loop
 async def test_a_key_must_be_proved():
     async with scene() as made:
-        member, request = made.add("member"), encode_request(RelayRequest(Wish.STAY, INCARNATION))
+        member, request = made.add("member"), encode_request(RelayRequest(RelayPurpose.STAY, INCARNATION))
         for secret, is_granted in ((zmq.curve_keypair()[1], False), (member.keys[1], True)):
             dialler = CarelessDialler(PROTOCOL, member.keys[0], secret, made.relay.keys[0])
             connection = made.kept(await dial(HOST, made.address.port))
-            say(connection, dialler.hello + request)
-            say(connection, dialler.answer(await hear(connection, PROOF_BYTES), request))
+            send_now(connection, dialler.hello + request)
+            send_now(connection, dialler.answer(await receive_exactly(connection, PROOF_BYTES), request))
             assert await has_ended(connection) != is_granted
         assert [each.kind for each in made.relay.incidents] == ["refused_relay_connection"]
 
@@ -193,20 +193,20 @@ async def test_a_relay_without_the_members_key_is_not_used():
     async with scene() as made:
         member, expected = made.add("member"), replace(made.address, curve_public=zmq.curve_keypair()[0])
         with pytest.raises(OSError, match="does not have the key"):
-            await ask_relay(member.keys, expected, RelayRequest(Wish.STAY, INCARNATION))
+            await ask_relay(member.keys, expected, RelayRequest(RelayPurpose.STAY, INCARNATION))
 
 
 @in_loop
 async def test_only_the_guest_that_was_rung_can_answer():
     async with scene() as made:
         guest, thief = made.add("guest"), made.add("thief")
-        line = await made.ask(guest, RelayRequest(Wish.STAY, INCARNATION))
-        await made.ask(thief, RelayRequest(Wish.STAY, INCARNATION, 0, name_hash("guest")))
+        line = await made.ask(guest, RelayRequest(RelayPurpose.STAY, INCARNATION))
+        await made.ask(thief, RelayRequest(RelayPurpose.STAY, INCARNATION, 0, name_hash("guest")))
         calling = asyncio.ensure_future(made.call(made.add("caller")))
-        answer = RelayRequest(Wish.ANSWER, decode_signal(await hear(line, SIGNAL_BYTES)).number)
+        answer = RelayRequest(RelayPurpose.ANSWER, decode_signal(await receive_exactly(line, SIGNAL_BYTES)).number)
         assert await refusal(made.ask(thief, answer)) is Reply.ABSENT
-        say(await made.ask(guest, answer), b"it is me")
-        assert await hear(await calling, 8) == b"it is me"
+        send_now(await made.ask(guest, answer), b"it is me")
+        assert await receive_exactly(await calling, 8) == b"it is me"
 
 
 @in_loop
@@ -251,11 +251,11 @@ async def test_revoking_ends_forwarding(revoked):
 async def test_a_guest_that_is_no_longer_admitted_loses_its_line():
     async with scene() as made:
         guest = made.add("guest")
-        line = await made.ask(guest, RelayRequest(Wish.STAY, INCARNATION))
+        line = await made.ask(guest, RelayRequest(RelayPurpose.STAY, INCARNATION))
         del made.relay.admitted[guest.keys[0]]
-        say(line, b"\x01\x01")
+        send_now(line, b"\x01\x01")
         with pytest.raises(ConnectionError):
-            await hear(line, 2 * SIGNAL_BYTES)
+            await receive_exactly(line, 2 * SIGNAL_BYTES)
 
 
 @in_loop
@@ -264,7 +264,7 @@ async def test_guests_and_calls_are_limited():
         await made.guest("first")
         await made.guest("second")
         greedy, modest = made.add("greedy"), made.add("modest")
-        assert await refusal(made.ask(greedy, RelayRequest(Wish.STAY, INCARNATION))) is Reply.FULL
+        assert await refusal(made.ask(greedy, RelayRequest(RelayPurpose.STAY, INCARNATION))) is Reply.FULL
         calls = [await made.call(greedy, name) for name in ("first", "second")]
         assert await refusal(made.call(greedy, "first")) is Reply.FULL
         calls.append(await made.call(modest, "first"))
@@ -277,10 +277,10 @@ async def test_guests_and_calls_are_limited():
 async def test_a_name_has_two_lines_at_most_and_the_oldest_gives_way():
     async with scene() as made:
         guest = made.add("guest")
-        lines = [await made.ask(guest, RelayRequest(Wish.STAY, incarnation)) for incarnation in (1, 2, 3)]
+        lines = [await made.ask(guest, RelayRequest(RelayPurpose.STAY, incarnation)) for incarnation in (1, 2, 3)]
         assert await has_ended(lines[0])
-        say(lines[1], b"\x01")
-        assert decode_signal(await hear(lines[1], SIGNAL_BYTES)).word is Word.IDLE
+        send_now(lines[1], b"\x01")
+        assert decode_signal(await receive_exactly(lines[1], SIGNAL_BYTES)).word is SignalKind.IDLE
 
 
 @in_loop
@@ -298,7 +298,7 @@ async def test_connections_that_prove_nothing_are_limited_and_calls_go_on():
 @in_loop
 async def test_a_silent_guest_is_dismissed_and_one_that_runs_dials_again():
     async with scene(replace(PATIENT, silence_s=0.01)) as made:
-        assert await has_ended(await made.ask(made.add("silent"), RelayRequest(Wish.STAY, INCARNATION)))
+        assert await has_ended(await made.ask(made.add("silent"), RelayRequest(RelayPurpose.STAY, INCARNATION)))
         guest = made.add("guest")
         guest.thread.hold("relay", made.offset, INCARNATION)
         await until(lambda: sum(state.is_up for state in guest.states) >= 2, "the guest has a second line")
@@ -312,8 +312,8 @@ async def test_a_silent_line_is_given_up_early_if_the_relays_machine_answers():
         listener = stack.enter_context(socket.create_server((HOST, 0)))
         listener.setblocking(False)
         relay = ControlAddress(HOST, listener.getsockname()[1], keys[0])
-        owner = SimpleNamespace(line_changed=lambda _: None)
-        line = Line("relay", 0, INCARNATION, keys, owner, Pipes(loop), tasks, 8.0)
+        owner = SimpleNamespace(tunnel_changed=lambda _: None)
+        line = Tunnel("relay", 0, INCARNATION, keys, owner, Pipes(loop), tasks, 8.0)
         using = asyncio.create_task(line.use(await dial(relay.host, relay.port), relay))
         frozen = stack.enter_context((await loop.sock_accept(listener))[0])
         stack.push_async_callback(tasks.close)
@@ -346,7 +346,7 @@ async def test_a_pipe_holds_one_chunk_for_an_end_that_does_not_read():
             await asyncio.sleep(0)
         assert all_pipes.held_bytes <= pipes.CHUNK_BYTES
         assert not sending.done()
-        assert await hear(reader, len(data)) == data
+        assert await receive_exactly(reader, len(data)) == data
         await sending
         assert all_pipes.held_bytes == 0
 
@@ -357,8 +357,8 @@ async def test_an_idle_pipe_ends_and_one_in_use_stays():
         all_pipes = Pipes(asyncio.get_running_loop())
         (idle, _), (one, other) = joined(all_pipes, stack), joined(all_pipes, stack)
         for _ in range(pipes.IDLE_REVIEWS + 1):
-            say(one, b"x")
-            await hear(other, 1)
+            send_now(one, b"x")
+            await receive_exactly(other, 1)
             all_pipes.review()
         assert len(all_pipes) == 1
         assert await has_ended(idle)
@@ -367,7 +367,7 @@ async def test_an_idle_pipe_ends_and_one_in_use_stays():
 @in_loop
 async def test_a_stand_in_that_nobody_uses_is_closed():
     before, tasks = set(direct_descriptors), Tasks(IncidentLog(print))
-    made = stand_ins.StandIns(None, Pipes(asyncio.get_running_loop()), tasks)
+    made = stand_ins.PortForwards(None, Pipes(asyncio.get_running_loop()), tasks)
     made.port_for("unused", 0)
     (unused,) = direct_descriptors - before
     used = made.port_for("used", 0)

@@ -136,8 +136,8 @@ async def _events(network: AgentNetwork) -> AsyncIterator[Report]:
         async for incident in network.incidents():
             found.put_nowait(incident_report(incident))
 
-    tasks.keep("events of members", members)
-    tasks.keep("events of incidents", incidents)
+    tasks.supervise("events of members", members)
+    tasks.supervise("events of incidents", incidents)
     try:
         while True:
             yield await found.get()

@@ -254,7 +254,7 @@ class Timings(Struct, frozen=True):
     least_wait_s: float = 0.0
 
 
-def slowness_of(timings: Timings) -> float:
+def timeout_scale_of(timings: Timings) -> float:
     """The factor for the waits of the control plane, which are made for a heartbeat each second or more often."""
     return max(1.0, timings.heartbeat_interval_s)
 
@@ -298,8 +298,8 @@ class MembershipSettings(Struct, frozen=True):
     takeover_s: float = 1.0  # how long each steward leaves a decision to the one before it
     batch_s: float = 0.05  # how long joins, leaves and changes wait, so that one view has several of them ...
     batch_max_s: float = 3.0  # ... and the longest wait while views follow each other quickly in a large mesh
-    crowd_quiet_s: float = 0.5  # many joins wait until no further one has arrived for so long
-    slowness: float = 1.0  # the factor for the protocol's other waits: see ``slowness_of``
+    join_quiet_s: float = 0.5  # many joins wait until no further one has arrived for so long
+    timeout_scale: float = 1.0  # the factor for the protocol's other waits: see ``timeout_scale_of``
     proposal_retry_s: float = 2.0
     hello_interval_s: float = 1.0  # while no member has admitted this node
     reunion_interval_s: float = 4.0  # between attempts to reach a removed member; half of it in large meshes
@@ -349,7 +349,8 @@ def membership_settings(timings: Timings) -> MembershipSettings:
 
 
 _SLOWED = (
-    "probe_wait_s ask_wait_s hold_s lossy_hold_s takeover_s batch_max_s crowd_quiet_s slowness proposal_retry_s "
+    "probe_wait_s ask_wait_s hold_s lossy_hold_s takeover_s batch_max_s join_quiet_s timeout_scale "
+    "proposal_retry_s "
     "hello_interval_s reunion_interval_s"
 )
 
@@ -357,7 +358,7 @@ _SLOWED = (
 def _adapted(settings: MembershipSettings, timings: Timings) -> MembershipSettings:
     """A large mesh is at least as patient as its user wants a small one to be."""
     wide = HeartbeatTimings(*map(max, structs.astuple(settings.wide), structs.astuple(_heartbeats(timings))))
-    slowed = {name: getattr(settings, name) * slowness_of(timings) for name in _SLOWED.split()}
+    slowed = {name: getattr(settings, name) * timeout_scale_of(timings) for name in _SLOWED.split()}
     return structs.replace(settings, wide=wide, **slowed)
 
 

@@ -69,7 +69,7 @@ def _said(reasons: Reasons) -> str:
     return "; ".join(map(str, reasons.values())) or "its members do not answer"
 
 
-class Gateway:
+class EtcdClient:
     """Sends requests to the members of a cluster in turn, until one answers or the time is over.
 
     The header ``hasleader`` makes a member without a leader fail at once, because another member may have one.
@@ -499,7 +499,7 @@ def tls_context() -> ssl.SSLContext:
     return context
 
 
-def distrust(url: str, error: aiohttp.ClientConnectorCertificateError) -> Refused:
+def untrusted_certificate(url: str, error: aiohttp.ClientConnectorCertificateError) -> Refused:
     """The error for an untrusted server certificate, with advice."""
     reason = getattr(error.certificate_error, "verify_message", error.certificate_error)
     advice = "name the authority that signed it in SSL_CERT_FILE, and the server as the certificate does"
@@ -508,7 +508,7 @@ def distrust(url: str, error: aiohttp.ClientConnectorCertificateError) -> Refuse
 
 def _lost(endpoint: str, error: Exception) -> MemberUnavailable:
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
-        return MemberUnusable(distrust(endpoint, error))
+        return MemberUnusable(untrusted_certificate(endpoint, error))
     if isinstance(error, ssl.SSLError) or isinstance(error.__cause__, ssl.SSLError):
         advice = "does it run without TLS (etcd://), or does it require client certificates (zmesh has none)?"
         return MemberUnusable(Refused(f"the TLS handshake with {endpoint} failed ({error}): {advice}"))
@@ -590,7 +590,7 @@ class DeleteRangeRequest(_Request):
     prev_kv: bool = False
 
 
-class RequestOp(_Request):
+class EtcdRequestOp(_Request):
     """One operation of a transaction."""
 
     request_range: RangeRequest | None = None
@@ -603,8 +603,8 @@ class TxnRequest(_Request):
     """Execute ``success`` if all conditions in ``compare`` hold, otherwise ``failure``."""
 
     compare: list[EtcdCompare] = []  # msgspec copies the default for each object
-    success: list[RequestOp] = []  # the same
-    failure: list[RequestOp] = []  # the same
+    success: list[EtcdRequestOp] = []  # the same
+    failure: list[EtcdRequestOp] = []  # the same
 
 
 class ResponseHeader(_Response):
@@ -634,8 +634,8 @@ class DeleteRangeResponse(_Response):
     prev_kvs: list[EtcdKeyValue] = []  # msgspec copies it for each object
 
 
-class ResponseOp(_Response):
-    """The answer to a ``RequestOp`` of the same kind."""
+class EtcdResponseOp(_Response):
+    """The answer to a ``EtcdRequestOp`` of the same kind."""
 
     response_range: RangeResponse | None = None
     response_put: PutResponse | None = None
@@ -648,7 +648,7 @@ class TxnResponse(_Response):
 
     header: ResponseHeader = msgspec.field(default_factory=ResponseHeader)
     succeeded: bool = False
-    responses: list[ResponseOp] = []  # msgspec copies it for each object
+    responses: list[EtcdResponseOp] = []  # msgspec copies it for each object
 
 
 class LeaseGrantRequest(_Request):

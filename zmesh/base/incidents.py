@@ -243,11 +243,11 @@ class IncidentLog:
             del told[source]
 
     def report_nameless(self, kind: IncidentKind, *, reason: str) -> None:
-        """Count an incident with an unknown source. ``review`` reports it, unless its kind was reported before."""
+        """Count an incident with an unknown source. ``flush_nameless`` reports it, unless its kind was reported before."""
         self._counts[kind] += 1
         self._nameless.setdefault(kind, reason)
 
-    def review(self) -> None:
+    def flush_nameless(self) -> None:
         """Report the incidents that ``report_nameless`` has stored. Call this regularly."""
         while self._nameless:
             kind, reason = self._nameless.popitem()

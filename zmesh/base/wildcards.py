@@ -57,7 +57,7 @@ class _TrieNode(Struct, Generic[Named]):
         return not (self.ends or self.rests or self.branches)
 
 
-class PatternIndex(Generic[Named]):
+class WildcardIndex(Generic[Named]):
     """Finds the values whose patterns match a name, in time that depends only on the tokens of the name.
 
     It is a trie of tokens. A name of n tokens visits at most 2^n nodes (each token and ``*``), and never more than

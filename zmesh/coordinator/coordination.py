@@ -299,7 +299,7 @@ class Coordination:
         if not self._is_following:
             self._is_following = True
             self._links.on_disconnected.append(self._nodes_changed)
-            self._runtime.tasks.keep("nodes that do work", self._follow_nodes)
+            self._runtime.tasks.supervise("nodes that do work", self._follow_nodes)
 
     async def _follow_nodes(self) -> None:
         async for event in self._registry.watch():

@@ -128,7 +128,7 @@ class Maintenance:
             return now
 
         # This is polled, because an event for the end of the last handler would slow down the hot path.
-        self._runtime.alarms.add(look)
+        self._runtime.timers.add(look)
         self._draining[done] = None
         try:
             async with asyncio.timeout(timeout_s):
@@ -136,7 +136,7 @@ class Maintenance:
         except TimeoutError:
             return self.unfinished()
         finally:
-            self._runtime.alarms.remove(look)
+            self._runtime.timers.remove(look)
             self._draining.pop(done, None)
         return Unfinished(handlers=0, queued=0, unacknowledged=0)
 

@@ -81,8 +81,8 @@ class Coordinator:
         # by node: the timer that gives up or forgets an absent node
         self._removals: dict[str, asyncio.TimerHandle] = {}
         self._unreached: dict[Link, float] = {}  # by link: how long it has had data to send and no connection, in s
-        self._alarms = plane.runtime.alarms
-        self._alarms.add(self._review, REVIEW_INTERVAL_S)
+        self._timers = plane.runtime.timers
+        self._timers.add(self._review, REVIEW_INTERVAL_S)
 
     def notify(self, notice: ControlNotice) -> None:
         """Handle a notice on the loop, in the order of the calls. Safe from any thread."""
@@ -118,7 +118,7 @@ class Coordinator:
     def _take(self, notice: ControlNotice) -> None:
         if self._is_closed:
             return
-        self._alarms.stir()
+        self._timers.wake()
         self._note(notice)
         if isinstance(notice, PeerNotice):
             self._take_peer(notice)
@@ -140,7 +140,7 @@ class Coordinator:
         is_known = self._registry.incarnation_of(record.node_id) == record.incarnation
         was_dead = is_known and not self._registry.is_alive(record.node_id)
         # without a route, as in a wide mesh, a relay is the likely way
-        relay = notice.way.relay if notice.host else next((via.relay for via in record.via), "")
+        relay = notice.path.relay if notice.host else next((via.relay for via in record.via), "")
         # the first address that the node states, until one has answered
         host = ("" if relay else notice.host) or next(iter(record.hosts), "")
         self._registry.table.apply(event, host, notice.fingerprint, 0 if relay else notice.shift, relay)
@@ -251,4 +251,4 @@ def _address(notice: PeerNotice, port: int, tls_port: int = 0) -> PeerAddress | 
     if not notice.host:
         return None
     tls = (notice.host, tls_port + notice.shift) if tls_port else None
-    return PeerAddress(endpoint_of(notice.host, port + notice.shift), notice.curve_public, tls, notice.way)
+    return PeerAddress(endpoint_of(notice.host, port + notice.shift), notice.curve_public, tls, notice.path)

@@ -111,7 +111,7 @@ class Partitions:
         self._changes: EventStream[MeshStatus] = EventStream()
         self._healed_at = 0.0
         self.status = MeshStatus()
-        runtime.alarms.add(self._review, REVIEW_S)
+        runtime.timers.add(self._review, REVIEW_S)
 
     def watch(self) -> AsyncIterator[MeshStatus]:
         """Yield the status now, and then each new one."""
@@ -154,5 +154,5 @@ class Partitions:
 
     def close(self) -> None:
         """End all watches, because the node leaves."""
-        self._runtime.alarms.remove(self._review)
+        self._runtime.timers.remove(self._review)
         self._changes.close()

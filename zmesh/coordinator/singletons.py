@@ -293,7 +293,7 @@ class Singleton:
         if self._task is None and self.is_offered:
             if self._settling is not None:
                 self._settling.cancel()
-            self._task = self._tasks.keep(f"work {self.name}", self._compete)
+            self._task = self._tasks.supervise(f"work {self.name}", self._compete)
             self._store.on_absence.append(self._waits)
             self._waits(self._store.absence)
 
@@ -414,7 +414,7 @@ class Singleton:
         duty = while_held(partial(self._duty.run, ending=ending), term)
         work = asyncio.get_running_loop().create_task(duty, name=f"zmesh {self.name}")
         self.is_running = True
-        adapting = self._tasks.keep(f"lease of {self.name}", trust.adapt)
+        adapting = self._tasks.supervise(f"lease of {self.name}", trust.adapt)
         try:
             looks = 0  # failed checks, which are counted to leave out time in which this process was suspended
             while not term.is_lost and looks < PATIENCE:

@@ -182,11 +182,11 @@ class _Server(uvicorn.Server):
             else:
                 each.setblocking(False)
                 accept = partial(self._accept, each, context, connect)
-                self._accepting.append(self._tasks.keep("accepting HTTPS connections", accept))
+                self._accepting.append(self._tasks.supervise("accepting HTTPS connections", accept))
         self.listening.set_result(None)
 
     async def main_loop(self) -> None:
-        await self._tasks.keep("the HTTP server", super().main_loop)
+        await self._tasks.supervise("the HTTP server", super().main_loop)
 
     async def _accept(
         self, listener: socket.socket, context: ssl.SSLContext, connect: Callable[[], _Connection]
@@ -316,7 +316,7 @@ async def _tls(gateway: Gateway, settings: ServerSettings) -> ssl.SSLContext:
         return CertificateFiles(settings.certificate, settings.key, report).context
     issue = _issuer(network)
     certificate = await asyncio.to_thread(issue)
-    gateway.tasks.keep("renewing the gateway's certificate", Renewal(issue).run)
+    gateway.tasks.supervise("renewing the gateway's certificate", Renewal(issue).run)
     return CertificateFiles(certificate).context
 
 

@@ -65,7 +65,7 @@ from zmesh.registry.health import HealthCheck, HealthMonitor
 from zmesh.registry.initial_sync import StartupPeers
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.sealing import purpose_of_message
-from zmesh.transport.interfaces import Seal
+from zmesh.transport.interfaces import BroadcastSigning
 
 logger = logging.getLogger("zmesh.messages")
 
@@ -177,7 +177,7 @@ class Agent:
         elif (found := self._by_capability.get(to)) is not None:
             receipt = found.send(payload, priority, ttl_ms, message_type, None)
         else:
-            receipt = self._routes.send_at_once(self.agent_id, to, payload, priority, ttl_ms, message_type)
+            receipt = self._routes.set_no_delay(self.agent_id, to, payload, priority, ttl_ms, message_type)
         return receipt or await self._messenger.send(self, to, payload, priority, ttl_ms, message_type)
 
     async def request(
@@ -530,7 +530,7 @@ class Messenger:
     def __init__(
         self,
         plane: DataPlane,
-        seal: Seal,
+        seal: BroadcastSigning,
         registry: Registry,
         durable: DurableMessages,
         *,
@@ -774,7 +774,7 @@ class Messenger:
         span = tracing.begin("send", to, from_agent, payload)
         if span is None or not span.is_recording():  # only its headers matter
             trace = tracing.headers(span)
-            if receipt := agent._routes.send_at_once(from_agent, to, payload, priority, ttl_ms, message_type, trace):
+            if receipt := agent._routes.set_no_delay(from_agent, to, payload, priority, ttl_ms, message_type, trace):
                 return receipt
         return await tracing.send_in(span, partial(self.send, agent, to, payload, priority, ttl_ms, message_type))
 
@@ -981,7 +981,7 @@ class Messenger:
             return await self.groups.broadcast_message(message, checked_payload(data, self.max_message_bytes))
         message_type, priority, ttl_ms = message.message_type, message.priority, message.ttl
         label, trace = checked_label(message), self.tracing.headers() if self.tracing.is_on else None
-        if receipt := self._labelled.send_at_once(from_agent, to, data, priority, ttl_ms, message_type, trace, label):
+        if receipt := self._labelled.set_no_delay(from_agent, to, data, priority, ttl_ms, message_type, trace, label):
             return receipt
         data = checked_payload(data, self.max_message_bytes)
         if not self._peers.have_told:

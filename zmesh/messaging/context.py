@@ -10,14 +10,14 @@ from typing import Final
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.tasks import Tasks
-from zmesh.base.process.timers import PULSE_S, Alarms
+from zmesh.base.process.timers import IDLE_INTERVAL_S, Timers
 from zmesh.base.statistics import Counters, DurationCounter
 from zmesh.errors import ProtocolViolation, Refused
 from zmesh.messaging.losses import Losses
 from zmesh.messaging.tracing import Tracing
 from zmesh.security.crypto.sealing import Sealer
 from zmesh.security.policy.enforcer import AccessControl, EmptyDirectory
-from zmesh.transport.interfaces import Carrier
+from zmesh.transport.interfaces import Transports
 
 SDK: Final = "opentelemetry.sdk.trace"
 PROVIDER_S: Final = 10.0  # after its import, until a provider is looked for only at each pulse
@@ -29,7 +29,7 @@ class NodeRuntime:
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        carrier: Carrier,
+        transports: Transports,
         node_id: str,
         incarnation: int,
         window_bytes: int,
@@ -38,15 +38,15 @@ class NodeRuntime:
         access: AccessControl | None = None,
         sealer: Sealer | None = None,
         least_wait_s: float = 0.0,
-        pulse_s: float = PULSE_S,
+        idle_interval_s: float = IDLE_INTERVAL_S,
     ) -> None:
         """Without ``access`` everything is allowed.
 
         Without a ``sealer`` no sealed message can be sent or opened. ``least_wait_s`` is that of ``Timings``.
         """
         self.loop = loop
-        self.carrier = carrier
-        self.clock, self.wall_ns = carrier.clock, carrier.wall_ns
+        self.transports = transports
+        self.clock, self.wall_ns = transports.clock, transports.wall_ns
         self.node_id = node_id
         self.incarnation = incarnation
         self.window_bytes = window_bytes  # how far a sender, or a publisher, may be ahead of its receivers
@@ -63,10 +63,10 @@ class NodeRuntime:
         self.incidents = incidents
         self.tasks = Tasks(incidents)  # they run until the node leaves at the latest
         self.on_close: list[Callable[[], None]] = []  # called when the tasks have ended, before the links do
-        self.alarms = Alarms(
-            loop, self.clock, lambda name, error: self.tasks.failed(name, error, ", and starts again"), pulse_s
+        self.timers = Timers(
+            loop, self.clock, lambda name, error: self.tasks.failed(name, error, ", and starts again"), idle_interval_s
         )
-        self.alarms.on_ring.append(lambda _now, late_s: self.loop_delays.add(late_s))
+        self.timers.on_fire.append(lambda _now, late_s: self.loop_delays.add(late_s))
 
     def wall_ms(self) -> int:
         """The wall clock, in ms since the epoch."""
@@ -85,8 +85,8 @@ class NodeRuntime:
     def start(self) -> None:
         """Start the alarms."""
         self.tracing.review()
-        self.alarms.add(self._look_for_tracer)
-        self.alarms.start()
+        self.timers.add(self._look_for_tracer)
+        self.timers.start()
 
     def _look_for_tracer(self, now: float) -> float:
         """OpenTelemetry announces no new provider. A program that has just imported its SDK is about to set one.
@@ -98,12 +98,12 @@ class NodeRuntime:
             self._sdk_since = min(self._sdk_since, now)
             if now < self._sdk_since + PROVIDER_S:
                 return now
-        return self.alarms.next_pulse(now)
+        return self.timers.next_idle_check(now)
 
     async def close(self) -> None:
         """Cancel the background work."""
         await self.tasks.close()
-        self.alarms.close()
+        self.timers.close()
         for callback in self.on_close:
             callback()
 

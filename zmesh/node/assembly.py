@@ -19,7 +19,7 @@ from zmesh.base.process.logs import escape_logs
 from zmesh.base.process.loop import LoopThread, do_all
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread
-from zmesh.base.process.timers import pulse_s
+from zmesh.base.process.timers import idle_interval_s
 from zmesh.base.records import AgentRecord, AuthorityPart, RecordChanges, StrongPart, Tenure
 from zmesh.base.statistics import Statistics
 from zmesh.coordinator.drain import Maintenance, flushed
@@ -165,7 +165,7 @@ class Node:
             self.control.last_heard_ms,
             self._wall_ms,
             self._note_shared_id,
-            self._planes.carrier.connection_to,
+            self._planes.transports.connection_to,
             self.missing_ways.reason,
         )
         identity = self._identity
@@ -264,7 +264,7 @@ class Node:
     def _make_data_plane(self) -> DataPlane:
         return DataPlane(
             loop=self._loop,
-            carrier=self._planes.carrier,
+            transports=self._planes.transports,
             node_id=self._identity.node_id,
             incarnation=self.record.incarnation,
             window_bytes=self.config.window_bytes,
@@ -276,11 +276,11 @@ class Node:
             access=self.access,
             sealer=self.sealer,
             least_wait_s=self.config.effective_timings.least_wait_s,
-            pulse_s=pulse_s(self.config.effective_timings.heartbeat_interval_s),
+            idle_interval_s=idle_interval_s(self.config.effective_timings.heartbeat_interval_s),
         )
 
     def _wall_ms(self) -> int:
-        return self._planes.carrier.wall_ns() // 1_000_000
+        return self._planes.transports.wall_ns() // 1_000_000
 
     @cached_property
     def _rulings(self) -> Rulings:
@@ -541,7 +541,7 @@ class Node:
         self.registry.table.add_self(
             self.record, self.record.hosts[0] if self.record.hosts else "", identity.fingerprint
         )
-        self._planes.start_control(self.record, self.plane.runtime.alarms)
+        self._planes.start_control(self.record, self.plane.runtime.timers)
         self.plane.start()
         self.auditor.start()
         self.messenger.groups.start()
@@ -573,20 +573,20 @@ class Node:
             renewed=self._certificate_renewed,
             incidents=self._incidents,
             holders=self._authority_holders,
-            alarms=self.plane.runtime.alarms,
+            timers=self.plane.runtime.timers,
         )
-        self._tasks.keep("renewal of the certificate", renew)
+        self._tasks.supervise("renewal of the certificate", renew)
         if not self.config.client:
-            self._tasks.keep("check of the disk", self._watch_disk)
+            self._tasks.supervise("check of the disk", self._watch_disk)
         if not self.config.client and identity.certificate:  # a simulated node has none
-            self._tasks.keep("inventory", self.inventory.keep)
+            self._tasks.supervise("inventory", self.inventory.keep)
         if (directory := self.credentials.directory) is not None:
             from zmesh.node.files.redaction import StoppedNodeCleaner  # see ``zmesh/state/lazy_start.py``
 
             cleaner = StoppedNodeCleaner(
                 identity.node_id, directory, self.shared, self.access, self._roles_of, self._incidents
             )
-            self._tasks.keep("cleaning of stopped nodes' files", cleaner.keep)
+            self._tasks.supervise("cleaning of stopped nodes' files", cleaner.keep)
 
     async def _watch_disk(self) -> None:
         home = str(self.config.home)
@@ -599,7 +599,7 @@ class Node:
                 self._incidents.begin(IncidentKind.DISK_FULL, source=home, reason=reason)
             else:
                 self._incidents.end(IncidentKind.DISK_FULL, source=home)
-            await self.plane.runtime.alarms.pulses(DISK_CHECK_PULSES)
+            await self.plane.runtime.timers.sleep_intervals(DISK_CHECK_PULSES)
 
     def _given(self) -> tuple[str, ...]:
         """The addresses of other nodes that the user or a join string has given."""
@@ -615,7 +615,7 @@ class Node:
             incidents=self._incidents,
             awaited=lambda: self.control.awaited() | self.missing_ways.peers(),
             has_bootstrap=has_bootstrap,
-            news=self.plane.runtime.alarms.news(),
+            news=self.plane.runtime.timers.wake_event(),
         )
 
     def _dial_neighbours(self) -> None:
@@ -635,7 +635,7 @@ class Node:
         if incident.kind == IncidentKind.FOREIGN_MESH:
             self.pairing.refused_at(incident.source)
         elif incident.kind in HALF_CONNECTED and not self.is_leaving:
-            rest = partial(self.plane.runtime.alarms.pulses, 1)
+            rest = partial(self.plane.runtime.timers.sleep_intervals, 1)
             self._tasks.spawn(self.missing_ways.keep_telling(self._tell_neighbours, rest), "note of a missing way")
         self._report(incident)
 
@@ -890,7 +890,7 @@ class Node:
     def _change_record(self, **changes: Unpack[RecordChanges]) -> None:
         changes.setdefault("agents", self.messenger.records())  # a change of the agents may be waiting to be announced
         self.control.update_record(**changes)
-        self.plane.runtime.alarms.stir()
+        self.plane.runtime.timers.wake()
         before, self.record = self.record, self.record.changed(**changes)
         self.auditor.own_record_changed(before, self.record)
         self.registry.table.update_self(self.record)

@@ -13,7 +13,7 @@ from typing import NamedTuple, Protocol, Unpack
 
 from zmesh.base.config import NetworkConfig
 from zmesh.base.incidents import Incident, IncidentLog
-from zmesh.base.process.timers import Alarms
+from zmesh.base.process.timers import Timers
 from zmesh.base.records import AuthorityPart, NodeRecord, RecordChanges
 from zmesh.base.statistics import ControlStatistics
 from zmesh.messaging.durable.tables import MessageStorage
@@ -26,7 +26,7 @@ from zmesh.security.ca.inventory import Inventory
 from zmesh.security.policy.signed import PolicyOrder
 from zmesh.security.rulings_file import Rulings
 from zmesh.state.storage import StateStorage, VoterMemory
-from zmesh.transport.interfaces import Carrier, Loads, Seal
+from zmesh.transport.interfaces import BroadcastSigning, Loads, Transports
 
 
 class AuthorityHolder(NamedTuple):
@@ -130,7 +130,7 @@ class NodeCredentials(Protocol):
         renewed: Callable[[], None],
         incidents: IncidentLog,
         holders: Callable[[], Sequence[AuthorityHolder]],
-        alarms: Alarms,
+        timers: Timers,
     ) -> None:
         """Renew the certificate whenever it is due, until cancelled. ``holders`` returns the nodes that can renew it.
 
@@ -216,7 +216,7 @@ class OpenPlanes(Protocol):
     """The planes of one running node."""
 
     @property
-    def carrier(self) -> Carrier:
+    def transports(self) -> Transports:
         """Carries the frames of the data plane."""
 
     @property
@@ -237,7 +237,7 @@ class OpenPlanes(Protocol):
         """The policy that this machine had stored at the start. A ``PolicyNotice`` reports each later one."""
 
     @property
-    def seal(self) -> Seal:
+    def seal(self) -> BroadcastSigning:
         """Signs this node's broadcasts, and checks those of others."""
 
     def make_record(self) -> NodeRecord:
@@ -253,8 +253,8 @@ class OpenPlanes(Protocol):
     ) -> Search:
         """Search at these addresses, and in the configured ways. ``nearby`` is called for nodes of other meshes."""
 
-    def start_control(self, record: NodeRecord, alarms: Alarms) -> None:
-        """Start the control plane, which announces ``record``. By ``alarms`` it sees whether the loop is blocked."""
+    def start_control(self, record: NodeRecord, timers: Timers) -> None:
+        """Start the control plane, which announces ``record``. By ``timers`` it sees whether the loop is blocked."""
 
     async def stop_control(self) -> None:
         """Say goodbye to the mesh, and stop the control plane."""

@@ -86,7 +86,7 @@ class PeerCache:
         except KeystoreError as error:
             reason = f"the stored addresses of members cannot be read, and are written anew: {error}"
             self._tell(IncidentKind.ADDRESSES_UNREADABLE, reason)
-        self._running = Tasks(self._incidents).keep("peer cache", self._run)
+        self._running = Tasks(self._incidents).supervise("peer cache", self._run)
 
     async def stop(self) -> None:
         """Stop dialling, and store the present members."""

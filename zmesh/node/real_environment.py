@@ -28,7 +28,7 @@ from zmesh.base.config import (
     NetworkConfig,
     parse_advertised,
     parse_listen,
-    slowness_of,
+    timeout_scale_of,
 )
 from zmesh.base.incidents import Incident, IncidentKind, IncidentLog
 from zmesh.base.limits import MAX_PART_BYTES
@@ -39,7 +39,7 @@ from zmesh.base.process.memory import keep_freed_memory
 from zmesh.base.process.open_files import raise_file_limit
 from zmesh.base.process.portability import try_lock
 from zmesh.base.process.threads import in_thread
-from zmesh.base.process.timers import Alarms
+from zmesh.base.process.timers import Timers
 from zmesh.base.records import AuthorityPart, NodeRecord, RelayPart, Tenure
 from zmesh.base.version import __version__
 from zmesh.errors import AddressInUse, ConfigurationError, InvitationError, KeystoreError, NetworkError
@@ -74,10 +74,10 @@ from zmesh.security.policy.signed import PolicyOrder
 from zmesh.security.protocol.chains import CLOCK_GRACE_MS, show_span
 from zmesh.security.rulings_file import Rulings
 from zmesh.state.storage import StateStorage, VoterMemory
-from zmesh.transport.connections import NodeCarrier
+from zmesh.transport.connections import NodeTransports
 from zmesh.transport.interfaces import SharedPlaneState
 from zmesh.transport.tls import tls_socket
-from zmesh.transport.zeromq import BoundSockets, bind_port_block, endpoint, slow_handshakes
+from zmesh.transport.zeromq import BoundSockets, bind_port_block, endpoint, scale_handshake_timeout
 
 logger = logging.getLogger("zmesh.zeromq.planes")
 
@@ -137,8 +137,8 @@ class OpenZmqPlanes:
         self, config: NetworkConfig, credentials: NodeCredentials, notify: Callable[[ControlNotice], None]
     ) -> None:
         self._context.set(zmq.MAX_SOCKETS, min(MAX_SOCKETS, int(self._context.get(zmq.SOCKET_LIMIT))))
-        slowness = slowness_of(config.effective_timings)
-        slow_handshakes(self._context, slowness)
+        timeout_scale = timeout_scale_of(config.effective_timings)
+        scale_handshake_timeout(self._context, timeout_scale)
         self._plane_state = SharedPlaneState()
         identity = credentials.identity
         self._rulings = credentials.open_rulings()
@@ -155,7 +155,7 @@ class OpenZmqPlanes:
         self._opened.callback(self._close_tls_socket)
         self.seal = BroadcastSigner(identity, self._verifier, now_ms)
         self._carrier_incidents = IncidentLog(notify)
-        self.carrier = NodeCarrier(
+        self.transports = NodeTransports(
             asyncio.get_running_loop(),
             self._context,
             (identity.curve_public, identity.curve_secret),
@@ -167,7 +167,7 @@ class OpenZmqPlanes:
             uses_tls=config.tls,
             tls_socket=self._tls_socket,
             least_wait_s=config.effective_timings.least_wait_s,
-            slowness=slowness,
+            timeout_scale=timeout_scale,
             relays=self.control.relays,
         )
 
@@ -305,13 +305,13 @@ class OpenZmqPlanes:
     def incident_counts(self) -> Mapping[str, int]:
         return Counter(self.control.statistics().incidents) + Counter(self._carrier_incidents.counts())
 
-    def start_control(self, record: NodeRecord, alarms: Alarms) -> None:
+    def start_control(self, record: NodeRecord, timers: Timers) -> None:
         def count_turn(now: float) -> float:
-            self._plane_state.loop_turns += 1
-            return alarms.next_pulse(now)
+            self._plane_state.loop_ticks += 1
+            return timers.next_idle_check(now)
 
-        alarms.add(count_turn)
-        self._plane_state.pulse_s = alarms.pulse_s
+        timers.add(count_turn)
+        self._plane_state.idle_interval_s = timers.idle_interval_s
         self.control.start(self._bound, record)
 
     async def stop_control(self) -> None:
@@ -614,12 +614,12 @@ class KeystoreCredentials(Struct, frozen=True):
         renewed: Callable[[], None],
         incidents: IncidentLog,
         holders: Callable[[], Sequence[AuthorityHolder]],
-        alarms: Alarms,
+        timers: Timers,
     ) -> None:
         renewal = CertificateRenewal(
             self.keystore, self.claim, client=client, renewed=renewed, incidents=incidents, holders=holders
         )
-        await renewal.run(rest=lambda: alarms.pulses(NEWS_PULSES))
+        await renewal.run(rest=lambda: timers.sleep_intervals(NEWS_PULSES))
 
     async def is_disk_full(self) -> bool:
         return await in_thread(self.keystore.is_disk_full)

@@ -8,7 +8,7 @@ from zmesh.base.incidents import Incident
 from zmesh.base.records import MemberEvent, Via
 from zmesh.security.policy.signed import PolicyOrder
 from zmesh.security.protocol.amendments import RoleChanges
-from zmesh.transport.interfaces import DIRECT, Way
+from zmesh.transport.interfaces import DIRECT, NetworkPath
 
 
 class PeerNotice(Struct, frozen=True):
@@ -21,7 +21,7 @@ class PeerNotice(Struct, frozen=True):
     is_wide: bool = False  # the mesh has too many members for connections between all of them
     members: int = 0  # in the view, of which the others may not have been reported yet
     shift: int = 0  # at ``host``, its ports are so much higher than in its record
-    way: Way = DIRECT
+    path: NetworkPath = DIRECT
 
 
 class RenumberNotice(Struct, frozen=True):

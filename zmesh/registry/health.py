@@ -71,7 +71,7 @@ class HealthMonitor:
         if health is not None:
             self._well[agent_id] = False
             asking = partial(self._ask_on, agent_id, health)
-            self._asking[agent_id] = self._tasks.keep(f"health of agent {agent_id}", asking)
+            self._asking[agent_id] = self._tasks.supervise(f"health of agent {agent_id}", asking)
 
     async def forget(self, agent_id: int) -> None:
         """Stop checking an agent, and cancel a check that runs."""

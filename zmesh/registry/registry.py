@@ -46,7 +46,7 @@ class Registry:
     ) -> None:
         """``shared_id(agent_id, node_id)`` is called when that node has an agent with the id of an agent here.
 
-        ``connection_to`` is that of the ``Carrier``. ``why_not_dialled`` explains why a peer has no way to this node.
+        ``connection_to`` is that of the ``Transports``. ``why_not_dialled`` explains why a peer has no way to this node.
         """
         self.table = MemberTable(last_heard_ms, wall_ms, shared_id, connection_to, why_not_dialled)
 

@@ -47,7 +47,7 @@ from zmesh.base.records import AuthorityPart
 from zmesh.base.sqlite.reserve import HEADROOM_BYTES, keep_shared_reserve, spare_bytes
 from zmesh.errors import ConfigurationError, KeystoreError, UsageError
 from zmesh.security.auditing.log import AuditFiles
-from zmesh.security.auditing.reset import check_reason, logs_so_far, sign_beginning
+from zmesh.security.auditing.reset import check_reason, logs_so_far, sign_log_reset
 from zmesh.security.auditing.verify import AuditVerdict, Checkpoint, check_log, end_log
 from zmesh.security.ca.administration import Administration
 from zmesh.security.ca.authority import (
@@ -87,7 +87,7 @@ from zmesh.security.crypto.keys import (
     read_private,
     recovery_code_of,
     remove,
-    rename_unless_there,
+    rename_unless_exists,
     save,
     signing_public_of,
     write_private,
@@ -461,7 +461,7 @@ class Keystore:
         identity, files = self.claim(None, client=True, now_ms=now_ms).identity, self.audit()
         machine = identity.node_id.partition("/")[0]
         ended = logs_so_far(files, identity.mesh_id, identity.authority_public)
-        signed = sign_beginning(identity, machine, ended, check_reason(reason), now_ms)
+        signed = sign_log_reset(identity, machine, ended, check_reason(reason), now_ms)
         end_log(files, signed, self.check_audit().problem, now_ms)
 
     def encrypt(self) -> EncryptedFiles:
@@ -583,7 +583,7 @@ class Keystore:
         try:
             save(directory / "mesh.msgpack", mesh)
             yield directory
-            is_ours = rename_unless_there(directory, self._directory)
+            is_ours = rename_unless_exists(directory, self._directory)
         finally:
             shutil.rmtree(directory, ignore_errors=True)  # it was renamed, unless something above failed
         if not is_ours and not self.exists():

@@ -40,7 +40,7 @@ from zmesh.base.sqlite.files import (
 from zmesh.base.sqlite.journal import Journal, wait_for
 from zmesh.errors import JournalError
 from zmesh.messaging.durable.tables import MESSAGES_FILE
-from zmesh.security.auditing.log import AuditEvent, note_on_files
+from zmesh.security.auditing.log import AuditEvent, record_file_change
 from zmesh.state.protocol.kv_codec import decode_command, encode_piece
 from zmesh.state.protocol.kv_store import KeyValueStore
 from zmesh.state.protocol.raft import Configuration, EntryKind
@@ -79,7 +79,7 @@ def _back_up_file(path: Path, copy: Path, kind: Schema) -> list[JournalLoss]:
         back_up(journal, copy)
     finally:
         journal.close()
-    note_on_files(path, AuditEvent.BACKUP_MADE, str(copy))
+    record_file_change(path, AuditEvent.BACKUP_MADE, str(copy))
     return losses
 
 
@@ -135,7 +135,7 @@ def restore(copy: Path, path: Path, kind: Schema | None = None) -> Path | None:
             with closing(connect(new)) as connection:
                 _renew(connection, schema)
             replaced = set_aside(path, "replaced")
-        note_on_files(path, AuditEvent.BACKUP_RESTORED, str(copy))
+        record_file_change(path, AuditEvent.BACKUP_RESTORED, str(copy))
         return replaced
     except (Unreadable, UnicodeDecodeError, sqlite3.Error) as error:
         if isinstance(error, sqlite3.Error) and not is_of_contents(error):

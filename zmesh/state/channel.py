@@ -61,7 +61,7 @@ class Channel:
         self._queues: dict[str, _StateQueue] = {}
         self._receivers: dict[int, Callable[[str, bytes], None]] = {}
         dispatcher.register(self.receive, Kind.STATE)
-        runtime.alarms.add(self._tick)
+        runtime.timers.add(self._tick)
 
     def listen(self, service: Service, receive: Callable[[str, bytes], None]) -> None:
         """Call ``receive`` with the sender and payload of each message. It may raise ``ProtocolViolation``."""
@@ -166,5 +166,5 @@ class Channel:
     def close(self) -> None:
         """Stop receiving."""
         self._receivers.clear()
-        self._runtime.alarms.remove(self._tick)
+        self._runtime.timers.remove(self._tick)
         self._dispatcher.unregister(Kind.STATE)

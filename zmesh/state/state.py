@@ -467,7 +467,7 @@ class StateHost:
             runtime.incidents,
             peers.wait,
             runtime.access,
-            runtime.alarms,
+            runtime.timers,
         )
         self.past = CausalPast()
         self.channel.listen(Service.CAUSES, self._receive_causes)
@@ -495,7 +495,7 @@ class StateHost:
         if config.strong is not None:
             from zmesh.state.strong.etcd_store import EtcdService  # it needs aiohttp, which may be missing
 
-            mesh_id, clock = credentials.identity.mesh_id, runtime.carrier.lease_clock
+            mesh_id, clock = credentials.identity.mesh_id, runtime.transports.lease_clock
             return EtcdService(config.strong, mesh_id, self.channel, clock, runtime.incidents, runtime.least_wait_s)
         storage, own = credentials.state, runtime.node_id
         settings = MemberSettings(
@@ -512,7 +512,7 @@ class StateHost:
             self.channel,
             registry,
             runtime.clock,
-            runtime.carrier.lease_clock,
+            runtime.transports.lease_clock,
             settings,
             VoterSettings(),
             announce,
@@ -520,7 +520,7 @@ class StateHost:
             peers,
             runtime.access,
             runtime.least_wait_s,
-            runtime.alarms,
+            runtime.timers,
         )
 
     # -- causal history, sent ahead of messages ------------------------------------------------------------------------
@@ -560,7 +560,7 @@ class StateHost:
         """Start the stores. They continue with the state on this node's disk."""
         self.weak.start()
         self.strong.start()
-        self._runtime.alarms.add(self.strong.handle_timeout)
+        self._runtime.timers.add(self.strong.handle_timeout)
 
     async def step_down(self) -> None:
         """Let other nodes hold the shared state that this one holds. This node can still read and write it."""
@@ -576,6 +576,6 @@ class StateHost:
 
     async def close(self, error: NetworkError) -> None:
         """Stop the stores. Calls that still wait raise ``error``."""
-        self._runtime.alarms.remove(self.strong.handle_timeout)
+        self._runtime.timers.remove(self.strong.handle_timeout)
         await asyncio.gather(self.weak.close(error), self.strong.close(error))
         self.channel.close()

@@ -555,7 +555,7 @@ class Document:
             self._doc = None  # it can be opened again
             raise
         self._subscription = doc.observe(self._changed)
-        self._following = self._store.tasks.keep(f"document {self.key}", partial(self._follow, doc))
+        self._following = self._store.tasks.supervise(f"document {self.key}", partial(self._follow, doc))
         return doc
 
     async def __aexit__(

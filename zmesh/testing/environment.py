@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from zmesh.base.config import MembershipSettings, NetworkConfig, membership_settings, parse_peer_address
 from zmesh.base.incidents import Incident, IncidentKind, IncidentLog
-from zmesh.base.process.timers import Alarms
+from zmesh.base.process.timers import Timers
 from zmesh.base.records import Alive, AuthorityPart, Contact, NodeRecord, RecordChanges, Statement, contact_of
 from zmesh.base.statistics import ControlStatistics
 from zmesh.errors import KeystoreError, ProtocolViolation, UsageError
@@ -178,7 +178,7 @@ class SimulatedInbound:
             self._host.world.network.close(peer, self._host)
 
 
-class SimulatedOutlet:
+class SimulatedPublishSocket:
     """Publishes to subscribers, over a stream to each."""
 
     def __init__(self, host: Host, receiver: SubscriberReceiver) -> None:
@@ -272,8 +272,8 @@ def _ignore(data: bytes) -> None:
     """Takes messages of a closed subscription."""
 
 
-class SimulatedCarrier:
-    """The ``Carrier`` of a simulated node. ``take`` is called in its loop with each message for it."""
+class SimulatedTransports:
+    """The ``Transports`` of a simulated node. ``take`` is called in its loop with each message for it."""
 
     def __init__(self, host: Host, loop: VirtualLoop) -> None:
         self._host = host
@@ -281,7 +281,7 @@ class SimulatedCarrier:
         self._transports: list[ref[SimulatedTransport]] = []  # each ends with its link
         self._subscriptions: list[SimulatedSubscription] = []
         self._inbound: SimulatedInbound | None = None
-        self._outlet: SimulatedOutlet | None = None
+        self._publish_socket: SimulatedPublishSocket | None = None
 
     def clock(self) -> float:
         return self._host.now
@@ -303,9 +303,9 @@ class SimulatedCarrier:
         self._inbound = SimulatedInbound(self._host, receiver)
         return self._inbound
 
-    def new_outlet(self, receiver: SubscriberReceiver) -> SimulatedOutlet:
-        self._outlet = SimulatedOutlet(self._host, receiver)
-        return self._outlet
+    def new_publish_socket(self, receiver: SubscriberReceiver) -> SimulatedPublishSocket:
+        self._publish_socket = SimulatedPublishSocket(self._host, receiver)
+        return self._publish_socket
 
     def new_subscription(self, address: PeerAddress, received: Callable[[bytes], None]) -> SimulatedSubscription:
         subscription = SimulatedSubscription(self._host, address_of(address.endpoint), received)
@@ -320,12 +320,12 @@ class SimulatedCarrier:
             for subscription in self._subscriptions:
                 if subscription.address == sender:
                     subscription.received(message.data)
-        elif isinstance(message, Subscribe | Unsubscribe) and self._outlet is not None:
-            self._outlet.take(sender, message)
+        elif isinstance(message, Subscribe | Unsubscribe) and self._publish_socket is not None:
+            self._publish_socket.take(sender, message)
 
     def disconnected(self, peer: str) -> None:
-        if self._outlet is not None:
-            self._outlet.forget(peer)
+        if self._publish_socket is not None:
+            self._publish_socket.forget(peer)
         for transport in [each() for each in self._transports]:
             if transport is not None:
                 transport.notice_break()
@@ -739,7 +739,7 @@ class SimulatedCredentials:
         renewed: Callable[[], None],
         incidents: IncidentLog,
         holders: Callable[[], Sequence[AuthorityHolder]],
-        alarms: Alarms,
+        timers: Timers,
     ) -> None:
         await asyncio.get_running_loop().create_future()
 
@@ -792,7 +792,7 @@ class SimulatedSearch:
 
 
 class SimulatedSeal:
-    """The ``Seal`` of a simulated node: signatures of what it publishes."""
+    """The ``BroadcastSigning`` of a simulated node: signatures of what it publishes."""
 
     def __init__(self, node_id: str) -> None:
         self._signatures = SimulatedSignatures()
@@ -816,7 +816,7 @@ class OpenSimulatedPlanes:
     ) -> None:
         self._host = host
         self._config = config
-        self.carrier = SimulatedCarrier(host, loop)
+        self.transports = SimulatedTransports(host, loop)
         self.seal = SimulatedSeal(host.identity)
         settings, rulings = membership_settings(config.effective_timings), SimulatedRulings(host, config.mesh_name)
         self.process = ControlProcess(host, settings, incarnation, config.client, config.zone, notify, rulings)
@@ -849,7 +849,7 @@ class OpenSimulatedPlanes:
         everybody = self._config.mdns or bool(self._config.discover)
         return SimulatedSearch(self._host, self.process, addresses, everybody)
 
-    def start_control(self, record: NodeRecord, alarms: Alarms) -> None:
+    def start_control(self, record: NodeRecord, timers: Timers) -> None:
         self.is_serving = True
         self.process.start(self._host.now)
         if record != self.process.record:  # the node has more to say of itself than it had when this was made
@@ -898,7 +898,7 @@ class SimulatedPlanes:
         planes = self._open
         if isinstance(message, CARRIED):
             if planes is not None and planes.is_open:
-                self._loop.call_soon(planes.carrier.take, sender, message)
+                self._loop.call_soon(planes.transports.take, sender, message)
             return True
         if is_control(message):
             if planes is not None and planes.is_serving:
@@ -908,7 +908,7 @@ class SimulatedPlanes:
 
     def disconnected(self, now: float, peer: str) -> None:
         if self._open is not None and self._open.is_open:
-            self._loop.call_soon(self._open.carrier.disconnected, peer)
+            self._loop.call_soon(self._open.transports.disconnected, peer)
             if self._open.is_serving:
                 self._open.process.disconnected(now, peer)
 

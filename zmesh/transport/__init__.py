@@ -1,1 +1,1 @@
-"""What carries frames between nodes: ZeroMQ, TLS, Unix sockets and shared memory, behind one ``Carrier``."""
+"""What carries frames between nodes: ZeroMQ, TLS, Unix sockets and shared memory, behind one ``Transports``."""

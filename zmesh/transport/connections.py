@@ -37,7 +37,7 @@ from zmesh.transport.interfaces import (
 from zmesh.transport.relay.thread import RelayThread
 from zmesh.transport.tls import TlsConnection, TlsListener
 from zmesh.transport.unix_sockets import UnixConnection, UnixListener, UnixSubscribers
-from zmesh.transport.zeromq import CurveKeys, DealerTransport, RouterInbound, SubSocket, XpubOutlet
+from zmesh.transport.zeromq import CurveKeys, DealerTransport, RouterInbound, SubSocket, XpubSocket
 
 # How long a node of this machine may take to answer before frames go over ZeroMQ. Its event loop may be busy, or its
 # ZAP handler may not know this node yet.
@@ -66,14 +66,14 @@ class PeerTransport:
         opened: dict[str, PeerTransport],
         tasks: Tasks,
         least_wait_s: float = 0.0,
-        slowness: float = 1.0,
+        timeout_scale: float = 1.0,
     ) -> None:
         """``dealer`` creates the ZeroMQ transport. Its arguments are called when that is connected and disconnected.
 
         While the transport is open, ``opened`` lists it by the fingerprint of the peer's key.
         """
         self._opened, self._tasks = opened, tasks
-        self._least_wait_s, self._slowness = least_wait_s, slowness
+        self._least_wait_s, self._timeout_scale = least_wait_s, timeout_scale
         self._may_use_unix, self._may_use_tls = uses_unix, uses_tls
         self._loop = loop
         self._keys = keys
@@ -109,7 +109,7 @@ class PeerTransport:
         self._retry_s = RETRY.first_s
         is_tried = self._try_direct()
         if not is_tried:
-            self._dealer.open(address.endpoint, address.curve_public, address.way)
+            self._dealer.open(address.endpoint, address.curve_public, address.path)
         self.is_open = True
         self._opened[self._fingerprint] = self
         if not is_tried:
@@ -131,7 +131,7 @@ class PeerTransport:
     def _try_direct(self) -> bool:
         """Start a direct connection. Returns whether there is an address to try, which may belong to another node."""
         self._stop_timer()
-        public_key, tls, way = self._address.curve_public, self._address.tls, self._address.way
+        public_key, tls, path = self._address.curve_public, self._address.tls, self._address.path
         callbacks = (self._welcomed, self._dealer.close, self._direct_ended)
         patience_s = max(PATIENCE_S, self._least_wait_s)
         if self._may_use_unix:
@@ -146,8 +146,8 @@ class PeerTransport:
                     public_key,
                     tls,
                     *callbacks,
-                    self._slowness,
-                    way,
+                    self._timeout_scale,
+                    path,
                 )
                 patience_s = TLS_PATIENCE_S
         if self._direct is None:
@@ -157,7 +157,7 @@ class PeerTransport:
 
     def _lose_patience(self) -> None:
         """Use ZeroMQ until a late answer comes. A peer that is known to be slow is not helped by a second handshake."""
-        if not (self._slowness > 1 and isinstance(self._direct, TlsConnection) and self._direct.is_accepted):
+        if not (self._timeout_scale > 1 and isinstance(self._direct, TlsConnection) and self._direct.is_accepted):
             self._open_dealer()
 
     def _try_again(self) -> None:
@@ -236,7 +236,7 @@ class PeerTransport:
     def _open_dealer(self) -> None:
         if not self._dealer.is_open:
             try:
-                self._dealer.open(self._address.endpoint, self._address.curve_public, self._address.way)
+                self._dealer.open(self._address.endpoint, self._address.curve_public, self._address.path)
             except OSError:  # too many open files
                 self.close()  # the link reopens it when it has something to send, and reports the cause
 
@@ -257,8 +257,8 @@ class PeerTransport:
             self._timer = None
 
 
-class NodeCarrier:
-    """Implements ``Carrier`` with a bound ROUTER, a bound XPUB, direct connections, and a SUB for each peer.
+class NodeTransports:
+    """Implements ``Transports`` with a bound ROUTER, a bound XPUB, direct connections, and a SUB for each peer.
 
     The callers close the objects that it creates. It does not own the context.
     """
@@ -277,7 +277,7 @@ class NodeCarrier:
         uses_tls: bool,
         tls_socket: socket.socket | None = None,
         least_wait_s: float = 0.0,
-        slowness: float = 1.0,
+        timeout_scale: float = 1.0,
         relays: RelayThread | None = None,
     ) -> None:
         """``plane_state`` records every node from which anything is received.
@@ -302,7 +302,7 @@ class NodeCarrier:
         self._tasks = Tasks(incidents)  # each transport ends its own
         self._subscribers = UnixSubscribers()
         self._relays = relays
-        self._least_wait_s, self._slowness = least_wait_s, slowness
+        self._least_wait_s, self._timeout_scale = least_wait_s, timeout_scale
 
     def connection_to(self, fingerprint: str) -> str:
         """The ``NodeInfo.connection`` of the node whose key has this fingerprint."""
@@ -322,7 +322,7 @@ class NodeCarrier:
             opened=self._opened,
             tasks=self._tasks,
             least_wait_s=self._least_wait_s,
-            slowness=self._slowness,
+            timeout_scale=self._timeout_scale,
         )
 
     def new_inbound(self, receiver: FrameReceiver) -> NodeInbound:
@@ -335,14 +335,14 @@ class NodeCarrier:
         if self._uses_unix:
             listeners.append(UnixListener(connections, self._subscribers, self._keys))
         if self._tls_socket is not None:
-            listeners.append(tls := TlsListener(connections, self._keys, self._tls_socket, self._slowness))
+            listeners.append(tls := TlsListener(connections, self._keys, self._tls_socket, self._timeout_scale))
             if self._relays is not None:
                 self._relays.take_tls = tls.adopt
         return NodeInbound(router, *listeners, connections)
 
-    def new_outlet(self, receiver: SubscriberReceiver) -> NodeOutlet:
+    def new_publish_socket(self, receiver: SubscriberReceiver) -> NodePublishSocket:
         """Create the outlet over the XPUB and the Unix socket."""
-        return NodeOutlet(XpubOutlet(self._loop, self._xpub, receiver), self._subscribers, receiver)
+        return NodePublishSocket(XpubSocket(self._loop, self._xpub, receiver), self._subscribers, receiver)
 
     def new_subscription(self, address: PeerAddress, received: Callable[[bytes], None]) -> Subscription:
         """Subscribe over a Unix socket or a SUB."""
@@ -354,10 +354,10 @@ class NodeCarrier:
         )
 
 
-class NodeOutlet:
-    """Implements ``Outlet`` with the XPUB and the subscribers at the Unix socket."""
+class NodePublishSocket:
+    """Implements ``PublishSocket`` with the XPUB and the subscribers at the Unix socket."""
 
-    def __init__(self, xpub: XpubOutlet, subscribers: UnixSubscribers, receiver: SubscriberReceiver) -> None:
+    def __init__(self, xpub: XpubSocket, subscribers: UnixSubscribers, receiver: SubscriberReceiver) -> None:
         self._xpub, self._subscribers, self._receiver = xpub, subscribers, receiver
 
     def start(self) -> None:
@@ -501,15 +501,15 @@ def _ignore() -> None:
 class NodeInbound:
     """Implements ``Inbound`` with all receivers of this node."""
 
-    def __init__(self, *ways: Inbound) -> None:
-        self._ways = ways
+    def __init__(self, *inbounds: Inbound) -> None:
+        self._inbounds = inbounds
 
     def start(self) -> None:
         """Start reading."""
-        for way in self._ways:
-            way.start()
+        for inbound in self._inbounds:
+            inbound.start()
 
     def close(self) -> None:
         """Stop reading."""
-        for way in self._ways:
-            way.close()
+        for inbound in self._inbounds:
+            inbound.close()

@@ -143,9 +143,9 @@ class IncomingConnections:
             if not of_node:
                 del self.by_node[connection.node_id]
 
-    def refuse(self, way: str, source: str, what: str) -> None:
+    def refuse(self, transport_name: str, source: str, what: str) -> None:
         """Report a refused connection."""
-        listener, kind = LISTENERS[way]
+        listener, kind = LISTENERS[transport_name]
         self.incidents.report(kind, source=source, reason=f"a connection to this node's {listener} was refused: {what}")
 
     def _review(self) -> None:
@@ -158,7 +158,7 @@ class IncomingConnections:
                 connection.end()
         # Questions wake the control thread. With a slow pulse they are put together, and each is still asked in time.
         self._skipped += 1
-        if self._skipped < min(REVIEWS, self._plane_state.pulse_s // REVIEW_S):
+        if self._skipped < min(REVIEWS, self._plane_state.idle_interval_s // REVIEW_S):
             return
         turns, self._skipped = self._skipped, 0
         for _ in range(-(-len(self._all) * turns // REVIEWS)):
@@ -181,7 +181,7 @@ class IncomingConnection(ABC):
         "is_open",
         "node_id",
     )
-    way: ClassVar[str]  # one of ``LISTENERS``
+    transport_name: ClassVar[str]  # one of ``LISTENERS``
 
     def __init__(self, connections: IncomingConnections, descriptor: int, address: str) -> None:
         """``descriptor`` is the socket's file descriptor, and ``address`` the client's address."""
@@ -215,7 +215,9 @@ class IncomingConnection(ABC):
 
     def _reviewed(self, node_id: str) -> None:
         if node_id != self.node_id and self.is_open:
-            self._connections.refuse(self.way, self.node_id, f"node {self.node_id} may not be connected any more")
+            self._connections.refuse(
+                self.transport_name, self.node_id, f"node {self.node_id} may not be connected any more"
+            )
             self.end()
 
     def _take_frame(self, data: bytes, attachment: bytes | memoryview | None) -> None:

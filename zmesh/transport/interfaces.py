@@ -24,7 +24,7 @@ class Proxy(Protocol):
         """A new connection that leads there. Raises ``OSError``."""
 
 
-class Way(Struct, frozen=True):
+class NetworkPath(Struct, frozen=True):
     """How connections to a peer are made. When it changes, they are all replaced."""
 
     relay: str = ""  # the member that forwards them; the peer's host is then a name that only the proxy knows
@@ -33,7 +33,7 @@ class Way(Struct, frozen=True):
     is_hidden: bool = False  # this node cannot be dialled: a router may forget its connections while they are idle
 
 
-DIRECT: Final = Way()
+DIRECT: Final = NetworkPath()
 
 
 class PeerAddress(Struct, frozen=True):
@@ -42,7 +42,7 @@ class PeerAddress(Struct, frozen=True):
     endpoint: str
     curve_public: bytes
     tls: tuple[str, int] | None = None  # the host and port at which it accepts frames over TLS, if it does
-    way: Way = DIRECT
+    path: NetworkPath = DIRECT
 
 
 class ControlAddress(Struct, frozen=True):
@@ -51,7 +51,7 @@ class ControlAddress(Struct, frozen=True):
     host: str
     port: int
     curve_public: bytes
-    way: Way = DIRECT
+    path: NetworkPath = DIRECT
 
 
 def endpoint_of(host: str, port: int) -> str:
@@ -60,8 +60,8 @@ def endpoint_of(host: str, port: int) -> str:
 
 # The interfaces that carry the frames of the data plane: sockets, or a simulated network.
 #
-# A ``Carrier`` creates four things, and the protocol code of the data plane uses nothing else to reach other nodes. A
-# ``Transport`` sends to one peer, an ``Inbound`` receives what peers send, an ``Outlet`` publishes to subscribers, and
+# A ``Transports`` creates four things, and the protocol code of the data plane uses nothing else to reach other nodes. A
+# ``Transport`` sends to one peer, an ``Inbound`` receives what peers send, an ``PublishSocket`` publishes to subscribers, and
 # a ``Subscription`` receives what one peer publishes. All are used on the event loop's thread, and call back there.
 
 
@@ -121,7 +121,7 @@ class SubscriberReceiver(Protocol):
         """Handle a subscription to a topic that does not exist."""
 
 
-class Outlet(Protocol):
+class PublishSocket(Protocol):
     """Publishes this node's messages."""
 
     def start(self) -> None:
@@ -153,7 +153,7 @@ class Subscription(Protocol):
         """Close the connection."""
 
 
-class Carrier(Protocol):
+class Transports(Protocol):
     """Creates these four, and has the clocks."""
 
     def clock(self) -> float:
@@ -174,8 +174,8 @@ class Carrier(Protocol):
     def new_inbound(self, receiver: FrameReceiver) -> Inbound:
         """Create the node's only ``Inbound``."""
 
-    def new_outlet(self, receiver: SubscriberReceiver) -> Outlet:
-        """Create the node's only ``Outlet``."""
+    def new_publish_socket(self, receiver: SubscriberReceiver) -> PublishSocket:
+        """Create the node's only ``PublishSocket``."""
 
     def new_subscription(self, address: PeerAddress, received: Callable[[bytes], None]) -> Subscription:
         """Connect to the peer that publishes at this address.
@@ -201,8 +201,8 @@ class SharedPlaneState:
         # Only the event loop writes these three.
         self.names: dict[str, None] = {}  # nodes that sent to this one
         self.keys: dict[bytes, None] = {}  # keys (Z85) of nodes that published: ZeroMQ does not name a publisher
-        self.pulse_s = 1.0  # of the node: see ``zmesh.base.process.timers``
-        self.loop_turns = 0  # the event loop increments it at each pulse at least, unless a handler blocks the loop
+        self.idle_interval_s = 1.0  # of the node: see ``zmesh.base.process.timers``
+        self.loop_ticks = 0  # the event loop increments it at each pulse at least, unless a handler blocks the loop
         # The loads of agents. Each value is replaced as a whole.
         self.own_loads: Loads = ()
         self.loads: dict[str, Loads] = {}  # by node; only the control thread writes it
@@ -229,7 +229,7 @@ def _drained(heard: dict[Key, None]) -> list[Key]:
 # Broadcasts that other nodes relay are signed by their origin.
 
 
-class Seal(Protocol):
+class BroadcastSigning(Protocol):
     """Signs this node's broadcasts, and checks those of others."""
 
     def sign(self, published: bytes) -> bytes:

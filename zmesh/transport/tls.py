@@ -31,14 +31,14 @@ from zmesh.base.config import PORTS_PER_NODE
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import MAX_PART_BYTES
 from zmesh.base.process.forks import direct_descriptors
-from zmesh.base.process.portability import keep_alive, limit_unacknowledged, path_of_bytes, send_at_once
+from zmesh.base.process.portability import keep_alive, limit_unacknowledged, path_of_bytes, set_no_delay
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread, look_up
 from zmesh.errors import ProtocolViolation
 from zmesh.security.crypto.handshake import PROOF_BYTES, DiallerProof, ListenerProof, hello_bytes
 from zmesh.security.crypto.tls_certificates import TlsCertificate, fingerprint_of_certificate
 from zmesh.transport.inbound import IncomingConnection, IncomingConnections
-from zmesh.transport.interfaces import DIRECT, Way
+from zmesh.transport.interfaces import DIRECT, NetworkPath
 from zmesh.transport.zeromq import BEHIND_NAT_KEEPALIVE, BLOCK_STEP, UNACKED_MS, CurveKeys, bound_host
 
 PROTOCOL: Final = b"zmesh tls 1\n"
@@ -145,7 +145,7 @@ class TlsStream:
         self._unsent = _NOTHING  # encrypted, waiting for room in the socket
         self._allowed = HANDSHAKE_BYTES  # bytes that may still be received in the handshake
         self._awaits_room = False
-        send_at_once(connection)
+        set_no_delay(connection)
         limit_unacknowledged(connection, UNACKED_MS)
         keep_alive(connection, *(BEHIND_NAT_KEEPALIVE if is_behind_nat else ()))
         direct_descriptors.add(self.descriptor)
@@ -332,7 +332,7 @@ class _IncomingTls(IncomingConnection):
     """The connection of an admitted node."""
 
     __slots__ = ("_frames", "_is_behind", "_loop", "_stream")
-    way = "tls"
+    transport_name = "tls"
 
     def __init__(
         self, connections: IncomingConnections, node_id: str, public_key: bytes, address: str, stream: TlsStream
@@ -472,10 +472,10 @@ class TlsListener:
     """Accepts connections from other machines, does the handshake, and passes on those of admitted nodes."""
 
     def __init__(
-        self, connections: IncomingConnections, keys: CurveKeys, listener: socket.socket, slowness: float = 1.0
+        self, connections: IncomingConnections, keys: CurveKeys, listener: socket.socket, timeout_scale: float = 1.0
     ) -> None:
-        """``listener`` is a listening socket, which is closed with this object. ``slowness``: see ``slowness_of``."""
-        self._slowness = slowness
+        """``listener`` is a listening socket, which is closed with this object. ``timeout_scale``: see ``timeout_scale_of``."""
+        self._timeout_scale = timeout_scale
         self._connections = connections
         self._loop = connections.loop
         self._keys = keys
@@ -508,7 +508,7 @@ class TlsListener:
 
     def _prepare(self) -> None:
         self._loop.remove_reader(self._listener.fileno())
-        self._preparing = self._preparing or self._tasks.keep("tls listener", self._make_context)
+        self._preparing = self._preparing or self._tasks.supervise("tls listener", self._make_context)
 
     def adopt(self, connection: socket.socket, address: str) -> None:
         """Take a connection that has come through the relay at this address. Safe on any thread."""
@@ -591,7 +591,7 @@ class TlsListener:
         stream = TlsStream(self._loop, connection, context.tls, self._buffer, is_behind_nat=is_relayed)
         is_admitted = False
         try:
-            async with asyncio.timeout(HANDSHAKE_S * self._slowness):
+            async with asyncio.timeout(HANDSHAKE_S * self._timeout_scale):
                 await stream.shake_hands()
                 hello = await stream.hear(hello_bytes(PROTOCOL))
                 proof = ListenerProof(PROTOCOL, self._keys, hello, context.fingerprint)
@@ -631,8 +631,8 @@ class TlsConnection:
         welcomed: Callable[[], None],
         caught_up: Callable[[], None],
         ended: Callable[[], None],
-        slowness: float = 1.0,
-        way: Way = DIRECT,
+        timeout_scale: float = 1.0,
+        path: NetworkPath = DIRECT,
     ) -> None:
         """Connect to the node with that key at this host and port.
 
@@ -643,8 +643,8 @@ class TlsConnection:
         """
         self._loop = loop
         self._welcomed, self._caught_up, self._ended = welcomed, caught_up, ended
-        self._slowness, self._proxy = slowness, way.proxy
-        self._is_behind_nat = way.is_hidden or way.proxy is not None
+        self._timeout_scale, self._proxy = timeout_scale, path.proxy
+        self._is_behind_nat = path.is_hidden or path.proxy is not None
         self._stream: TlsStream | None = None
         self._is_broken = self._is_closed = False
         is_ipv6 = ":" in address[0]
@@ -669,7 +669,7 @@ class TlsConnection:
         No frame is sent before the listener has proved its identity and admitted this node.
         """
         try:
-            async with asyncio.timeout(HANDSHAKE_S * self._slowness):
+            async with asyncio.timeout(HANDSHAKE_S * self._timeout_scale):
                 if self._proxy is None:
                     await self._loop.sock_connect(self._socket, await _place_of(self._socket.family, *address))
                 else:

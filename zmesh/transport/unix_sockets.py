@@ -407,7 +407,7 @@ class _IncomingUnix(IncomingConnection):
         "_timer",
         "_writer",
     )
-    way = "unix"
+    transport_name = "unix"
 
     def __init__(
         self,

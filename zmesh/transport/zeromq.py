@@ -24,7 +24,14 @@ from zmesh.base.process.forks import listening_ports, peer_endpoints
 from zmesh.base.process.open_files import file_limit
 from zmesh.errors import AddressInUse, ConfigurationError, ProtocolViolation
 from zmesh.security import Identity
-from zmesh.transport.interfaces import DIRECT, FrameReceiver, PeerAddress, SharedPlaneState, SubscriberReceiver, Way
+from zmesh.transport.interfaces import (
+    DIRECT,
+    FrameReceiver,
+    NetworkPath,
+    PeerAddress,
+    SharedPlaneState,
+    SubscriberReceiver,
+)
 
 CurveKeys = tuple[bytes, bytes]  # public, secret: Z85
 # Plain integers, because an expression such as ``events & POLLIN`` takes 4,000 ns with pyzmq's enumerations.
@@ -78,13 +85,13 @@ def needs_files() -> Iterator[None]:
         raise
 
 
-def slow_handshakes(context: zmq.Context[zmq.Socket[bytes]], slowness: float) -> None:
+def scale_handshake_timeout(context: zmq.Context[zmq.Socket[bytes]], timeout_scale: float) -> None:
     """Give the handshakes of this context's sockets so many times as long. One that is cut off only starts again."""
-    context.setsockopt(zmq.HANDSHAKE_IVL, round(HANDSHAKE_MS * min(slowness, MAX_SLOWNESS)))
+    context.setsockopt(zmq.HANDSHAKE_IVL, round(HANDSHAKE_MS * min(timeout_scale, MAX_SLOWNESS)))
 
 
 def limit_handshake(socket: zmq.Socket[bytes], *, is_control: bool = False) -> None:
-    """Limit the time of the socket's handshakes. ``slow_handshakes`` may have allowed more."""
+    """Limit the time of the socket's handshakes. ``scale_handshake_timeout`` may have allowed more."""
     slowed_ms = int(socket.context.sockopts.get(zmq.HANDSHAKE_IVL, 0))
     socket.setsockopt(zmq.HANDSHAKE_IVL, max(slowed_ms, CONTROL_HANDSHAKE_MS if is_control else HANDSHAKE_MS))
 
@@ -247,23 +254,23 @@ class Connector:
     libzmq does retry, it reports ``EVENT_CONNECT_RETRIED``.
     """
 
-    def __init__(self, connected: zmq.Socket[bytes], address: str, way: Way = DIRECT) -> None:
+    def __init__(self, connected: zmq.Socket[bytes], address: str, path: NetworkPath = DIRECT) -> None:
         self._socket = connected
-        self._address, self._way = address, way
+        self._address, self._path = address, path
         self._endpoint = ""  # as ZeroMQ has it
         self._connect()
 
     def _connect(self) -> None:
         try:
-            self._endpoint, self.has_given_up = connect(self._socket, self._address, self._way), False
+            self._endpoint, self.has_given_up = connect(self._socket, self._address, self._path), False
         except OSError:  # no free descriptors, which is reported where sockets are made
             self._endpoint, self.has_given_up = "", True
 
-    def note(self, event: int) -> None:
+    def handle_event(self, event: int) -> None:
         """Handle an event of the socket's monitor, which must report ``DIALLER_EVENTS``."""
         self.has_given_up = event == zmq.EVENT_DISCONNECTED
 
-    def review(self) -> None:
+    def reconnect_if_given_up(self) -> None:
         """Reconnect if libzmq has given up. Call this at least ``GIVEN_UP_S`` after a connection has ended."""
         if self.has_given_up and not self._socket.closed:
             if self._endpoint:
@@ -327,7 +334,7 @@ class DealerTransport:
         """Whether there is a socket, connected or trying to connect."""
         return self._socket is not None
 
-    def open(self, endpoint: str, server_key: bytes, way: Way = DIRECT) -> None:
+    def open(self, endpoint: str, server_key: bytes, path: NetworkPath = DIRECT) -> None:
         """Start connecting. ZeroMQ retries until ``close``. Raises ``NoMoreFiles``."""
         with needs_files():
             # No high-water mark, because credit limits the frames. IMMEDIATE, because nothing may queue without a
@@ -343,7 +350,7 @@ class DealerTransport:
         # are unused.
         self._send = super(zmq.Socket, socket).send
         self._is_new = True
-        self._connector = Connector(socket, endpoint, way)
+        self._connector = Connector(socket, endpoint, path)
         self._loop.call_soon(self._read_monitor)  # its descriptor is edge-triggered
 
     def close(self, linger_ms: int = 0) -> None:
@@ -388,10 +395,10 @@ class DealerTransport:
             return
         connector = self._connector
         for event in self._monitor.events():
-            connector.note(event.event)
+            connector.handle_event(event.event)
             self._handle_event(event.event)
         if connector.has_given_up:
-            self._loop.call_later(GIVEN_UP_S, connector.review)
+            self._loop.call_later(GIVEN_UP_S, connector.reconnect_if_given_up)
 
     def _handle_event(self, event: int) -> None:
         if event == zmq.EVENT_HANDSHAKE_SUCCEEDED and self._socket is not None:
@@ -558,7 +565,7 @@ def _authenticated_sender(part: zmq.Frame) -> str | None:
         return None
 
 
-class XpubOutlet:
+class XpubSocket:
     """The XPUB on which this node publishes. It reads subscriptions, and applies those that the receiver allows."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, xpub: zmq.Socket[bytes], receiver: SubscriberReceiver) -> None:
@@ -636,7 +643,7 @@ class SubSocket:
             self._monitor = monitored(context, self._socket)
         self._socket.setsockopt(zmq.SNDHWM, 0)  # no limit: libzmq drops further subscriptions on a new connection
         self._fd, self._monitor_fd = (int(each.getsockopt(zmq.FD)) for each in (self._socket, self._monitor.reader))
-        self._connector = Connector(self._socket, address.endpoint, address.way)
+        self._connector = Connector(self._socket, address.endpoint, address.path)
         loop.add_reader(self._fd, self._read)
         loop.add_reader(self._monitor_fd, self._read_monitor)
         loop.call_soon(self._read)
@@ -664,9 +671,9 @@ class SubSocket:
         if self._socket.closed:
             return
         for event in self._monitor.events():
-            self._connector.note(event.event)
+            self._connector.handle_event(event.event)
         if self._connector.has_given_up:
-            self._loop.call_later(GIVEN_UP_S, self._connector.review)
+            self._loop.call_later(GIVEN_UP_S, self._connector.reconnect_if_given_up)
 
     def _read(self) -> None:
         socket = self._socket
@@ -750,13 +757,13 @@ def bind_port_block(
     raise AddressInUse(f"no four consecutive ports of {host} are free: listen on a port of your choice")
 
 
-def connect(socket: zmq.Socket[bytes], address: str, way: Way = DIRECT) -> str:
+def connect(socket: zmq.Socket[bytes], address: str, path: NetworkPath = DIRECT) -> str:
     """Returns the endpoint that ZeroMQ was given. Raises ``OSError`` if a proxy has no port for it."""
-    if way.proxy is not None:
+    if path.proxy is not None:
         host, _, port = address.removeprefix("tcp://").rpartition(":")
-        address = way.proxy.endpoint_for(host, int(port))
+        address = path.proxy.endpoint_for(host, int(port))
         limit_handshake(socket, is_control=True)  # it includes the call
-    elif way.is_hidden:
+    elif path.is_hidden:
         options = (zmq.TCP_KEEPALIVE_IDLE, zmq.TCP_KEEPALIVE_INTVL, zmq.TCP_KEEPALIVE_CNT)
         for option, value in zip(options, BEHIND_NAT_KEEPALIVE, strict=True):
             socket.setsockopt(option, value)

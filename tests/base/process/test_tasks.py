@@ -27,7 +27,7 @@ async def test_kept_work_that_fails_is_reported_and_starts_again_after_growing_p
         if len(starts) < 12:
             raise error
 
-    await tasks.keep("follower", work)
+    await tasks.supervise("follower", work)
     assert starts[1] - starts[0] == pytest.approx(RESTARTS.first_s)
     assert starts[-1] - starts[-2] == pytest.approx(RESTARTS.longest_s)
     assert [(each.kind, each.source) for each in told] == [("internal_error", "follower")]
@@ -50,7 +50,7 @@ async def test_a_single_step_that_fails_is_reported(mesh, error):
 @simulated
 async def test_cancelled_work_ends_without_a_report(mesh):
     tasks, told, _ = tasks_and_reports()
-    running = [tasks.keep("waiting", asyncio.Event().wait), tasks.spawn(asyncio.Event().wait())]
+    running = [tasks.supervise("waiting", asyncio.Event().wait), tasks.spawn(asyncio.Event().wait())]
     await asyncio.sleep(0)
     await tasks.close()
     assert all(task.cancelled() for task in running)

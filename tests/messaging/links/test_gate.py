@@ -50,10 +50,10 @@ class Bench:
         self.credit = 0
         self.agents: dict[str, dict[int, AgentRecord]] = {"here": {1: AgentRecord(1)}, "hub": {}}
         self.access = AccessControl("here", self, lambda node, certificate: ())
-        carrier: Any = SimpleNamespace(clock=lambda: self.now, wall_ns=lambda: 0)
+        transports: Any = SimpleNamespace(clock=lambda: self.now, wall_ns=lambda: 0)
         loop = asyncio.get_running_loop()
         self.runtime = NodeRuntime(
-            loop, carrier, "here", 1, 4000, 4000, IncidentLog(lambda incident: None), self.access
+            loop, transports, "here", 1, 4000, 4000, IncidentLog(lambda incident: None), self.access
         )
         mailboxes = Mailboxes(self.runtime)
         mailboxes.open(1, lambda message: self.heard.append(message.payload), 1, 9, Overflow.BLOCK)
@@ -91,7 +91,7 @@ class Bench:
     async def reviewed(self) -> None:
         """Let the gate look at what waits. It does so at no other time."""
         seen = asyncio.Event()
-        self.runtime.alarms.add(lambda now: seen.set() or now)
+        self.runtime.timers.add(lambda now: seen.set() or now)
         self.runtime.start()
         await seen.wait()
         await self.runtime.close()
@@ -285,7 +285,7 @@ def test_a_node_without_its_audit_log_says_so_and_calls_nobody_an_impostor():
     async def steps(bench):
         bench.access.install(POLICY)
         bench.tell("hub", AgentRecord(5, ("plan",)))
-        bench.access.note_audit(is_written=False)
+        bench.access.set_audit_state(is_written=False)
         assert await bench.receive(1, b"", kind=Kind.REQUEST) == 1
         bench.now = UNKNOWN_S
         await bench.reviewed()

@@ -57,12 +57,12 @@ class Bench:
     def __init__(self) -> None:
         self.now = 0.0
         self.cables: list[Cable] = []
-        carrier: Any = SimpleNamespace(
+        transports: Any = SimpleNamespace(
             clock=lambda: self.now, wall_ns=lambda: 0, new_transport=self._new_cable, new_inbound=lambda receiver: None
         )
         self.plane = DataPlane(
             loop=asyncio.get_running_loop(),
-            carrier=carrier,
+            transports=transports,
             node_id="a",
             incarnation=1,
             window_bytes=1 << 20,

@@ -28,8 +28,8 @@ class Bench:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.now = 0.0
-        carrier: Any = SimpleNamespace(clock=lambda: self.now, wall_ns=lambda: 0)
-        runtime = NodeRuntime(loop, carrier, "a", 1, 1 << 20, 1 << 20, IncidentLog(lambda incident: None))
+        transports: Any = SimpleNamespace(clock=lambda: self.now, wall_ns=lambda: 0)
+        runtime = NodeRuntime(loop, transports, "a", 1, 1 << 20, 1 << 20, IncidentLog(lambda incident: None))
         self.statistics = runtime.statistics
         self.requests = Requests(loop, runtime.statistics, runtime.clock)
         dispatcher = RecordDispatcher(runtime, Mailboxes(runtime), self.requests)

@@ -14,7 +14,7 @@ from tests.tools.programs import run_here
 from zmesh.base.model import now_ms
 from zmesh.errors import ProtocolViolation, Refused, UsageError
 from zmesh.security import Keystore
-from zmesh.security.auditing.reset import read_beginning, sign_beginning
+from zmesh.security.auditing.reset import read_log_reset, sign_log_reset
 
 FIRST = "default/audit/000000000001.jsonl"
 
@@ -50,11 +50,11 @@ def test_a_machine_that_is_alone_begins_anew_and_keeps_the_evidence(tmp_path, da
 def test_a_beginning_that_was_changed_is_refused(tmp_path):
     (keystore := Keystore(tmp_path, "default")).found(now_ms())
     identity = keystore.claim(None, client=True, now_ms=now_ms()).identity
-    proof = sign_beginning(identity, "lamp", ["ab" * 16], "seen", now_ms()).proof
-    assert read_beginning(proof, identity.mesh_id, identity.authority_public).beginning.ended == ("ab" * 16,)
+    proof = sign_log_reset(identity, "lamp", ["ab" * 16], "seen", now_ms()).proof
+    assert read_log_reset(proof, identity.mesh_id, identity.authority_public).reset.ended == ("ab" * 16,)
     for wrong in (proof.replace(b"abab", b"cdcd"), proof[:-1], b""):
         with pytest.raises(ProtocolViolation):
-            read_beginning(wrong, identity.mesh_id, identity.authority_public)
+            read_log_reset(wrong, identity.mesh_id, identity.authority_public)
 
 
 @in_loop
@@ -71,7 +71,7 @@ async def test_witnesses_accept_a_beginning_only_from_an_administrator_and_notic
         with pytest.raises(Refused, match="administer"):
             await lamp.accept_audit_log("by itself")
         ended = [Keystore(tmp_path / "lamp", "default").audit().log_id()]
-        own = sign_beginning(node_of(lamp).credentials.identity, "lamp", ended, "by itself", now_ms())
+        own = sign_log_reset(node_of(lamp).credentials.identity, "lamp", ended, "by itself", now_ms())
         assert "administer" in (await node_of(lamp).auditor.witness.tell("desk", own)).detail
         with pytest.raises(UsageError, match="is sound"):
             await desk.accept_audit_log("no need")

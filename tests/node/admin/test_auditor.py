@@ -41,7 +41,7 @@ async def test_each_message_in_the_name_of_anothers_agent_is_written_once(tmp_pa
         node = node_of(await mesh.node("desk"))
         for count in (2, 0, 1):
             for _ in range(count):
-                node.access.note_impostor("phone", 5)
+                node.access.count_impostor("phone", 5)
             node.auditor.summarize()
     found = [(each.who, each.target, each.count) for each in written(tmp_path, AuditEvent.REQUEST_REFUSED)]
     assert found == [("phone", "speak for agent 5", 2), ("phone", "speak for agent 5", 1)]

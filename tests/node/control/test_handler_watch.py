@@ -29,6 +29,6 @@ async def test_code_that_blocks_the_loop_is_a_problem_until_the_loop_has_been_fr
     assert [problem.source.rpartition(" ")[2] for problem in found] == ["(wait_for_a_slow_service)"]
     for _ in range(FREE_S):
         assert log.problems()
-        state.loop_turns += 1
+        state.loop_ticks += 1
         watch.review()
     assert log.problems() == []

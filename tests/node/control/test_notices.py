@@ -21,7 +21,7 @@ from zmesh.registry.control_events import PeerNotice
 from zmesh.registry.protocol.codec import encode_membership, encode_record
 from zmesh.registry.protocol.messages import ViewNotice
 from zmesh.registry.protocol.view import record_hash_of
-from zmesh.transport.interfaces import ControlAddress, Way
+from zmesh.transport.interfaces import ControlAddress, NetworkPath
 
 Kind = MemberEventKind
 RECORD = NodeRecord("b", 5, 1, b"certificate", "", ("127.0.0.1",), 7650, 7651, 7652, 7653)
@@ -122,11 +122,11 @@ def test_a_new_relay_of_the_same_start_is_told_before_its_record(told: Told, kin
     told.member_notices.record(alive(RECORD), data(RECORD))
     later = replace(RECORD, incarnation=incarnation, version=2)
     told.member_notices.member(kind, alive(later, 2), "")
-    told.links.set_route("b", ControlAddress("b through server", 1, b"key", Way(relay="server")))
+    told.links.set_route("b", ControlAddress("b through server", 1, b"key", NetworkPath(relay="server")))
     told.member_notices.settle("b")
     told.member_notices.record(alive(later, 2), data(later))
     early = [(Kind.CHANGED, RECORD, "server")] if kind is Kind.CHANGED else []
-    assert [(n.event.kind, n.event.record, n.way.relay) for n in told.notices[1:]] == [*early, (kind, later, "server")]
+    assert [(n.event.kind, n.event.record, n.path.relay) for n in told.notices[1:]] == [*early, (kind, later, "server")]
 
 
 def test_one_that_was_removed_and_comes_back_as_itself_has_recovered(told: Told) -> None:

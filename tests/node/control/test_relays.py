@@ -94,7 +94,9 @@ def test_two_hidden_nodes_meet_through_a_relay_that_sees_no_plain_text(start, mo
     left.dial(server)
     right.dial(server)
     wait_until_all_see_all(server, left, right)
-    wait_for(lambda: left.last(right.name).way.relay == right.last(left.name).way.relay == "server", "both are relayed")
+    wait_for(
+        lambda: left.last(right.name).path.relay == right.last(left.name).path.relay == "server", "both are relayed"
+    )
     wait_until_heard(left, right)
     assert relays(left) == relays(right) == ["server"]
     assert not relays(server)
@@ -112,7 +114,7 @@ def test_two_hidden_nodes_that_have_a_view_of_their_own_join_a_server(start):
     one.dial(server)
     wait_until_all_see_all(server, one, other)
     wait_for(lambda: relays(one) == relays(other) == ["server"], "both have the relay")
-    assert not one.last("other").way.relay
+    assert not one.last("other").path.relay
 
 
 def test_a_node_that_is_slow_to_answer_is_only_sent_to_a_relay_the_third_time(start, monkeypatch):

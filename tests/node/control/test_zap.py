@@ -329,7 +329,7 @@ class Port:
     def reported(self, now):
         self.now = now
         self.listener.review()
-        self.log.review()
+        self.log.flush_nameless()
         return [(incident.kind, incident.source) for incident in self.incidents]
 
     def close(self):

@@ -22,7 +22,7 @@ STEPS = [
     *slow(
         "security.keystore:Keystore.claim",
         "control.planes:KeystoreCredentials.open_rulings",
-        "transport.carrier:NodeCarrier.__init__",
+        "transport.carrier:NodeTransports.__init__",
         "control.planes:OpenZmqPlanes.make_record",
         "coordinator.pairing:Pairing.__init__",
         "control.thread:ControlLoop.watch_sockets",

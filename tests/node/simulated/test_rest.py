@@ -10,7 +10,7 @@ import pytest
 import zmesh
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import link_of
-from zmesh.base.process.timers import PULSE_S, TICK_S
+from zmesh.base.process.timers import IDLE_INTERVAL_S, TICK_S
 from zmesh.messaging.protocol.frames import TopicNote, TopicNoteKind
 from zmesh.transport.interfaces import PeerAddress
 
@@ -40,13 +40,13 @@ async def test_a_node_that_has_worked_returns_to_its_pulse(mesh: SimulatedMesh) 
     await nine.join_group("news")
     await nine.join_group("jobs", queue="workers")
     await a.registry.wait_for_agent(9, 5)
-    assert await wakeups_a_second(a, b) <= 1 / PULSE_S
+    assert await wakeups_a_second(a, b) <= 1 / IDLE_INTERVAL_S
     await seven.request(zmesh.Capability("echo"), b"0.1", timeout_s=1.0)
     await (await seven.publish("news", b"0")).delivered()
     await (await seven.publish("jobs", b"0.1")).handled()
     await (await seven.broadcast(b"0")).delivered()
     await (await seven.send(9, b"0.1", durable=True)).handled()
-    assert await wakeups_a_second(a, b) <= 1 / PULSE_S
+    assert await wakeups_a_second(a, b) <= 1 / IDLE_INTERVAL_S
 
 
 @simulated

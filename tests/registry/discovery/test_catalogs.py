@@ -23,7 +23,7 @@ from tests.security.makers import founded
 from tests.support.etcds import SecureEtcd, add_users, administer, need_etcd
 from tests.support.real_meshes import PATIENCE_S, in_loop, until
 from zmesh.base.config import ConsulAddress
-from zmesh.base.etcd_client import Gateway, tls_context
+from zmesh.base.etcd_client import EtcdClient, tls_context
 from zmesh.errors import PeerError
 from zmesh.registry.discovery import consul
 from zmesh.registry.discovery.addresses import Announcement
@@ -146,9 +146,9 @@ async def test_an_etcd_with_users_and_one_with_tls(tmp_path: Path, monkeypatch: 
 async def test_a_node_that_leaves_while_it_registers_leaves_no_entry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    is_written, ask_for_bytes = asyncio.Event(), Gateway.ask_for_bytes
+    is_written, ask_for_bytes = asyncio.Event(), EtcdClient.ask_for_bytes
 
-    async def ask_slowly(self: Gateway, path: str, question: bytes, timeout_s: float) -> bytes:
+    async def ask_slowly(self: EtcdClient, path: str, question: bytes, timeout_s: float) -> bytes:
         data = await ask_for_bytes(self, path, question, timeout_s)
         if path == "/v3/kv/put":
             is_written.set()
@@ -156,7 +156,7 @@ async def test_a_node_that_leaves_while_it_registers_leaves_no_entry(
                 await asyncio.sleep(0)
         return data
 
-    monkeypatch.setattr(Gateway, "ask_for_bytes", ask_slowly)
+    monkeypatch.setattr(EtcdClient, "ask_for_bytes", ask_slowly)
     with EtcdServer(tmp_path) as etcd:
         async with Member("a", etcd.address):
             await is_written.wait()

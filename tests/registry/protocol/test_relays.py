@@ -72,7 +72,7 @@ class Laptop:
         for name in sorted(self.lines):
             is_up = name not in self.dead | self.closed
             failure, is_busy = "" if is_up else "refused", is_up and self.is_busy
-            self.do(self.choice.line_changed(self.now, name, is_up=is_up, is_busy=is_busy, failure=failure))
+            self.do(self.choice.tunnel_changed(self.now, name, is_up=is_up, is_busy=is_busy, failure=failure))
 
     def wait(self, seconds):
         for _ in range(int(seconds)):

@@ -33,7 +33,7 @@ from zmesh.security.crypto.keys import (
     new_curve_secret,
     parse_fingerprint,
     read_private,
-    rename_unless_there,
+    rename_unless_exists,
     save,
     write_private,
     z85_decode,
@@ -178,11 +178,11 @@ def test_a_directory_is_not_renamed_over_another(tmp_path: Path) -> None:
     for name in ("a", "b"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "file").write_text(name)
-    assert rename_unless_there(tmp_path / "a", tmp_path / "target")
-    assert not rename_unless_there(tmp_path / "b", tmp_path / "target")
+    assert rename_unless_exists(tmp_path / "a", tmp_path / "target")
+    assert not rename_unless_exists(tmp_path / "b", tmp_path / "target")
     assert (tmp_path / "target" / "file").read_text() == "a"
     with pytest.raises(KeystoreError, match="cannot make"):
-        rename_unless_there(tmp_path / "b", tmp_path / "missing" / "target")
+        rename_unless_exists(tmp_path / "b", tmp_path / "missing" / "target")
 
 
 def test_a_file_is_no_directory(tmp_path: Path) -> None:

@@ -154,9 +154,9 @@ def test_memory_is_bounded_whatever_a_node_tries(mesh: Mesh) -> None:
     mesh.access.install(POLICY)
     for number in range(MAX_REFUSALS + 90):
         assert mesh.access.may("phone", Act.WRITE, f"k{number}") is False
-        mesh.access.note_impostor("phone", number)
+        mesh.access.count_impostor("phone", number)
     mesh.access.may("phone", Act.WRITE, "k0")
-    mesh.access.note_impostor("phone", 0)
+    mesh.access.count_impostor("phone", 0)
     assert (len(mesh.access.impostors), mesh.access.impostors["phone", 0]) == (MAX_REFUSALS, 2)
     refusals = mesh.access.refusals()
     assert len(refusals) == MAX_REFUSALS + 1
@@ -242,10 +242,10 @@ def test_the_policy_says_whether_anything_is_let_in_without_an_audit_log(mesh, r
     access = mesh.access
     access.install(read_policy(f'when-audit-fails = "{rule}"\n[everyone]\nmay.do = "everything"'.encode()))
     assert verdicts() == {True}
-    access.note_audit(is_written=False)
+    access.set_audit_state(is_written=False)
     assert not access.admitted
     assert verdicts() == {verdict}
-    access.note_audit(is_written=True)
+    access.set_audit_state(is_written=True)
     assert verdicts() == {True}
 
 
@@ -265,20 +265,20 @@ def test_only_what_the_policy_names_must_be_sealed(mesh):
     access.install(SEALING)
     assert [access.may_hold("secrets/door", value) for value in (MAGIC, b"open", None)] == [True, False, False]
     assert access.may_hold("door", b"open")
-    assert [access.may_publish_openly("hub", group) for group in ("alarms.fire", "news", None)] == [False, True, True]
+    assert [access.may_publish_unsealed("hub", group) for group in ("alarms.fire", "news", None)] == [False, True, True]
     with pytest.raises(Refused, match="wants the value of 'secrets/door' sealed"):
         access.check_sealed("secrets/door", b"open")
     with pytest.raises(Refused, match=r"wants messages to the group 'alarms\.fire' sealed"):
-        access.check_publish_openly("alarms.fire")
-    access.check_publish_openly("news")
-    assert access.may_publish_openly("here", "alarms.fire")  # it was checked when it was published
+        access.check_publish_unsealed("alarms.fire")
+    access.check_publish_unsealed("news")
+    assert access.may_publish_unsealed("here", "alarms.fire")  # it was checked when it was published
 
 
 def test_an_observed_policy_wants_nothing_sealed(mesh):
     mesh.access.install(SEALING, is_observing=True)
     mesh.access.check_sealed("secrets/door", b"open")
-    mesh.access.check_publish_openly("alarms.fire")
-    assert mesh.access.may_publish_openly("hub", "alarms.fire")
+    mesh.access.check_publish_unsealed("alarms.fire")
+    assert mesh.access.may_publish_unsealed("hub", "alarms.fire")
     assert mesh.access.refusals() == [
         Refusal("here", "write secrets/door unsealed", 1),
         *(Refusal(node, "publish to alarms.fire unsealed", 1) for node in ("here", "hub")),
@@ -311,10 +311,10 @@ may.write = ["rooms.>"]
 def test_only_a_node_that_may_read_and_write_everything_keeps_state(mesh):
     nodes = ["hub", "screen", "sensor", "here"]
     mesh.access.install(STATE)
-    assert list(filter(mesh.access.may_keep_state, nodes)) == ["hub"]
+    assert list(filter(mesh.access.may_replicate_state, nodes)) == ["hub"]
     assert [node for node in nodes if not mesh.access.may_some(node, Act.READ)] == ["sensor"]
     mesh.access.install(STATE, is_observing=True)
-    assert all(mesh.access.may_keep_state(node) and mesh.access.may_some(node, Act.READ) for node in nodes)
+    assert all(mesh.access.may_replicate_state(node) and mesh.access.may_some(node, Act.READ) for node in nodes)
 
 
 def test_a_node_knows_what_others_allow_it(mesh):

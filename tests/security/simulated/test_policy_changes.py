@@ -292,11 +292,11 @@ async def test_shards_leave_a_forbidden_holder_without_the_wait_for_one_that_res
 @simulated
 async def test_a_node_that_lets_nothing_in_is_in_maintenance_until_its_audit_log_works(mesh):
     hub, phone = await pair(mesh, b'when-audit-fails = "refuse"\n' + OPEN)
-    node_of(phone).access.note_audit(is_written=False)
+    node_of(phone).access.set_audit_state(is_written=False)
     await soon(lambda: hub.registry.nodes(NodeStatus.MAINTENANCE))
     phone.set_maintenance(False)
     assert phone.registry.nodes(NodeStatus.MAINTENANCE)
-    node_of(phone).access.note_audit(is_written=True)
+    node_of(phone).access.set_audit_state(is_written=True)
     await soon(lambda: not hub.registry.nodes(NodeStatus.MAINTENANCE))
 
 

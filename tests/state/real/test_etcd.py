@@ -163,15 +163,17 @@ class LosesAnswers:
         self.lost = 0
         self._meanwhile = meanwhile
         self._asked: dict[bytes, None] = {}
-        self._ask_one = module.Gateway._ask_one
+        self._ask_one = module.EtcdClient._ask_one
         outer = self
 
-        async def ask_one(self: module.Gateway, endpoint: str, path: str, question: bytes, timeout_s: float) -> bytes:
+        async def ask_one(
+            self: module.EtcdClient, endpoint: str, path: str, question: bytes, timeout_s: float
+        ) -> bytes:
             return await outer.ask(self, endpoint, path, question, timeout_s)
 
-        monkeypatch.setattr(module.Gateway, "_ask_one", ask_one)
+        monkeypatch.setattr(module.EtcdClient, "_ask_one", ask_one)
 
-    async def ask(self, asker: module.Gateway, endpoint: str, path: str, question: bytes, timeout_s: float) -> bytes:
+    async def ask(self, asker: module.EtcdClient, endpoint: str, path: str, question: bytes, timeout_s: float) -> bytes:
         data = await self._ask_one(asker, endpoint, path, question, timeout_s)
         if b"request_put" in question and question not in self._asked:
             self._asked[question] = None
@@ -450,14 +452,14 @@ async def test_a_new_password_and_an_ended_token_are_noticed_by_all_requests_at_
     """etcd takes long to check a password. If each request had it checked, the leases would end meanwhile."""
     need_etcd()
     authenticated = 0
-    authenticate = module.Gateway.authenticate
+    authenticate = module.EtcdClient.authenticate
 
-    async def counted(gateway: module.Gateway, endpoint: str) -> str:
+    async def counted(gateway: module.EtcdClient, endpoint: str) -> str:
         nonlocal authenticated
         authenticated += 1
         return await authenticate(gateway, endpoint)
 
-    monkeypatch.setattr(module.Gateway, "authenticate", counted)
+    monkeypatch.setattr(module.EtcdClient, "authenticate", counted)
     with Etcd(tmp_path / "renewed") as etcd:
         await add_users(etcd, b"zmesh/users/")
         await administer(etcd, "auth/enable", {})

@@ -18,7 +18,7 @@ from zmesh.base.process.startup_watchdog import is_limited, lift_limit, limit_st
 from zmesh.base.process.threads import new_runner
 from zmesh.errors import InternalError, NetworkError, UsageError
 
-__all__ = ["LoopThread", "called_back", "event_loop_name", "finished", "run"]
+__all__ = ["LoopThread", "event_loop_name", "finished", "run", "wait_for_callback"]
 
 T = TypeVar("T")
 # modules that do not belong to the user's program
@@ -218,7 +218,7 @@ async def do_all(steps: Iterable[Callable[[], object] | None], limit_s: float | 
     return failures
 
 
-async def called_back(ask: Callable[[Callable[[T | None, Exception | None], None]], object]) -> T:
+async def wait_for_callback(ask: Callable[[Callable[[T | None, Exception | None], None]], object]) -> T:
     """Wait until ``ask`` calls the callback that it is given, such as a journal's ``done``.
 
     Raises the callback's error.

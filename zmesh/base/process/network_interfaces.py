@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
-from zmesh.base.process.portability import interface_news
+from zmesh.base.process.portability import interface_change_socket
 
 # By family: the offset and the length of the address within its ``struct sockaddr``.
 PLACES: Final[dict[int, tuple[int, int]]] = {socket.AF_INET: (4, 4), socket.AF_INET6: (8, 16)}
@@ -83,11 +83,11 @@ def first_card() -> bytes:
     return cards[0] if cards else b""
 
 
-class InterfaceNews:
+class InterfaceChanges:
     """The kernel's notices that a link or an address has changed. Not all systems and sandboxes give them."""
 
     def __init__(self) -> None:
-        self._socket = interface_news()
+        self._socket = interface_change_socket()
 
     async def wait(self, timeout_s: float) -> None:
         """Wait for a change since the last call, or for the timeout. Returns at once if there are no notices."""

@@ -136,7 +136,7 @@ def _set_option(connection: Any, level: int, option: int | None, value: int) -> 
             connection.setsockopt(level, option, value)
 
 
-def send_at_once(connection: Any) -> None:
+def set_no_delay(connection: Any) -> None:
     """Do not hold small writes back. ``connection`` is a socket, or asyncio's stand-in for one."""
     _set_option(connection, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
@@ -472,7 +472,7 @@ def boot_identity() -> bytes:
     return b"" if ask(b"kern.bootsessionuuid", answer, ctypes.byref(size), None, ctypes.c_size_t(0)) else answer.value
 
 
-def interface_news() -> socket.socket | None:
+def interface_change_socket() -> socket.socket | None:
     """A non-blocking socket that becomes readable when a link or an address changes. None where one must poll."""
     if not hasattr(socket, "AF_NETLINK"):
         return None

@@ -29,12 +29,12 @@ class Tasks:
         self._incidents = incidents
         self._running: dict[asyncio.Task[None], None] = {}  # in order, so that a simulation is repeatable
 
-    def keep(self, name: str, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
+    def supervise(self, name: str, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
         """Run ``work()`` until it returns or is cancelled. After a failure it starts again, following a pause."""
         return self.spawn(self._keep(name, work), name)
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str = "") -> asyncio.Task[None]:
-        """Run a coroutine once. This is for one answer or one step; what must go on belongs to ``keep``."""
+        """Run a coroutine once. This is for one answer or one step; what must go on belongs to ``supervise``."""
         name = name or getattr(work, "__qualname__", "task")
         task = asyncio.get_running_loop().create_task(work, name=f"zmesh {name}")
         self._running[task] = None

@@ -34,11 +34,11 @@ async def in_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) 
     except RuntimeError:
         if not turn.acquire(blocking=False):
             raise
-        result = asyncio.wrap_future(apart(lambda: context.run(work, *args, **kwargs)))
+        result = asyncio.wrap_future(start_thread(lambda: context.run(work, *args, **kwargs)))
     return await result
 
 
-def apart(work: Callable[[], T], name: str = "zmesh-work") -> Future[T]:
+def start_thread(work: Callable[[], T], name: str = "zmesh-work") -> Future[T]:
     """Start work on a daemon thread. If there can be no new thread, it is done when this returns."""
     result: Future[T] = Future()
     try:
@@ -79,7 +79,7 @@ def use_daemon_threads(loop: asyncio.AbstractEventLoop) -> None:
             result: Future[T] = Future()
             jobs.append(lambda: _fulfil(result, lambda: fn(*args, **kwargs)))
             if places.acquire(blocking=False):
-                apart(work)
+                start_thread(work)
             return result
 
     loop.set_default_executor(DaemonPool())

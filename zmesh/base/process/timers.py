@@ -1,7 +1,7 @@
-"""``Alarms``: the one timer for all parts of a node that must act at some time, so that a node at rest sleeps.
+"""``Timers``: the one timer for all parts of a node that must act at some time, so that a node at rest sleeps.
 
 A part adds a *look*: a function that does what is due, and returns when to call it again. Whatever may give a part
-something new to wait for calls ``stir``: a frame, a notice, a call of the program. Then each look is called once more,
+something new to wait for calls ``wake``: a frame, a notice, a call of the program. Then each look is called once more,
 so none has to know what has changed (docs/design/20-a-node-at-rest.md).
 """
 
@@ -14,16 +14,16 @@ from math import floor, inf
 from typing import Final
 
 TICK_S: Final = 0.02  # the least time between two rings, and so the most by which a look is late
-PULSE_S: Final = 1.0  # between two checks of what nobody announces, such as a blocked loop or a full disk
+IDLE_INTERVAL_S: Final = 1.0  # between two checks of what nobody announces, such as a blocked loop or a full disk
 TIMER_STEP_S: Final = 0.001  # uvloop rounds the times of timers to this
 
 # Gets the time, and returns that of its next call: ``now`` for as soon as possible, ``inf`` for after the next stir.
-Look = Callable[[float], float]
+TimerCheck = Callable[[float], float]
 
 
-def pulse_s(heartbeat_interval_s: float) -> float:
-    """A node that tells others of itself less often than each ``PULSE_S`` also checks itself less often."""
-    return max(PULSE_S, heartbeat_interval_s)
+def idle_interval_s(heartbeat_interval_s: float) -> float:
+    """A node that tells others of itself less often than each ``IDLE_INTERVAL_S`` also checks itself less often."""
+    return max(IDLE_INTERVAL_S, heartbeat_interval_s)
 
 
 def earliest(*times: float | None) -> float:
@@ -38,7 +38,7 @@ class _Alarm:
     not_before: float = -inf
 
 
-class Alarms:
+class Timers:
     """The looks of one node. They are called in the order in which they were added. Used on the loop's thread."""
 
     def __init__(
@@ -46,38 +46,38 @@ class Alarms:
         loop: asyncio.AbstractEventLoop,
         clock: Callable[[], float],
         failed: Callable[[str, Exception], None],
-        pulse_s: float = PULSE_S,
+        idle_interval_s: float = IDLE_INTERVAL_S,
     ) -> None:
         """``failed`` gets the name and the error of a look that has raised. That look is called again."""
-        self.pulse_s = pulse_s
-        self.is_stirred = True  # hot paths read it to save the call of ``stir``
-        self.on_ring: list[Callable[[float, float], None]] = []  # called first, with the time and how late that is
+        self.idle_interval_s = idle_interval_s
+        self.is_awake = True  # hot paths read it to save the call of ``wake``
+        self.on_fire: list[Callable[[float, float], None]] = []  # called first, with the time and how late that is
         self._loop, self._clock, self._failed = loop, clock, failed
-        self._alarms: dict[Look, _Alarm] = {}
+        self._checks: dict[TimerCheck, _Alarm] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._rings_at = -inf  # also before the start, after the end and while it rings: then no timer is set
         self._began_at = clock()
         self._is_closed = False
 
-    def add(self, look: Look, spacing_s: float = 0.0) -> None:
+    def add(self, look: TimerCheck, spacing_s: float = 0.0) -> None:
         """Call ``look`` soon, at the times that it names, and after stirs.
 
         ``spacing_s`` after its last call is the earliest time for a stir, and what it gets by returning ``now``.
         """
-        self._alarms[look] = _Alarm(spacing_s)
-        self.stir()
+        self._checks[look] = _Alarm(spacing_s)
+        self.wake()
 
-    def remove(self, look: Look) -> None:
+    def remove(self, look: TimerCheck) -> None:
         """Call ``look`` no more. Does nothing if it was not added."""
-        self._alarms.pop(look, None)
+        self._checks.pop(look, None)
 
-    def stir(self) -> None:
+    def wake(self) -> None:
         """Call all looks within a tick, or as soon as their spacing allows, because something has happened."""
-        if not self.is_stirred:
-            self.is_stirred = True
+        if not self.is_awake:
+            self.is_awake = True
             self._ring_by(self._clock() + TICK_S)
 
-    def news(self) -> asyncio.Event:
+    def wake_event(self) -> asyncio.Event:
         """An event that is set after each stir, for a task that has nothing to do until something happens."""
         event = asyncio.Event()
 
@@ -105,15 +105,15 @@ class Alarms:
             finally:
                 self.remove(look)
 
-    def next_pulse(self, now: float, count: int = 1) -> float:
+    def next_idle_check(self, now: float, count: int = 1) -> float:
         """The time for a check that is made at every ``count``-th pulse. All such checks share their wake-ups."""
-        period_s = count * self.pulse_s
+        period_s = count * self.idle_interval_s
         return self._began_at + (floor((now + TIMER_STEP_S - self._began_at) / period_s) + 1) * period_s
 
-    async def pulses(self, count: int) -> None:
-        """Sleep until ``next_pulse``."""
+    async def sleep_intervals(self, count: int) -> None:
+        """Sleep until ``next_idle_check``."""
         now = self._clock()
-        await asyncio.sleep(self.next_pulse(now, count) - now + TIMER_STEP_S)
+        await asyncio.sleep(self.next_idle_check(now, count) - now + TIMER_STEP_S)
 
     def start(self) -> None:
         self._rings_at = inf
@@ -134,23 +134,23 @@ class Alarms:
     def _ring(self) -> None:
         now = self._clock()
         late_s, self._rings_at, self._timer = max(0.0, now - self._rings_at), -inf, None
-        for note in self.on_ring:
+        for note in self.on_fire:
             note(now, late_s)
-        was_stirred, self.is_stirred = self.is_stirred, False
+        was_stirred, self.is_awake = self.is_awake, False
         first = inf
-        for look, alarm in list(self._alarms.items()):
+        for look, alarm in list(self._checks.items()):
             if was_stirred:
                 alarm.due = min(alarm.due, alarm.not_before)
-            if alarm.due <= now and look in self._alarms:
+            if alarm.due <= now and look in self._checks:
                 alarm.not_before = now + alarm.spacing_s
                 due = self._call(look, now)
                 alarm.due = due if due > now else alarm.not_before
             first = min(first, alarm.due)
         if not self._is_closed:
             self._rings_at = inf
-            self._ring_by(now + TICK_S if self.is_stirred else max(now + TICK_S, first + TIMER_STEP_S))
+            self._ring_by(now + TICK_S if self.is_awake else max(now + TICK_S, first + TIMER_STEP_S))
 
-    def _call(self, look: Look, now: float) -> float:
+    def _call(self, look: TimerCheck, now: float) -> float:
         try:
             return look(now)
         except Exception as error:  # noqa: BLE001 - the other parts still need their looks

@@ -333,7 +333,7 @@ class KeyedAgents:
         self._agent = agent
         self._store.on_absence.append(self._note_absence)
         known: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._tasks.keep(f"table of {self.name}", lambda: self._table.follow(known, self._review))
+        self._tasks.supervise(f"table of {self.name}", lambda: self._table.follow(known, self._review))
         if self._runner is not None:
             entry = HostEntry(
                 self._process, agent.agent_id, is_resting, self._trust_s, self._trust_s, takes_probes=True
@@ -342,7 +342,7 @@ class KeyedAgents:
                 self._table, self._runner, self._store, self._incidents, entry, self._ttl_s, self._has_ended
             )
             self._runner.begin()
-            self._tasks.keep(f"offer of {self.name}", self._host.offer)
+            self._tasks.supervise(f"offer of {self.name}", self._host.offer)
         await known
 
     def _note_absence(self, absence: str) -> None:

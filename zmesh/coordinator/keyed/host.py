@@ -87,7 +87,7 @@ class KeyedHost:
                 note = partial(self._note, term)
                 self._term = term
                 self._trust = LeaseTrust(self._name, self._store, term, term.fence.key, note, self._incidents)
-                self._works.keep(f"lease of {self._name}", self._trust.adapt)
+                self._works.supervise(f"lease of {self._name}", self._trust.adapt)
                 self.review()
                 await term.lost()
                 logger.warning("this node could not renew its lease, so its agents of %r have ended", self._name)
@@ -173,7 +173,7 @@ class KeyedHost:
             self.review()
 
         self._moving.update(numbers)
-        self._works.keep(f"slots of {self._name}", step)
+        self._works.supervise(f"slots of {self._name}", step)
 
     async def _claim(self, numbers: Sequence[int], lease: int) -> None:
         """Take free slots. If another node is quicker, this has no effect, and the table shows the owner."""

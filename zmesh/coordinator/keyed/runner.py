@@ -125,8 +125,8 @@ class KeyedRunner:
 
     def begin(self) -> None:
         """Begin to look for idle and hung agents."""
-        self._tasks.keep(f"idle agents of {self._name}", self._end_idle)
-        self._tasks.keep(f"hung agents of {self._name}", self._end_hung)
+        self._tasks.supervise(f"idle agents of {self._name}", self._end_idle)
+        self._tasks.supervise(f"hung agents of {self._name}", self._end_hung)
 
     @property
     def running(self) -> int:

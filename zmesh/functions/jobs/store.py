@@ -273,7 +273,7 @@ class Ledger:
         if self._feeding is None:
             self._failure = None
             with without_deadline():
-                self._feeding = self._tasks.keep("watch of jobs", self._feed)
+                self._feeding = self._tasks.supervise("watch of jobs", self._feed)
         if self._is_fed:
             waiter.bell.set()
         try:

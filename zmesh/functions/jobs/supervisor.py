@@ -50,13 +50,13 @@ class Crew:
         with without_deadline():
             if not self._is_following:
                 self._is_following = True
-                self._runtime.tasks.keep("agents that take jobs", self._follow_agents)
+                self._runtime.tasks.supervise("agents that take jobs", self._follow_agents)
             self._begin_shifts()
 
     def _begin_shifts(self) -> None:
         for agent_id in self._benches:
             if agent_id not in self._shifts and not self._is_resting:
-                self._shifts[agent_id] = self._tasks.keep("worker of jobs", partial(self._work, agent_id))
+                self._shifts[agent_id] = self._tasks.supervise("worker of jobs", partial(self._work, agent_id))
 
     async def _work(self, agent_id: int) -> None:
         bench, incidents, waited_s = self._benches[agent_id], self._runtime.incidents, 0.0

@@ -16,7 +16,7 @@ from operator import attrgetter
 from typing import Any, Final
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
-from zmesh.base.process.loop import called_back
+from zmesh.base.process.loop import wait_for_callback
 from zmesh.base.process.timers import earliest
 from zmesh.errors import JournalError, ProtocolViolation, Refused
 from zmesh.messaging.context import NodeRuntime, unsealed
@@ -402,7 +402,7 @@ class DurableInbox:
             if self.machine.suspend(now, stream, SUSPENSION_S):
                 self._suspended[stream] = now + SUSPENSION_S
                 self._ask_at = now
-                self._runtime.alarms.stir()
+                self._runtime.timers.wake()
 
     def mesh_changed(self) -> None:
         """Find senders that are back after an absence: they may have moved messages that are stored here."""
@@ -561,7 +561,7 @@ class DurableInbox:
             self._tell_tried(dispatched.stored, dispatched.next, dispatched.next, attempt)
 
     def _do(self, effects: Iterable[ReceiverEffect]) -> None:
-        self._runtime.alarms.stir()
+        self._runtime.timers.wake()
         for effect in effects:
             if isinstance(effect, DeliverRun):
                 if not self._is_leaving:
@@ -654,7 +654,7 @@ class DurableInbox:
 
     async def withhold(self, message: StoredRun, text: str) -> None:
         """Keep a message of this node as a dead letter, since its agent may not get it. Raises ``JournalError``."""
-        await called_back(partial(self.table.withhold, message, FailedAttempts(text, message.timestamp_ms, 0)))
+        await wait_for_callback(partial(self.table.withhold, message, FailedAttempts(text, message.timestamp_ms, 0)))
         self._runtime.losses.note_durable(
             LossCause.REFUSED, message.message_id, from_agent=message.senders[0], to_agent=message.to_agent, detail=text
         )
@@ -816,12 +816,12 @@ class DurableInbox:
 
     async def written_dead_letters(self) -> list[DeadLetter]:
         """The dead letters that are on the disk already. Raises ``JournalError``."""
-        return await called_back(self.table.dead_letters)
+        return await wait_for_callback(self.table.dead_letters)
 
     async def replay(self, letters: list[int]) -> int:
         """Give dead letters to handlers again, with no attempt counted. Returns how many there were."""
         await self._updates.written()
-        found: list[StoredRun] = await called_back(lambda done: self.table.replay(letters, done))
+        found: list[StoredRun] = await wait_for_callback(lambda done: self.table.replay(letters, done))
         now, wall_ms = self._runtime.clock(), self._runtime.wall_ms()
         runs = [run for stored in found for run in self._restore(stored, now, wall_ms)]
         self.note_outcome([stored.message_id for stored in found], 0)
@@ -831,12 +831,12 @@ class DurableInbox:
     async def letters(self, letters: list[int]) -> list[StoredRun]:
         """These dead letters with their payloads, except those that are gone."""
         await self._updates.written()
-        return await called_back(lambda done: self.table.letters(letters, done))
+        return await wait_for_callback(lambda done: self.table.letters(letters, done))
 
     async def purge(self, letters: list[int] | None) -> int:
         """Delete these dead letters, or all. Returns how many there were."""
         await self._updates.written()
-        return await called_back(lambda done: self.table.purge(letters, done))
+        return await wait_for_callback(lambda done: self.table.purge(letters, done))
 
     # -- reports on messages -------------------------------------------------------------------------------------------
 
@@ -962,7 +962,7 @@ class InboxUpdates:
             self._attempts.pop(row, None)  # an earlier count must not be written after this one
         while True:
             try:
-                await called_back(lambda done: self.table.note_attempts(attempts, done))
+                await wait_for_callback(lambda done: self.table.note_attempts(attempts, done))
             except JournalError as error:
                 reason = f"a durable message cannot be handed out: {error}"
                 self._incidents.begin(IncidentKind.JOURNAL_FAILED, source="attempts", reason=reason)

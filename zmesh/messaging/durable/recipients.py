@@ -143,7 +143,7 @@ class Recipients:
             return None  # else a publisher could send to any agent. This one may join soon
         if node_id != self._runtime.node_id and not access.may_here(Act.SUBSCRIBE, group, to_agent):
             return False
-        if not is_sealed and not access.may_publish_openly(node_id, group):
+        if not is_sealed and not access.may_publish_unsealed(node_id, group):
             return False
         return access.may_publish(node_id, group, from_agent)
 
@@ -169,7 +169,7 @@ class Recipients:
         """
         data = checked_payload(payload, ATTACHMENT_BYTES, "the limit of a durable message")
         if not is_sealed:
-            self._runtime.access.check_publish_openly(group)
+            self._runtime.access.check_publish_unsealed(group)
         nodes = await self._groups.readers(from_agent, group)
         await self._load()
         await self._wait_for_members(dict.fromkeys((*nodes, *self._note_queues(group))))

@@ -21,7 +21,7 @@ from msgspec import Struct
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import Capability, MessageState, message_sources
-from zmesh.base.process.loop import called_back
+from zmesh.base.process.loop import wait_for_callback
 from zmesh.base.process.timers import earliest
 from zmesh.base.sqlite.journal import Done
 from zmesh.errors import JournalError, NetworkError, ProtocolViolation, UsageError
@@ -464,7 +464,7 @@ class DurableOutbox:
         )
         self._runtime.incidents.report(IncidentKind.DISK_SET_BACK, source=node_id, reason=reason)
         if not self._taken:
-            self._runtime.tasks.keep("new numbers for durable messages", self._renumber_all)
+            self._runtime.tasks.supervise("new numbers for durable messages", self._renumber_all)
         self._taken[to_agent, priority] = first, last
         self._do(self.machine.hold(self._runtime.clock(), to_agent, priority, is_held=True))
 
@@ -501,7 +501,7 @@ class DurableOutbox:
                     self._renumbered(stream, moved)
                 done(None, error)
 
-            await called_back(lambda done: self.table.renumber(rows, partial(committed, done)))
+            await wait_for_callback(lambda done: self.table.renumber(rows, partial(committed, done)))
         finally:
             self._is_renumbering = False
             self._runtime.loop.call_soon(self._store)
@@ -926,7 +926,7 @@ class DurableOutbox:
 
     def _do(self, effects: Iterable[SenderEffect], kept_by: str = "") -> None:
         """``kept_by`` is the node that these effects are about, if it supports messages that their sender keeps too."""
-        self._runtime.alarms.stir()
+        self._runtime.timers.wake()
         for effect in effects:
             if isinstance(effect, SendPost):
                 self._posts.add(effect)
@@ -1201,7 +1201,7 @@ async def read_payloads(table: RunTable, rows: list[int]) -> dict[int, list[byte
     """The payloads of rows, without those that were deleted or are damaged. Waits while the disk fails."""
     while True:
         try:
-            return await called_back(lambda done: table.payloads(rows, done))
+            return await wait_for_callback(lambda done: table.payloads(rows, done))
         except JournalError:
             await asyncio.sleep(RETRY_S)
 

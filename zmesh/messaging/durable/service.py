@@ -55,7 +55,7 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.validation import check_agent_id, check_destination, check_terms, checked_letters
-from zmesh.security.auditing.log import AuditEvent, note_on_files
+from zmesh.security.auditing.log import AuditEvent, record_file_change
 from zmesh.security.policy.rules import Act
 
 INBOX_FULL: Final = "the waiting messages have reached durable_inbox_limit_bytes"
@@ -120,7 +120,7 @@ class DurableMessages:
         self._is_taking_pending = False  # in the next turn of the loop
         plane.dispatcher.register(self.receive, Kind.POST, Kind.POST_NOTE)
         plane.message_reports.sources.append(self.report_of)
-        runtime.alarms.add(self._tick)
+        runtime.timers.add(self._tick)
 
     # -- the journal ---------------------------------------------------------------------------------------------------
 
@@ -132,7 +132,7 @@ class DurableMessages:
             except JournalError as error:
                 reason = f"{error}; until then its messages wait"
                 self._incidents.begin(IncidentKind.JOURNAL_FAILED, source=str(self._storage), reason=reason)
-                self._runtime.tasks.keep("opening the journal", self.keep_opening)
+                self._runtime.tasks.supervise("opening the journal", self.keep_opening)
 
     async def keep_opening(self) -> None:
         """Try to open the journal until that succeeds, because another process may hold the file for now.
@@ -405,7 +405,7 @@ class DurableMessages:
             self._full_at = self._runtime.clock()
             self._incidents.begin(IncidentKind.INBOX_FULL, source=str(self._storage), reason=reason)
         elif len(self._pending) == 1:
-            self._runtime.tasks.keep("opening the journal", self._open_for_pending)
+            self._runtime.tasks.supervise("opening the journal", self._open_for_pending)
 
     def has_room(self, post: Post) -> bool:
         """Whether the inbox has room for a Post. An empty one accepts any Post, whatever the limit is."""
@@ -672,7 +672,7 @@ class StoredDeadLetters:
         withheld: list[StoredRun] = wait_for(lambda done: self.inbox.letters(wanted, done))  # only these are left
         if withheld:
             self._send(list(map(withheld_run, withheld)), wanted)
-        note_on_files(self._journal.path, AuditEvent.DEAD_LETTERS_REPLAYED, count=len(found) + len(withheld))
+        record_file_change(self._journal.path, AuditEvent.DEAD_LETTERS_REPLAYED, count=len(found) + len(withheld))
         return len(found) + len(withheld)
 
     def _resend_dead_letters(self, wanted: list[int], to: int) -> int:
@@ -680,7 +680,7 @@ class StoredDeadLetters:
         found: list[StoredRun] = wait_for(lambda done: self.inbox.letters(wanted, done))
         wall_ms, _ = message_sources.get()
         self._send([resent_run(letter, to, wall_ms()) for letter in found], wanted)
-        note_on_files(self._journal.path, AuditEvent.DEAD_LETTERS_REPLAYED, count=len(found))
+        record_file_change(self._journal.path, AuditEvent.DEAD_LETTERS_REPLAYED, count=len(found))
         return len(found)
 
     def _send(self, runs: list[StoredRun], letters: list[int]) -> None:
@@ -696,7 +696,7 @@ class StoredDeadLetters:
     def purge(self, letters: Iterable[int] | None = None) -> int:
         """Delete dead letters, all for None. Returns how many there were. Raises ``JournalError``."""
         purged = self._delete(None if letters is None else checked_letters(letters))
-        note_on_files(self._journal.path, AuditEvent.DEAD_LETTERS_PURGED, count=purged)
+        record_file_change(self._journal.path, AuditEvent.DEAD_LETTERS_PURGED, count=purged)
         return purged
 
     def waiting(self) -> dict[int, int]:
@@ -722,7 +722,7 @@ class StoredDeadLetters:
         wait_for(ask)
         purged = sum(len(run.senders) for run in runs)
         target = "waiting messages" if to is None else f"waiting messages to agent {to}"
-        note_on_files(self._journal.path, AuditEvent.DEAD_LETTERS_PURGED, target, purged)
+        record_file_change(self._journal.path, AuditEvent.DEAD_LETTERS_PURGED, target, purged)
         return purged
 
     def _delete(self, letters: list[int] | None) -> int:

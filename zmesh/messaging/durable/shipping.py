@@ -107,7 +107,7 @@ class PostQueues:
         finally:
             queue.unsent, queue.is_busy = unsent, bool(queue.waiting or unsent)
             if queue.is_busy:
-                self._runtime.tasks.keep("posting durable messages", partial(self._send_queue, node_id, queue))
+                self._runtime.tasks.supervise("posting durable messages", partial(self._send_queue, node_id, queue))
 
     async def _send_queue(self, node_id: str, queue: _PostQueue) -> None:
         while queue.waiting or queue.unsent:

@@ -140,7 +140,7 @@ class JobTakeover:
             self._at_once = 1 if len(stored) < len(storing) else min(2 * at_once, MOVED_AT_ONCE)
             if len(stored) == at_once:
                 self._look_at = 0.0  # there are more
-                self._runtime.alarms.stir()
+                self._runtime.timers.wake()
         finally:
             del self._moving[stream]
             self._inbox.give_away(stream, stored)

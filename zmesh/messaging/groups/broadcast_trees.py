@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 
 from zmesh.base.limits import INLINE_BYTES
-from zmesh.base.process.timers import PULSE_S, earliest
+from zmesh.base.process.timers import IDLE_INTERVAL_S, earliest
 from zmesh.errors import PeerLost, ProtocolViolation
 from zmesh.messaging.context import NodeRuntime
 from zmesh.messaging.groups.local_members import BROADCAST_TOPIC, LocalMembers, Newcomers, PublishedMessages
@@ -42,7 +42,7 @@ from zmesh.messaging.protocol.plumtree import (
     TreeMessage,
 )
 from zmesh.messaging.protocol.plumtree_codec import LeaveTree, SignedFrame, decode_tree, encode_tree
-from zmesh.transport.interfaces import Seal
+from zmesh.transport.interfaces import BroadcastSigning
 
 logger = logging.getLogger("zmesh.publish")
 
@@ -68,7 +68,7 @@ class BroadcastTrees:
         dispatcher: RecordDispatcher,
         links: LinkTable,
         members: LocalMembers,
-        seal: Seal,
+        seal: BroadcastSigning,
         progressed: Callable[[], None],
     ) -> None:
         """``progressed`` is called when neighbours have accepted or acknowledged broadcasts of this node."""
@@ -79,13 +79,13 @@ class BroadcastTrees:
         self.seal = seal
         self._members: dict[str, _Member] = {}
         self._rings = Rings((runtime.node_id,))
-        self._slowness = runtime.alarms.pulse_s / PULSE_S  # see ``slowness_of``
+        self._timeout_scale = runtime.timers.idle_interval_s / IDLE_INTERVAL_S  # see ``timeout_scale_of``
         self._overlay = Overlay(
             runtime.node_id,
             self._rings,
             self._may_be_neighbour,
-            first_try_s=runtime.patient(FIRST_TRY_S * self._slowness),
-            least_try_s=runtime.patient(TRY_S * self._slowness),
+            first_try_s=runtime.patient(FIRST_TRY_S * self._timeout_scale),
+            least_try_s=runtime.patient(TRY_S * self._timeout_scale),
         )
         self._is_dormant = True
         self._is_client = False
@@ -147,7 +147,7 @@ class BroadcastTrees:
         for node_id, incarnation, position in positions:
             self.machine.adopt(node_id, incarnation, position)
         self._is_dormant = not self.machine.trees.positions()
-        self._new_until = self._runtime.clock() + self._runtime.patient(GREETED_S * self._slowness)
+        self._new_until = self._runtime.clock() + self._runtime.patient(GREETED_S * self._timeout_scale)
         self._overlay.changed(self._runtime.clock())
 
     def act_as_client(self) -> None:
@@ -361,7 +361,7 @@ class BroadcastTrees:
     # -- effects -------------------------------------------------------------------------------------------------------
 
     def _do(self, effects: Iterable[TreeEffect]) -> None:
-        self._runtime.alarms.stir()
+        self._runtime.timers.wake()
         for effect in effects:
             if isinstance(effect, SendTo):
                 self._send(effect.neighbour, effect.message)

@@ -14,7 +14,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from zmesh.base.limits import FRAME_BYTES, INLINE_BYTES
-from zmesh.base.wildcards import PatternIndex
+from zmesh.base.wildcards import WildcardIndex
 from zmesh.errors import PeerLost
 from zmesh.messaging.context import NodeRuntime
 from zmesh.messaging.groups.local_members import HIGH, PublishedMessages, group_of, id_prefix_of, topic_of
@@ -25,7 +25,7 @@ from zmesh.messaging.protocol.frames import encode, trace_of
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topic_codec import MAX_IN_ROUND, NewestMessage, NewestRound, Subject, WantNewest
 from zmesh.messaging.protocol.topics import Record
-from zmesh.transport.interfaces import Outlet
+from zmesh.transport.interfaces import PublishSocket
 
 MAX_SUBJECTS: Final = 10_000  # that wait in a lane, or for an agent: as many as a group retains by default
 MAX_WAITING_BYTES: Final = 256 * 1024 * 1024  # the same in bytes: ten pictures in 4K. Lanes share their payloads
@@ -128,13 +128,13 @@ def _size_of(message: NewestMessage) -> int:
 class NewestSubscribers:
     """The subscriptions of all nodes, this one included, for the newest messages that this node publishes."""
 
-    def __init__(self, runtime: NodeRuntime, links: LinkTable, parcels: Parcels, outlet: Outlet) -> None:
-        self._outlet = outlet
+    def __init__(self, runtime: NodeRuntime, links: LinkTable, parcels: Parcels, publish_socket: PublishSocket) -> None:
+        self._publish_socket = publish_socket
         self._runtime = runtime
         self._links = links
         self._parcels = parcels
         self.lanes: dict[tuple[str, bytes], list[Lane]] = {}  # by node and topic, then by priority
-        self._index: PatternIndex[tuple[str, bytes]] = PatternIndex()
+        self._index: WildcardIndex[tuple[str, bytes]] = WildcardIndex()
         self._matching: dict[str, list[list[Lane]]] = {}  # a cache, by group
         self._due: dict[Lane, None] = {}
         self._is_leaving = False
@@ -273,7 +273,7 @@ class NewestSubscribers:
                 self._parcels.tell(lane.node_id, round_)
                 self._send_soon(lane)
         for copy in copies:
-            self._outlet.publish(copy)
+            self._publish_socket.publish(copy)
 
     async def _send_large(self, lane: Lane, round_: NewestRound) -> None:
         (message,) = round_.messages

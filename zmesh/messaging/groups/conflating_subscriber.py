@@ -19,7 +19,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from zmesh.base.limits import INLINE_BYTES, RECORD_OVERHEAD_BYTES
-from zmesh.base.wildcards import PatternIndex, matches
+from zmesh.base.wildcards import WildcardIndex, matches
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.context import NodeRuntime
 from zmesh.messaging.groups.conflating_publisher import (
@@ -315,7 +315,7 @@ class Viewers:
         self._due = DueViewers(runtime.loop)
         self._by_agent: dict[int, Viewer] = {}
         self.by_topic: dict[bytes, dict[Viewer, None]] = {}
-        self._index: PatternIndex[bytes] = PatternIndex()
+        self._index: WildcardIndex[bytes] = WildcardIndex()
         self._sources: dict[str, dict[tuple[bytes, int], Source]] = {}  # by node, then by topic and priority
         parcels.register(NewestRound, self._receive)
 

@@ -17,7 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from zmesh.base.model import MessagePriority, MessageType, MissedMessages
-from zmesh.base.wildcards import PatternIndex, is_pattern, matches
+from zmesh.base.wildcards import WildcardIndex, is_pattern, matches
 from zmesh.errors import Refused
 from zmesh.messaging.context import NodeRuntime, unsealed
 from zmesh.messaging.groups.slow_consumers import GroupSource, Laggards
@@ -108,7 +108,7 @@ def opened_record(runtime: NodeRuntime, origin: Origin, record: Record) -> Recor
             return replace(record, payload=payload)
         except Refused as error:
             detail = f"a sealed message cannot be opened: {error}"
-    elif runtime.access.may_publish_openly(origin.node_id, origin.group):
+    elif runtime.access.may_publish_unsealed(origin.node_id, origin.group):
         return record
     else:
         detail = "the policy requires it to be sealed"
@@ -197,7 +197,7 @@ class LocalMembers:
         self._clock = runtime.clock
         # By topic, those of patterns included: its agents, and how many retained messages each wants first.
         self._members: dict[bytes, dict[int, int]] = {}
-        self._patterns: PatternIndex[int] = PatternIndex()
+        self._patterns: WildcardIndex[int] = WildcardIndex()
         self._found: dict[bytes, tuple[int, ...]] = {}  # a cache: the agents that receive a topic
         self._on_missed: dict[int, Callable[[MissedMessages], object]] = {}
         self.laggards = Laggards(runtime, self.count, self._tell_missed)
@@ -320,7 +320,7 @@ class LocalMembers:
     def _open(self, origin: Origin, frame: PublishedMessages) -> PublishedMessages | None:
         """The frame, with a sealed message decrypted; None if it cannot be opened, or had to be sealed and is not."""
         if frame.terms is None or frame.terms.message_type < SEALED:
-            if self._runtime.access.may_publish_openly(origin.node_id, origin.group):
+            if self._runtime.access.may_publish_unsealed(origin.node_id, origin.group):
                 return frame
             first = frame.first
             for run in frame.runs:

@@ -67,9 +67,9 @@ from zmesh.messaging.validation import (
 )
 from zmesh.registry.initial_sync import StartupPeers
 from zmesh.security.crypto.sealing import purpose_of_publication
-from zmesh.security.policy.enforcer import Pauses
+from zmesh.security.policy.enforcer import PausedWatches
 from zmesh.security.policy.rules import EVERYONE, Act
-from zmesh.transport.interfaces import PeerAddress, Seal
+from zmesh.transport.interfaces import BroadcastSigning, PeerAddress
 
 logger = logging.getLogger("zmesh.publish")
 
@@ -112,7 +112,7 @@ class Groups:
     def __init__(
         self,
         plane: DataPlane,
-        seal: Seal,
+        seal: BroadcastSigning,
         queues: Queues,
         announce_agent: Callable[[int], None],
         announce_publisher: Callable[[], None],
@@ -143,16 +143,16 @@ class Groups:
         self._peers: dict[
             str, tuple[NodeRecord, PeerAddress | None]
         ] = {}  # by name, with the address of the publish socket
-        self._pauses = Pauses(runtime.incidents)
+        self._pauses = PausedWatches(runtime.incidents)
         self._in_queues: dict[int, dict[str, str]] = {}  # by agent: its ``queues``, if it has any
         self._is_wide = False
         self._has_few_members = True
         self._is_announced = False
         self._has_begun = False  # whether this node has published to a group before
         plane.dispatcher.register_topic_notes(self._receive_notes)
-        runtime.alarms.add(self.publisher.tick, LOOK_S)
-        runtime.alarms.add(self.subscriptions.tick, LOOK_S)
-        runtime.alarms.add(self.trees.tick)
+        runtime.timers.add(self.publisher.tick, LOOK_S)
+        runtime.timers.add(self.subscriptions.tick, LOOK_S)
+        runtime.timers.add(self.trees.tick)
         plane.message_reports.topics.append(self._report_of)
         links.on_connected.append(self.subscriptions.reconnected)
         links.on_renewed += self.subscriptions.renew, self.trees.greet_again
@@ -211,7 +211,7 @@ class Groups:
         key = checked_key(key) if key else ""  # before the topic is opened, so that a wrong key opens none
         if runtime.access.policy is not None:
             self._check_publish(from_agent, group)
-            runtime.access.check_publish_openly(group)
+            runtime.access.check_publish_unsealed(group)
         if not self._has_begun or (group is None and self.publisher.awaited):
             await self._wait_for_subscribers(is_broadcast=group is None)
         topic = self._published.get(group) or await self._open_topic(group)
@@ -675,8 +675,8 @@ class Publisher:
         self._links = links = plane.links
         self._large = LargeMessages(runtime, links, parcels, away)
         self._trees = trees
-        self._outlet = runtime.carrier.new_outlet(self)
-        self.newest = newest = NewestSubscribers(runtime, links, parcels, self._outlet)
+        self._publish_socket = runtime.transports.new_publish_socket(self)
+        self.newest = newest = NewestSubscribers(runtime, links, parcels, self._publish_socket)
         self._topics: dict[bytes, PublishedTopic] = {}
         self.published: dict[str | None, PublishedTopic] = {}  # those that agents here have published to
         self._tidy_at = SPARE_TOPICS
@@ -692,18 +692,18 @@ class Publisher:
         self._granted: dict[str, dict[str, None]] = {}
         self._arrived = asyncio.Event()
         self._review_at = 0.0
-        ways = self._outlet, members, self._patterns, parcels, self._large, newest, TopicFlusher(runtime, links)
+        ways = self._publish_socket, members, self._patterns, parcels, self._large, newest, TopicFlusher(runtime, links)
         self._parts = TopicParts(runtime, links, plane.mailboxes, *ways, self._behind, away)
         parcels.register(WantRetained, self._offer_retained)
 
     def start(self) -> None:
-        self._outlet.start()
+        self._publish_socket.start()
 
     def close(self, error: NetworkError) -> None:
         for topic in self._topics.values():
             topic.close(error)
         self.newest.close()
-        self._outlet.close()
+        self._publish_socket.close()
 
     def topic(self, group: str | None) -> PublishedTopic:
         """The topic of a group, or of the broadcast; made on first use."""
@@ -847,7 +847,7 @@ class Publisher:
     def _cut(self, node_id: str) -> None:
         """The node reconnects, and subscribes to everything again."""
         self._granted.pop(node_id, None)
-        self._outlet.cut(node_id)
+        self._publish_socket.cut(node_id)
 
     def _may_subscribe(self, node_id: str, group: str | None) -> bool:
         """Whether a peer may subscribe to a group, or to all groups of a pattern. Broadcasts are for everybody."""

@@ -7,7 +7,7 @@ from typing import Final, Generic, TypeVar
 
 from msgspec import Struct
 
-from zmesh.base.wildcards import ONE, REST, PatternIndex, is_pattern
+from zmesh.base.wildcards import ONE, REST, WildcardIndex, is_pattern
 from zmesh.errors import ConfigurationError
 from zmesh.messaging.protocol.topics import RetainedRecords
 
@@ -46,7 +46,7 @@ class Declarations(Generic[T]):
 
     def __init__(self) -> None:
         self._declared: dict[str, tuple[int, T | None]] = {}  # by name or pattern, with its place in their order
-        self._index: PatternIndex[str] = PatternIndex()
+        self._index: WildcardIndex[str] = WildcardIndex()
         self._places = count()
 
     def __len__(self) -> int:

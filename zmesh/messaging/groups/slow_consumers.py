@@ -109,7 +109,7 @@ class Laggards:
         holder, source = claim.holder, claim.source
         if holder not in self._holding:
             self._holding[holder] = None
-            self._runtime.alarms.stir()
+            self._runtime.timers.wake()
             holder.progress_at = self._runtime.clock()
         claim.size += size
         holder.held_bytes += size

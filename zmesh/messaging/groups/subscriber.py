@@ -307,7 +307,7 @@ class Subscriptions:
             self._apply(feed, subscriber.receive_urgent(now, frame.first, count, size, published, run.after))
         else:
             self._apply(feed, subscriber.receive(now, frame.first, count, size, published))
-        self._runtime.alarms.stir()
+        self._runtime.timers.wake()
         self._report(feed, now)
 
     def _receive_large(self, node_id: str, note: LargeRepair, body: bytes | None) -> None:
@@ -528,7 +528,7 @@ class PeerSubscription:
     def move(self, address: PeerAddress | None) -> None:
         """Use the address of a peer that is back, or has moved. Feeds continue, and what they missed is repaired."""
         self.is_away = False
-        self._runtime.alarms.stir()
+        self._runtime.timers.wake()
         if address is None or address == self.address:
             return
         if self._subscription is not None:
@@ -540,7 +540,7 @@ class PeerSubscription:
         if self.address is None:
             return
         try:
-            self._subscription = self._runtime.carrier.new_subscription(self.address, partial(self._received, self))
+            self._subscription = self._runtime.transports.new_subscription(self.address, partial(self._received, self))
         except OSError as error:  # no descriptors are left; the next tick tries again
             self._runtime.cannot_connect(self.node_id, error)
             return
@@ -626,7 +626,7 @@ class PeerSubscription:
     def ask_again(self) -> None:
         """Repeat all subscriptions from the next tick on, until the peer confirms them. That also shows every gap."""
         self._unanswered = {topic: _Unanswered(ASK_AGAIN.first_s, 0.0) for topic in self._asked}
-        self._runtime.alarms.stir()
+        self._runtime.timers.wake()
 
     def _ask_for_broadcasts(self) -> None:
         """Subscribe to the broadcast, if the groups are confirmed or ``GROUPS_FIRST_S`` is over."""
@@ -640,7 +640,7 @@ class PeerSubscription:
         if self._subscription is not None:
             self._subscription.subscribe(topic)
             self._asked[topic] = None
-            self._runtime.alarms.stir()
+            self._runtime.timers.wake()
             if not self.feeds[topic].is_confirmed:
                 self._unanswered[topic] = _Unanswered(ASK_AGAIN.first_s, self._runtime.clock() + ASK_AGAIN.first_s)
 
@@ -750,7 +750,7 @@ class Recalls:
             self._runtime, self._links, self._mailboxes, feed, agent_id, last, is_new=is_new, missed=missed
         )
         self._open[recall] = None
-        self._runtime.alarms.stir()
+        self._runtime.timers.wake()
         recall.begin()
         self._go_on(recall, self._runtime.clock())
 

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import FRAME_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES, RECORD_OVERHEAD_BYTES, WIRE_VERSION
 from zmesh.base.model import MessageType
-from zmesh.base.wildcards import PatternIndex, matches
+from zmesh.base.wildcards import WildcardIndex, matches
 from zmesh.errors import NetworkError, UsageError
 from zmesh.messaging.context import NodeRuntime
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
@@ -73,7 +73,7 @@ from zmesh.messaging.protocol.topics import (
     TellSubscriber,
     TopicPublisher,
 )
-from zmesh.transport.interfaces import Outlet
+from zmesh.transport.interfaces import PublishSocket
 
 logger = logging.getLogger("zmesh.publish")
 
@@ -133,7 +133,7 @@ class TopicFlusher:
             turn = SharedTurn(self._runtime, self._links)
             due = [topic for topic in due if not topic.share_turn(turn)]
             turn.send()
-            self._runtime.alarms.stir()
+            self._runtime.timers.wake()
         for topic in due:
             topic.end_turn()
 
@@ -144,7 +144,7 @@ class TopicParts(Struct, frozen=True):
     runtime: NodeRuntime
     links: LinkTable
     mailboxes: Mailboxes
-    outlet: Outlet
+    publish_socket: PublishSocket
     members: LocalMembers
     patterns: PatternSubscribers
     parcels: Parcels
@@ -390,11 +390,11 @@ class PublishedTopic(SendQueue):
         now = runtime.clock()
         direct = machine.published(now, count, data)
         parts.behind.setdefault(self, now + TAIL_WAIT.first_s)
-        runtime.alarms.stir()
+        runtime.timers.wake()
         if isinstance(data, LargeFrame):
             self._send_large(data)
             return frame
-        parts.outlet.publish(data)  # never waits; a subscriber that lags too far behind misses it
+        parts.publish_socket.publish(data)  # never waits; a subscriber that lags too far behind misses it
         if frame.priority >= HIGH and size <= INLINE_BYTES:
             direct = tuple(SendRepair(node_id, (data,)) for node_id in machine.active())
         if direct:
@@ -472,7 +472,7 @@ class PublishedTopic(SendQueue):
         """Send notes and repairs to subscribers."""
         if self not in self._parts.behind:
             self._parts.behind[self] = 0.0
-            self._runtime.alarms.stir()
+            self._runtime.timers.wake()
         for effect in effects:
             link = self._parts.links.link_to_node(effect.node_id)
             if isinstance(effect, SubscriberLagging):
@@ -656,7 +656,7 @@ class PatternSubscribers:
     """The patterns that peers have subscribed to."""
 
     def __init__(self) -> None:
-        self._index: PatternIndex[str] = PatternIndex()
+        self._index: WildcardIndex[str] = WildcardIndex()
         self._patterns: dict[str, dict[str, None]] = {}  # by node
 
     def add(self, node_id: str, pattern: str) -> bool:

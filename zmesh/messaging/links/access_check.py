@@ -53,7 +53,7 @@ class MessageGate:
         self._undeliverable = undeliverable
         self._deliver = deliver
         self._waiting: dict[tuple[str, int, int], deque[_WaitingRun]] = {}
-        runtime.alarms.add(self._review)
+        runtime.timers.add(self._review)
 
     def check(self, outbox: Outbox, run: Run, first: int, timestamp: int, share: int, creditor: Creditor) -> int | None:
         """Check a run. Returns None if it is admitted, else how many of its records hold credit: all or none."""
@@ -103,7 +103,7 @@ class MessageGate:
         verdicts = [self._access.may_publish(node_id, group, run.from_agent) for group in groups]
         if None in verdicts:
             return None
-        return all(verdicts) and all(self._access.may_publish_openly(node_id, group) for group in groups)
+        return all(verdicts) and all(self._access.may_publish_unsealed(node_id, group) for group in groups)
 
     def _refuse(self, outbox: Outbox, run: Run, first: int) -> None:
         group = _group_of(run.payloads[0]) if run.kind is QUEUED and run.payloads else None
@@ -124,7 +124,7 @@ class MessageGate:
                     held = self._deliver(outbox, run, first, timestamp, share, creditor)
                 else:
                     if verdict is None and not self._access.is_suspended:
-                        self._access.note_impostor(outbox.origin.node_id, run.from_agent)
+                        self._access.count_impostor(outbox.origin.node_id, run.from_agent)
                     self._refuse(outbox, run, first)
                 creditor.release((length - held) * share)
                 for tell in asked:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zmesh.base.incidents import IncidentLog
-from zmesh.base.process.timers import PULSE_S
+from zmesh.base.process.timers import IDLE_INTERVAL_S
 from zmesh.messaging.context import NodeRuntime
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.link import LinkTable
@@ -18,7 +18,7 @@ from zmesh.messaging.pending_requests import Requests
 from zmesh.messaging.protocol.session import PROBE_WAIT
 from zmesh.security.crypto.sealing import Sealer
 from zmesh.security.policy.enforcer import AccessControl
-from zmesh.transport.interfaces import Carrier
+from zmesh.transport.interfaces import Transports
 
 
 class DataPlane:
@@ -28,7 +28,7 @@ class DataPlane:
         self,
         *,
         loop: asyncio.AbstractEventLoop,
-        carrier: Carrier,
+        transports: Transports,
         node_id: str,
         incarnation: int,
         window_bytes: int,
@@ -40,12 +40,12 @@ class DataPlane:
         access: AccessControl | None = None,
         sealer: Sealer | None = None,
         least_wait_s: float = 0.0,
-        pulse_s: float = PULSE_S,
+        idle_interval_s: float = IDLE_INTERVAL_S,
     ) -> None:
         """``find`` asks for the address of a node, which arrives through ``LinkTable.set_peer``."""
         self.runtime = NodeRuntime(
             loop,
-            carrier,
+            transports,
             node_id,
             incarnation,
             window_bytes,
@@ -54,7 +54,7 @@ class DataPlane:
             access,
             sealer,
             least_wait_s,
-            pulse_s,
+            idle_interval_s,
         )
         self.mailboxes = Mailboxes(self.runtime)
         self.requests = Requests(loop, self.runtime.statistics, self.runtime.clock)
@@ -64,11 +64,11 @@ class DataPlane:
         )
         self.local = LocalOutbox(self.runtime, self.dispatcher)  # what agents of this node send to each other
         self.message_reports = MessageReports(self.runtime, self.dispatcher, self.links, self.local)
-        self._inbound = carrier.new_inbound(self.links)
+        self._inbound = transports.new_inbound(self.links)
         for look in (self.requests.expire, self.mailboxes.handlers.handle_timeout):
-            self.runtime.alarms.add(look)
-        self.runtime.alarms.add(self.links.tick, PROBE_WAIT.first_s / 2)  # a link gets no sooner deadline
-        self.runtime.alarms.on_ring.append(self.requests.note_delay)
+            self.runtime.timers.add(look)
+        self.runtime.timers.add(self.links.tick, PROBE_WAIT.first_s / 2)  # a link gets no sooner deadline
+        self.runtime.timers.on_fire.append(self.requests.note_delay)
 
     def start(self) -> None:
         self._inbound.start()

@@ -96,7 +96,6 @@ class Link(Outbox):
     __slots__ = (
         "_ack_wanted",
         "_address",
-        "_alarms",
         "_bundle",
         "_bundle_end",
         "_burst",
@@ -111,6 +110,7 @@ class Link(Outbox):
         "_receipts",
         "_runtime",
         "_table",
+        "_timers",
         "_wall_ns",
         "inbound",
         "node_id",
@@ -138,7 +138,7 @@ class Link(Outbox):
             runtime.loop, INITIAL_CREDIT_BYTES, Origin(node_id, ""), f"{runtime.node_id}:{session:x}:{node_id}:"
         )
         self._table = table
-        self._runtime, self._alarms = runtime, runtime.alarms
+        self._runtime, self._timers = runtime, runtime.timers
         self._dispatcher = table.dispatcher
         self._clock, self._wall_ns = runtime.clock, runtime.wall_ns
         self.node_id = node_id
@@ -150,7 +150,7 @@ class Link(Outbox):
         self.notes: list[TopicNote] = []
         self.repairs: list[bytes] = []
         self._address = address
-        self.transport = runtime.carrier.new_transport(self.connected, partial(table.link_disconnected, node_id))
+        self.transport = runtime.transports.new_transport(self.connected, partial(table.link_disconnected, node_id))
         self._receipts = AckWaiters(runtime.loop)  # for records that the peer has not acknowledged
         self._leaving = AckWaiters(runtime.loop)  # for records that have not left
         self._chunk_lock = PriorityLock()  # the receiver joins the chunks of one message at a time
@@ -203,8 +203,8 @@ class Link(Outbox):
 
     def _commit(self, count: int, size: int, parts: tuple[bytes | memoryview, ...]) -> None:
         """Send a frame of ``count`` new records, then number it and hold it until it is acknowledged."""
-        if not self._alarms.is_stirred:
-            self._alarms.stir()
+        if not self._timers.is_awake:
+            self._timers.wake()
         is_sent = False
         try:
             is_sent = self.transport.send(parts)
@@ -680,7 +680,7 @@ class Link(Outbox):
                 self._runtime.cannot_connect(self.node_id, error)
 
     def connected(self) -> None:
-        self._alarms.stir()
+        self._timers.wake()
         for effect in self.sending.connected(self._clock()):
             if isinstance(effect, Resend):
                 self._resend(effect.frames)
@@ -886,7 +886,7 @@ class LinkTable:
         peer_disconnected: Callable[[str], None],
     ) -> None:
         """``find`` asks for the address of a node, which arrives through ``set_peer``."""
-        self.runtime, self._alarms = runtime, runtime.alarms
+        self.runtime, self._timers = runtime, runtime.timers
         self.dispatcher = dispatcher
         self.statistics = runtime.statistics
         self.idle_link_s = idle_link_s
@@ -980,7 +980,7 @@ class LinkTable:
 
     def link_disconnected(self, node_id: str) -> None:
         """Report that the connection to a node was lost, which is a hint for the membership."""
-        self._alarms.stir()
+        self._timers.wake()
         self._peer_disconnected(node_id)
         for callback in self.on_disconnected:
             callback(node_id)
@@ -989,8 +989,8 @@ class LinkTable:
 
     def receive_frame(self, node_id: str, data: bytes, attachment: bytes | memoryview | None) -> None:
         """Process a frame from the peer authenticated as ``node_id``. Raises ``ProtocolViolation``."""
-        if not self._alarms.is_stirred:
-            self._alarms.stir()
+        if not self._timers.is_awake:
+            self._timers.wake()
         frame = decode_frame(data)
         size = len(data) if attachment is None else len(data) + len(attachment)
         statistics = self.statistics
@@ -1079,7 +1079,7 @@ class LinkTable:
     def wake(self, link: Link) -> None:
         """Include a link in ``tick``: it has something to send and no connection, or waits for something."""
         self._awake[link] = None
-        self._alarms.stir()
+        self._timers.wake()
         if link.node_id not in self._addresses:
             self._finder.want(link.node_id)
 
@@ -1105,7 +1105,7 @@ class LinkTable:
         """Close the link to a peer, and report what the peer has not acknowledged."""
         link = self.by_node.pop(node_id, None)
         if link is not None:
-            self._alarms.stir()
+            self._timers.wake()
             self._awake.pop(link, None)
             self._inbound[node_id] = link.inbound  # so that nothing is delivered twice if the peer returns
             link.close(PeerLost(reason))

@@ -56,7 +56,7 @@ class LocalOutbox(Outbox):
         self._accounts: dict[int, _Account] = {}  # of the agents that hold credit
         self._waiting_for: Counter[int | None] = Counter()  # senders, by the agent that they send to
         self._receipts = AckWaiters(runtime.loop)
-        runtime.alarms.add(self._look)
+        runtime.timers.add(self._look)
 
     def flush_soonest(self) -> None:
         """Deliver in the next turn of the loop: a handler must not run inside its sender's call."""
@@ -73,8 +73,8 @@ class LocalOutbox(Outbox):
 
     def _dispatch(self) -> None:
         self._flush_scheduled = False
-        if not self._runtime.alarms.is_stirred:
-            self._runtime.alarms.stir()
+        if not self._runtime.timers.is_awake:
+            self._runtime.timers.wake()
         runs = self.take_runs()
         number, timestamp = self._dispatched, self._runtime.wall_ms()
         # Set before any handler runs, because a handler may send: its records are numbered behind these.
@@ -163,7 +163,7 @@ class LocalOutbox(Outbox):
 
     async def _wait_in_line(self, size: int, priority: int, mailbox: int | None) -> None:
         self._waiting_for[mailbox] += 1
-        self._runtime.alarms.stir()
+        self._runtime.timers.wake()
         try:
             await super().wait_for_room(size, priority, mailbox)
         finally:

@@ -22,7 +22,7 @@ import msgspec
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import ATTACHMENT_BYTES, INITIAL_CREDIT_BYTES
 from zmesh.base.model import AgentMessage, Overflow
-from zmesh.base.process.timers import Alarms
+from zmesh.base.process.timers import Timers
 from zmesh.base.statistics import Counters
 from zmesh.errors import HandledElsewhere, PeerLost
 from zmesh.messaging.context import NodeRuntime
@@ -91,7 +91,7 @@ class Mailbox:
         self.takes_views = takes_views  # of large payloads, in place of copies
         self._handler = handler
         self._handlers = handlers
-        self._starter, self._alarms = handlers.starter, handlers.alarms
+        self._starter, self._timers = handlers.starter, handlers.timers
         self._statistics = statistics
         self._watched = losses.watched
         self._concurrency = concurrency
@@ -161,8 +161,8 @@ class Mailbox:
 
     def deliver(self, batch: Batch) -> int:
         """Accept a batch. Returns how many of its messages still hold credit, which is released later, one by one."""
-        if not self._alarms.is_stirred:
-            self._alarms.stir()
+        if not self._timers.is_awake:
+            self._timers.wake()
         self.delivered += batch.left
         self._statistics.messages_delivered += batch.left
         if self._handler is None or self._batches.length > 0 or self._is_busy:
@@ -983,9 +983,9 @@ class RunningHandlers:
     """
 
     def __init__(
-        self, starter: EagerStarter, mailboxes: dict[int, Mailbox], clock: Callable[[], float], alarms: Alarms
+        self, starter: EagerStarter, mailboxes: dict[int, Mailbox], clock: Callable[[], float], timers: Timers
     ) -> None:
-        self.starter, self.alarms = starter, alarms
+        self.starter, self.timers = starter, timers
         self.clock = clock
         self._mailboxes = mailboxes
         self.waiting = WaitingBatches()  # for their handlers to begin, or to be read
@@ -1009,7 +1009,7 @@ class RunningHandlers:
             self.watch(work)
         if message._deadline is not None and message._deadline < self._earliest_deadline:
             self._earliest_deadline = message._deadline
-            self.alarms.stir()
+            self.timers.wake()
 
     def _list_all(self) -> None:
         for work in self.unlisted:
@@ -1139,7 +1139,7 @@ class RunningHandlers:
         response_options.progress_at = self.clock() + response_options.interval_s
         self.watched[work.message._origin, work.message._number] = work
         self._earliest_progress = min(self._earliest_progress, response_options.progress_at)
-        self.alarms.stir()
+        self.timers.wake()
 
     def handle_timeout(self, now: float) -> float:
         """Cancel the handlers whose deadline has passed, and send signs of work. Returns when the next is due."""
@@ -1199,14 +1199,14 @@ class Mailboxes(dict[int, Mailbox]):
         super().__init__()
         self._runtime = runtime
         self.parked_bytes, self.in_hand = ParkedBytes(runtime.window_bytes), ParkedBytes(runtime.window_bytes)
-        self.handlers = RunningHandlers(EagerStarter(runtime.loop), self, runtime.clock, runtime.alarms)
+        self.handlers = RunningHandlers(EagerStarter(runtime.loop), self, runtime.clock, runtime.timers)
         # after a change of the policy, while the records of some senders are missing
         self._judge_at = self._judge_until = inf
         self._undecided: dict[tuple[str, int], None] | None = None  # by node and agent; None for all
         self._review_at = 0.0
         self._stuck: dict[int, None] = {}  # agents
-        runtime.alarms.add(self._judge_again)
-        runtime.alarms.add(self._review)
+        runtime.timers.add(self._judge_again)
+        runtime.timers.add(self._review)
 
     def _review(self, now: float) -> float:
         if now < self._review_at:
@@ -1238,7 +1238,7 @@ class Mailboxes(dict[int, Mailbox]):
         takes_views: bool = False,
     ) -> Mailbox:
         runtime = self._runtime
-        runtime.alarms.stir()
+        runtime.timers.wake()
         mailbox = self[agent_id] = Mailbox(
             agent_id,
             handler,
@@ -1264,7 +1264,7 @@ class Mailboxes(dict[int, Mailbox]):
         """Drop the waiting messages, and end the streams, that the new policy forbids."""
         now = self._runtime.clock()
         self._judge_at, self._judge_until = now, now + self._runtime.patient(UNKNOWN_S)
-        self._runtime.alarms.stir()
+        self._runtime.timers.wake()
         self._undecided = None
         self._judge_again(now)
 

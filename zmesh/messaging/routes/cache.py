@@ -37,7 +37,7 @@ class MessageRoutes:
         self._others: dict[object, Route] = {}  # those that do
         self.by_capability: dict[object, CapabilityRoute] = {}
 
-    def send_at_once(
+    def set_no_delay(
         self,
         from_agent: int,
         to: int | Capability,
@@ -168,7 +168,7 @@ class CapabilityRoute:
         message_type: MessageType,
         trace: TraceHeaders | None,
     ) -> Receipt | None:
-        """As ``MessageRoutes.send_at_once``, to the chosen agent."""
+        """As ``MessageRoutes.set_no_delay``, to the chosen agent."""
         if type(payload) is not bytes or (size := len(payload)) > self._most_bytes:
             return None
         route = self._route

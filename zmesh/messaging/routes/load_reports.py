@@ -37,7 +37,7 @@ class LoadReports:
         self._control = control
         self._choosable = choosable
         self._said: Loads = ()
-        runtime.alarms.add(self._look, LOADS_INTERVAL_S)
+        runtime.timers.add(self._look, LOADS_INTERVAL_S)
 
     def _look(self, now: float) -> float:
         loads = ((agent_id, self.load_of(agent_id, self._node_id)) for agent_id in self._choosable())

@@ -105,8 +105,8 @@ class Router:
         self._sending: dict[Destination, None] = {}  # with messages not known to be acknowledged
         self._broken: dict[Destination, None] = {}  # whose breaker is not closed
         self.late = LateLinks(runtime, links)
-        self._alarms = runtime.alarms
-        runtime.alarms.add(self._look)
+        self._timers = runtime.timers
+        runtime.timers.add(self._look)
 
     def _look(self, now: float) -> float:
         return self.late.look(now) if self._destinations or self.late.nodes else inf
@@ -133,8 +133,8 @@ class Router:
             candidates = self._punctual(pool, candidates)
             if choice == Choice.STICKY and any(tried.node_id in self.late.nodes for tried in excluding):
                 choice = Choice.LEAST_OUTSTANDING
-        if not self._alarms.is_stirred:
-            self._alarms.stir()
+        if not self._timers.is_awake:
+            self._timers.wake()
         if choice in LOAD_AWARE:
             self._catch_up(choice)
         is_usual = capability.key == "" and capability.choice in UNKEYED
@@ -168,8 +168,8 @@ class Router:
         self, queue: tuple[str, str], from_agent: int, excluding: Collection[Destination] = ()
     ) -> Destination:
         """The least busy member of a queue (group, name), except the publisher. Raises ``UnknownAgent``."""
-        if not self._alarms.is_stirred:
-            self._alarms.stir()
+        if not self._timers.is_awake:
+            self._timers.wake()
         if self._sending:
             self.settle()
         pool = self._pools.get(queue) or self._pool(queue)
@@ -322,7 +322,7 @@ class Router:
             elif report is not destination.report:  # an answer may be newer than a report that was read before
                 destination.report, destination.loaded_at = report, now
                 destination.load = self._loads.load_of(agent_id, node_id)
-            elif now - destination.loaded_at > LOAD_PULSES * self._alarms.pulse_s:
+            elif now - destination.loaded_at > LOAD_PULSES * self._timers.idle_interval_s:
                 destination.load = 0
 
     def sent(self, destination: Destination, outbox: Outbox, last: int, count: int) -> None:

@@ -102,7 +102,7 @@ class Turns:
         self._numbers = count()
         self._rotation = count()  # so that idle agents get requests in turn
         plane.dispatcher.register_note(TurnNote, self._take_turn)
-        plane.runtime.alarms.add(self._look)
+        plane.runtime.timers.add(self._look)
 
     async def wait(
         self, to: Capability, from_agent: int, priority: int, timeout_s: float, excluding: Collection[Destination] = ()
@@ -115,7 +115,7 @@ class Turns:
         line = self._lines.get((from_agent, to.name))
         if line is None:
             line = self._lines[from_agent, to.name] = _Line(from_agent, to.name, clock())
-            runtime.alarms.stir()
+            runtime.timers.wake()
         waiter = _Waiter((-int(priority), next(self._numbers)), clock(), tuple(excluding), runtime.loop.create_future())
         insort(line.waiters, waiter)
         self._review_soon(line)

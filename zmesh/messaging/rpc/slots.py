@@ -141,7 +141,7 @@ class PlacesByAgent:
         self._runtime = plane.runtime
         self._places: dict[int, Places] = {}
         plane.dispatcher.register_note(WantTurns, self._take_note)
-        plane.runtime.alarms.add(self._expire)
+        plane.runtime.timers.add(self._expire)
 
     def add(self, agent_id: int, places: Places) -> None:
         """The agent's metadata must have ``CONCURRENCY_KEY``."""

@@ -29,7 +29,7 @@ from zmesh.node.environment import NodeCredentials
 from zmesh.registry.control_events import ControlNotice, ExpelledNotice, PeerNotice, PolicyNotice
 from zmesh.registry.registry import Registry
 from zmesh.security.auditing.log import MAX_TEXT, AuditEntry, AuditEvent, AuditFiles, AuditLog, LogEnd
-from zmesh.security.auditing.reset import SignedBeginning, beginning_of, check_reason, logs_so_far, sign_beginning
+from zmesh.security.auditing.reset import SignedLogReset, check_reason, log_reset_of, logs_so_far, sign_log_reset
 from zmesh.security.auditing.verify import AuditProblem, AuditVerdict, Checkpoint, check_log, end_log
 from zmesh.security.ca.administration import key_label
 from zmesh.security.policy.dry_run import texts_of
@@ -127,7 +127,7 @@ class Auditor:
         self._known = {ruling.subject: ruling for ruling in self._rulings.in_force()}
         self._log.start()
         self.note(AuditEvent.NODE_STARTED, self._runtime.node_id)
-        self._runtime.alarms.add(self._tick)
+        self._runtime.timers.add(self._tick)
 
     async def close(self) -> None:
         """Write the last entries, and close the log."""
@@ -149,7 +149,7 @@ class Auditor:
             self._unsigned_since = self._noted_at if self._unsigned_since is None else self._unsigned_since
         more.setdefault("key", self._registry.table.fingerprint_of(who))
         now_ms = self._runtime.wall_ms()
-        self._log.note(
+        self._log.record(
             AuditEntry(at_ms=now_ms, event=event, node=self._runtime.node_id, who=who, target=target, **more)
         )
 
@@ -226,7 +226,7 @@ class Auditor:
     def _tick(self, now: float) -> float:
         if now < self._review_at:
             return self._review_at
-        at_rest = self._runtime.alarms.next_pulse(now, REVIEW_PULSES)
+        at_rest = self._runtime.timers.next_idle_check(now, REVIEW_PULSES)
         self._review_at = min(now + REVIEW_S, at_rest)
         self.summarize()
         self._summarize_doors()
@@ -332,7 +332,7 @@ class Auditor:
 
     def _take_trouble(self, reason: str) -> None:
         access, incidents, own = self._runtime.access, self._runtime.incidents, self._runtime.node_id
-        access.note_audit(is_written=not reason)
+        access.set_audit_state(is_written=not reason)
         if reason:
             what = "until then the policy lets no message in" if access.is_suspended else "the node goes on"
             reason = f"the audit log cannot be written, and is tried again each second; {what}: {reason}"
@@ -396,8 +396,8 @@ class Auditor:
         """End the alarm if the log has begun anew. Any process of the machine may have done that."""
         identity = self._credentials.identity
         with suppress(KeystoreError):
-            signed = await in_thread(beginning_of, self._files, identity.mesh_id, identity.authority_public)
-            if signed is not None and self._damaged_log not in (None, signed.beginning.log):
+            signed = await in_thread(log_reset_of, self._files, identity.mesh_id, identity.authority_public)
+            if signed is not None and self._damaged_log not in (None, signed.reset.log):
                 self._end_alarm()
 
     def _end_alarm(self) -> None:
@@ -405,7 +405,7 @@ class Auditor:
         self._runtime.incidents.end(IncidentKind.AUDIT_CHANGED, source=machine_of(self._runtime.node_id))
         self._check_at = self._checkpoint_at = self._runtime.clock()
 
-    async def _begin_anew(self, signed: SignedBeginning) -> None:
+    async def _begin_anew(self, signed: SignedLogReset) -> None:
         problem = (await self.check()).problem
         for each in self._runtime.incidents.problems():  # the witness that has shown the damage may be away now
             if problem is None and each.kind == IncidentKind.AUDIT_CHANGED:
@@ -422,7 +422,7 @@ class Auditor:
             ended = await in_thread(logs_so_far, self._files, identity.mesh_id, identity.authority_public)
             ended += await self.witness.own_logs_of(machine)
             ended += [each.log for each in (await self._remembered())[0]]
-            signed = sign_beginning(identity, machine, ended, reason, self._runtime.wall_ms())
+            signed = sign_log_reset(identity, machine, ended, reason, self._runtime.wall_ms())
             await self._begin_anew(signed)
         else:
             signed = await self._order_beginning(machine, reason, timeout_s)
@@ -433,14 +433,14 @@ class Auditor:
         told = tuple(name for name, answer in zip(others, answers, strict=True) if answer is None)
         return Reach(told, (*filter(None, answers), *later))
 
-    async def _order_beginning(self, machine: str, reason: str, timeout_s: float) -> SignedBeginning:
+    async def _order_beginning(self, machine: str, reason: str, timeout_s: float) -> SignedLogReset:
         nodes = [name for name in self.witness.others() if machine_of(name) == machine]
         if not nodes:
             raise UsageError(f"no node of a machine {machine!r:.80} is up: start one ('zmesh members' lists them)")
         ended = await self.witness.own_logs_of(machine)
         for name in dict.fromkeys((machine, *nodes)):
             ended += [each.log for each in (await self.witness.remembered(name))[0]]
-        signed = sign_beginning(self._credentials.identity, machine, ended, reason, self._runtime.wall_ms())
+        signed = sign_log_reset(self._credentials.identity, machine, ended, reason, self._runtime.wall_ms())
         if refusal := await self.witness.tell(nodes[0], signed, timeout_s):
             why = "it runs an earlier version: update it" if refusal.cause == "earlier_version" else refusal.detail
             raise Refused(f"{nodes[0]} has not confirmed a new audit log: {why}")

@@ -50,7 +50,7 @@ class MeshInventory:
         self._certificates: dict[str, bytes] = {}  # by node that is here: the one that was noted
         self._to_ask: set[str] = set()  # holders of the authority that have news
         self._answering = 0
-        self._news = plane.runtime.alarms.news()
+        self._news = plane.runtime.timers.wake_event()
         plane.dispatcher.register_note(AskInventory, self._asked)
         plane.dispatcher.register_note(InventoryNews, lambda outbox, _: self._to_ask.add(outbox.origin.node_id))
 

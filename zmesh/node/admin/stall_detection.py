@@ -45,10 +45,10 @@ class ProgressWatch:
         self._loop = LoopWatch(runtime)
         self._agents = AgentWatch(runtime, plane.mailboxes, registry)
         for look in (self._links.look, self._feeds.look, self._agents.look):
-            runtime.alarms.add(look, LOOK_S)
-        runtime.alarms.add(self._loop.look)
-        runtime.alarms.add(self._look_at_discovery, LOOK_S / 2)
-        runtime.alarms.on_ring.append(self._loop.note_delay)
+            runtime.timers.add(look, LOOK_S)
+        runtime.timers.add(self._loop.look)
+        runtime.timers.add(self._look_at_discovery, LOOK_S / 2)
+        runtime.timers.on_fire.append(self._loop.note_delay)
 
     def _look_at_discovery(self, now: float) -> float:
         incidents = self._runtime.incidents
@@ -56,7 +56,7 @@ class ProgressWatch:
             state = self._ways().get(way, "failed")
             if not state.startswith("failed") and "cannot resolve" not in state:
                 incidents.end(IncidentKind.DISCOVERY_FAILED, source=way)
-        return self._runtime.alarms.next_pulse(now)
+        return self._runtime.timers.next_idle_check(now)
 
 
 def _is_there(registry: Registry, node_id: str) -> bool:
@@ -212,7 +212,7 @@ class LoopWatch:
         if now >= self._look_at:
             self._look_at = now + LOOK_S / 2
             self._judge(now)
-        pulse_at = self._runtime.alarms.next_pulse(now)
+        pulse_at = self._runtime.timers.next_idle_check(now)
         if not self._blocks or self._limit_s >= LOOP_WINDOW_S:
             return pulse_at
         ended_at, late_s = self._blocks[-1]

@@ -30,7 +30,7 @@ from zmesh.messaging.protocol.frames import (
 from zmesh.node.environment import NodeCredentials
 from zmesh.registry.registry import Registry
 from zmesh.security.auditing.log import AuditEvent, AuditFiles, LogEnd
-from zmesh.security.auditing.reset import Beginning, SignedBeginning, beginning_of, read_beginning
+from zmesh.security.auditing.reset import LogReset, SignedLogReset, log_reset_of, read_log_reset
 from zmesh.security.auditing.verify import Checkpoint, countersign, read_checkpoint
 from zmesh.security.crypto.certificates import Verifier
 from zmesh.security.policy.enforcer import machine_of
@@ -64,7 +64,7 @@ class Witness:
         files: AuditFiles | None,
         rpc: NodeRpc,
         note: Note,
-        begin_anew: Callable[[SignedBeginning], Awaitable[None]],
+        begin_anew: Callable[[SignedLogReset], Awaitable[None]],
     ) -> None:
         """``begin_anew`` ends this machine's log if it is damaged, and raises ``NetworkError`` otherwise."""
         self._begin_anew = begin_anew
@@ -103,7 +103,7 @@ class Witness:
         )
         return [name for _, _, name in chosen[:WITNESSES]]
 
-    async def _have_signed_by(self, node_id: str, end: LogEnd, beginning: SignedBeginning | None) -> bool:
+    async def _have_signed_by(self, node_id: str, end: LogEnd, beginning: SignedLogReset | None) -> bool:
         if beginning is not None:  # the witness may have been away
             await self.tell(node_id, beginning)
         report = await self._ask(node_id, lambda ticket: AskCountersignature(ticket, end.log, end.number, end.hash))
@@ -134,7 +134,7 @@ class Witness:
         """
         names = [name for name in (self.others() if among is None else among) if name != node_id]
         own = await self._own_beginning()
-        proof, ended = (own.proof, own.beginning.ended) if own is not None else (b"", ())
+        proof, ended = (own.proof, own.reset.ended) if own is not None else (b"", ())
         reports = await asyncio.gather(
             *(self._ask(name, lambda t: AskCheckpoints(t, node_id, proof)) for name in names)
         )
@@ -150,9 +150,9 @@ class Witness:
         """The logs of that machine which this node has signed."""
         return (await self._load(self._files)).logs_of(machine) if self._files is not None else []
 
-    async def tell(self, node_id: str, signed: SignedBeginning, timeout_s: float = ANSWER_S) -> Unreached | None:
+    async def tell(self, node_id: str, signed: SignedLogReset, timeout_s: float = ANSWER_S) -> Unreached | None:
         """Tell a node that a log begins anew. Returns None if it has accepted that."""
-        machine = signed.beginning.machine
+        machine = signed.reset.machine
         report = await self._ask(node_id, lambda ticket: AskCheckpoints(ticket, machine, signed.proof), timeout_s)
         if report is None:
             return Unreached(node_id, "silent", "it did not answer")
@@ -160,11 +160,11 @@ class Witness:
             return Unreached(node_id, "earlier_version", "it runs an earlier version, and reports the new log once")
         return Unreached(node_id, "refused", report.refusal) if report.refusal else None
 
-    async def _own_beginning(self) -> SignedBeginning | None:
+    async def _own_beginning(self) -> SignedLogReset | None:
         identity = self._credentials.identity
         with suppress(KeystoreError):  # a client without the key; a node reports it when it writes
             if (files := self._credentials.audit) is not None:
-                return await in_thread(beginning_of, files, identity.mesh_id, identity.authority_public)
+                return await in_thread(log_reset_of, files, identity.mesh_id, identity.authority_public)
         return None
 
     def _read(self, proofs: Sequence[bytes], node_id: str, log: str | None = None) -> list[tuple[Checkpoint, bytes]]:
@@ -214,8 +214,8 @@ class Witness:
         """Act on a new beginning of a log, if an administrator has signed it. Returns why not, or ""."""
         identity, files = self._credentials.identity, self._files
         try:
-            signed = read_beginning(proof, identity.mesh_id, identity.authority_public)
-            told = signed.beginning
+            signed = read_log_reset(proof, identity.mesh_id, identity.authority_public)
+            told = signed.reset
             if files is None or told.log in (await self._load(files)).begun:
                 return ""
             await self._check_right(signed)
@@ -227,9 +227,9 @@ class Witness:
             return str(error)[:MAX_DETAIL_CHARS]
         return ""
 
-    async def _check_right(self, signed: SignedBeginning) -> None:
+    async def _check_right(self, signed: SignedLogReset) -> None:
         """Raises ``Refused``. The signer may be gone, so its certificate decides."""
-        identity, access, by = self._credentials.identity, self._runtime.access, signed.beginning.by
+        identity, access, by = self._credentials.identity, self._runtime.access, signed.reset.by
         rulings = await in_thread(self._credentials.open_rulings)
         refusal = Verifier(identity.mesh_id, identity.authority_public, rulings).revocation_of(signed.certificate)
         policy = access.enforced
@@ -239,15 +239,15 @@ class Witness:
             access.count_refusal(by, str(Act.ADMINISTER), 1)
             raise Refused(refusal)
 
-    async def accept(self, signed: SignedBeginning) -> None:
+    async def accept(self, signed: SignedLogReset) -> None:
         """Forget the signatures of the logs that have ended, and write that into this node's log."""
         if self._files is None:
             return
         async with self._signing:
             logs = await self._load(self._files)
-            if signed.beginning.log in logs.begun:
+            if signed.reset.log in logs.begun:
                 return
-            for node_id in logs.end(signed.beginning):
+            for node_id in logs.end(signed.reset):
                 self._runtime.incidents.end(IncidentKind.AUDIT_REWOUND, source=node_id)
                 self._signed_at.pop(node_id, None)
         entry = signed.entry(0, "as a witness")
@@ -299,7 +299,7 @@ class SignedLogs:
         self._contradicted: dict[tuple[str, str, str], None] = {}
         self.begun: dict[str, None] = {}  # logs whose beginning was accepted
 
-    def end(self, beginning: Beginning) -> list[str]:
+    def end(self, beginning: LogReset) -> list[str]:
         """Forget the logs that have ended. Returns the nodes that they were signed for."""
         if len(self.begun) >= MAX_LOGS:
             del self.begun[next(iter(self.begun))]
@@ -366,7 +366,7 @@ def _read_signed(files: AuditFiles, mesh_id: str, authority_public: bytes) -> Si
                 if entry.event is AuditEvent.WITNESSED:
                     signed.add(entry.key, read_checkpoint(entry.proof, mesh_id, authority_public), entry.proof)
                 elif entry.event is AuditEvent.ACCEPTED and entry.node:
-                    signed.end(read_beginning(entry.proof, mesh_id, authority_public).beginning)
+                    signed.end(read_log_reset(entry.proof, mesh_id, authority_public).reset)
             except ProtocolViolation as violation:
                 logger.warning("a countersignature in the audit log is damaged: %s", violation)
     except KeystoreError as error:

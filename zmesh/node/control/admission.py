@@ -204,12 +204,12 @@ class ZapHandler:
         incidents: IncidentLog,
         now_ms: Callable[[], int],
         clock: Callable[[], float] = time.monotonic,
-        slowness: float = 1.0,
+        timeout_scale: float = 1.0,
         least_wait_s: float = 0.0,
     ) -> None:
-        """``slowness``: see ``slowness_of``. ``least_wait_s`` is that of ``Timings``: a stalled node learns late."""
-        self._slowness = slowness
-        self._grace_s = max(STRANGER_GRACE_S * slowness, least_wait_s)
+        """``timeout_scale``: see ``timeout_scale_of``. ``least_wait_s`` is that of ``Timings``: a stalled node learns late."""
+        self._timeout_scale = timeout_scale
+        self._grace_s = max(STRANGER_GRACE_S * timeout_scale, least_wait_s)
         self.allowed = allowed
         self._incidents = incidents
         self.now_ms = now_ms
@@ -307,7 +307,7 @@ class ZapHandler:
             self.strangers.setdefault(key, _UnknownClient(self._clock(), domain, address))
         if len(self._held) >= MAX_HELD:
             return self._retry_later()
-        hold_s = max(HOLD_S * self._slowness, CONTROL_HOLD_S if domain == ZAP_DOMAINS[1] else 0.0)
+        hold_s = max(HOLD_S * self._timeout_scale, CONTROL_HOLD_S if domain == ZAP_DOMAINS[1] else 0.0)
         self._held.append(_HeldRequest(self._clock() + hold_s, (frames[0], frames[3]), key, address))
         return None
 

@@ -24,12 +24,12 @@ from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.portability import READABLE, WRITABLE, new_poll
-from zmesh.base.process.threads import apart
+from zmesh.base.process.threads import start_thread
 from zmesh.base.records import Contact
 from zmesh.node.control.admission import AllowList
 from zmesh.registry.protocol.messages import ProbeOutcome
 from zmesh.security import Identity
-from zmesh.transport.interfaces import DIRECT, ControlAddress, Way
+from zmesh.transport.interfaces import DIRECT, ControlAddress, NetworkPath
 from zmesh.transport.zeromq import (
     DIALLER_EVENTS,
     EVENTS,
@@ -334,7 +334,7 @@ class ControlLinks:
         """
         now = self._clock()
         for node_id, link in list(self.open_links.items()):
-            link.connector.review()
+            link.connector.reconnect_if_given_up()
             if not link.is_connected and link.patience_until <= now:
                 link.patience_until = now + CONNECT_PATIENCE_S
                 self._on_down(node_id)
@@ -352,7 +352,7 @@ class ControlLinks:
         except NoMoreFiles as error:
             report_no_more_files(self._incidents, identity.node_id, node_id, error)
             return None
-        connector = Connector(dealer, endpoint(route.host, route.port), route.way)
+        connector = Connector(dealer, endpoint(route.host, route.port), route.path)
         link = self.open_links[node_id] = _Link(route, dealer, monitor, connector, self._clock() + CONNECT_PATIENCE_S)
         self._reactor.watch(monitor.reader, lambda: self._on_events(node_id, link))
         return link
@@ -388,7 +388,7 @@ class ControlLinks:
         if self.open_links.get(node_id) is not link:
             return
         for event in link.monitor.events():
-            link.connector.note(event.event)
+            link.connector.handle_event(event.event)
             if event.event in (zmq.EVENT_CONNECTED, zmq.EVENT_DISCONNECTED):
                 link.is_accepted = event.event == zmq.EVENT_CONNECTED and not link.has_failed
                 link.has_failed |= event.event == zmq.EVENT_DISCONNECTED
@@ -435,7 +435,7 @@ class Resolver:
         if not self._slots.acquire(blocking=False):
             answer((), "too many names are being looked up")
             return
-        apart(lambda: self._look_up(host, answer), f"zmesh-resolve-{host}")
+        start_thread(lambda: self._look_up(host, answer), f"zmesh-resolve-{host}")
 
     def _look_up(self, host: str, answer: Callable[[tuple[str, ...], str], None]) -> None:
         try:
@@ -498,7 +498,7 @@ class PeerRoutes:
         self._answering: dict[tuple[str, tuple[str, ...]], str] = {}  # by machine and hosts: where a node answered last
         self._guessed: dict[str, Contact] = {}  # nodes whose route is a guess
         self._rivals: set[str] = set()  # route keys of nodes that use a member's name: see ``key_of``
-        self._way = DIRECT  # with this node's part of every way
+        self._path = DIRECT  # with this node's part of every way
 
     def key_of(self, contact: Contact) -> str:
         """The key of a node's route: its name, or name and incarnation if another start of it is the member.
@@ -551,11 +551,11 @@ class PeerRoutes:
         self._use(to, ControlAddress(host, to.introduction_port + 1, admitted.curve_public))
         return True
 
-    def try_relay(self, to: Contact, host: str, port: int, way: Way) -> None:
+    def try_relay(self, to: Contact, host: str, port: int, path: NetworkPath) -> None:
         """Replace a relayed route from an earlier contact. The introduction that is under way may correct it."""
         before, admitted = self.open_links.route_of(to.node_id), self.allowed.by_name(to.node_id)
-        if before is not None and before.way.relay and admitted is not None and self._found.get(to.node_id) != to:
-            self._use(to, ControlAddress(host, port + 1, admitted.curve_public, way))
+        if before is not None and before.path.relay and admitted is not None and self._found.get(to.node_id) != to:
+            self._use(to, ControlAddress(host, port + 1, admitted.curve_public, path))
 
     def unreached(self, node_id: str) -> None:
         """Handle a connection that broke or cannot be established: a guess may have been wrong."""
@@ -581,15 +581,15 @@ class PeerRoutes:
             self._answering[contact.machine, contact.hosts] = route.host
         current = self.open_links.connected_route(key) if self._found.get(key) == contact else None
         if self._found.get(key) == contact and (known := self.open_links.route_of(key)) is not None:
-            if known.way.relay and not route.way.relay:
+            if known.path.relay and not route.path.relay:
                 current = None
-            elif route.way.relay and not known.way.relay:
+            elif route.path.relay and not known.path.relay:
                 current = known
         self._use(contact, route if current is None or current.curve_public != route.curve_public else current)
 
     def reconnect(self, *, is_hidden: bool) -> list[str]:
         """Replace all connections, because this node's network has changed. Returns the nodes that have a route."""
-        self._way = replace(DIRECT, epoch=self._way.epoch + 1, is_hidden=is_hidden)
+        self._path = replace(DIRECT, epoch=self._path.epoch + 1, is_hidden=is_hidden)
         self._introductions.clear()
         self._answering.clear()
         routes = self.open_links.routes()
@@ -598,9 +598,9 @@ class PeerRoutes:
         return [key for key, _ in routes]
 
     def _from_here(self, route: ControlAddress) -> ControlAddress:
-        if self._way is DIRECT:
+        if self._path is DIRECT:
             return route
-        return replace(route, way=replace(self._way, relay=route.way.relay, proxy=route.way.proxy))
+        return replace(route, path=replace(self._path, relay=route.path.relay, proxy=route.path.proxy))
 
     def doubt(self, contact: Contact) -> None:
         """Look for another route, because the connection broke or cannot be established.
@@ -631,9 +631,9 @@ class PeerRoutes:
             self._rivals.discard(key)
             self.forget(key)
 
-    def review(self, slowness: float = 1.0) -> None:
-        """Close idle connections. ``slowness``: see ``slowness_of``."""
-        before = self._clock() - IDLE_S * slowness
+    def review(self, timeout_scale: float = 1.0) -> None:
+        """Close idle connections. ``timeout_scale``: see ``timeout_scale_of``."""
+        before = self._clock() - IDLE_S * timeout_scale
         for key in [key for key, at in self._sent_at.items() if at < before]:
             del self._sent_at[key]
             self.open_links.close(key)
@@ -710,7 +710,7 @@ class PortProbes:
         """Start connecting to the node's control port."""
         if node_id in self._probes or len(self._probes) >= self._limit:
             return
-        if route.way.relay:  # the relay's machine says nothing about that of the node
+        if route.path.relay:  # the relay's machine says nothing about that of the node
             self._reactor.call(partial(self._answer, node_id, ProbeOutcome.SILENT))
             return
         family, address = _address_of(route)

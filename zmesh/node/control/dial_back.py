@@ -110,7 +110,7 @@ class PeerReach:
         used = [via.relay for via in (*relays_of(contact), *own.via)]
         for node_id in dict.fromkeys(itertools.chain(used, (each.node_id for each in relaying(self._members)))):
             route = self._links.route_of(node_id)
-            is_direct = not self._members.view.is_near if route is None else not route.way.relay
+            is_direct = not self._members.view.is_near if route is None else not route.path.relay
             if node_id in members and node_id not in (own.node_id, contact.node_id) and is_direct:
                 yield members[node_id].contact
 
@@ -129,7 +129,7 @@ class PeerReach:
             route, member = self._links.route_of(node_id), members.get(node_id)
             if due > now:
                 continue
-            if member is None or not relays_of(member.contact) or (route is not None and not route.way.relay):
+            if member is None or not relays_of(member.contact) or (route is not None and not route.path.relay):
                 del self._looks[node_id]
             elif self._checks.check(member.contact, CONNECT_S, partial(self._use, member.contact)):
                 self._looks[node_id] = now + CONNECT_S + LOOK_AGAIN.pause_s(looks + 1), looks + 1

@@ -63,10 +63,10 @@ class DirectChecks:
         incidents: IncidentLog,
         clock: Callable[[], float],
         request: Callable[[], IntroductionRequest],
-        slowness: float,
+        timeout_scale: float,
     ) -> None:
         self._reactor, self._clock, self._request = reactor, clock, request
-        self._answer_s = DIAL_TIMEOUT_S * slowness
+        self._answer_s = DIAL_TIMEOUT_S * timeout_scale
         self._dials = Dials(context, identity, reactor, incidents, request, self._answered, self._failed, _ignore)
         self._probes = PortProbes(reactor, clock, float("inf"), self._probed, MAX_CHECKS * MAX_HOSTS)
         self._resolver = Resolver()

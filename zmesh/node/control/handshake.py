@@ -23,10 +23,10 @@ import zmq
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from zmesh.base.config import Timings, parse_peer_address, slowness_of
+from zmesh.base.config import Timings, parse_peer_address, timeout_scale_of
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.model import now_ms
-from zmesh.base.process.threads import apart
+from zmesh.base.process.threads import start_thread
 from zmesh.base.records import Alive, Contact, addresses_of, relays_of
 from zmesh.errors import ConfigurationError, InvitationError, KeystoreError, ProtocolViolation
 from zmesh.node.control.admission import AllowList
@@ -81,7 +81,7 @@ from zmesh.security.crypto.keys import holder_of, key_names
 from zmesh.security.keystore import StoredNode
 from zmesh.security.protocol.rulings import KeyNames, Standing
 from zmesh.security.rulings_file import Rulings
-from zmesh.transport.interfaces import DIRECT, ControlAddress, Way
+from zmesh.transport.interfaces import DIRECT, ControlAddress, NetworkPath
 from zmesh.transport.relay.thread import RelayThread, relayed_address, shown_address
 from zmesh.transport.zeromq import (
     DIALLER_EVENTS,
@@ -355,7 +355,7 @@ class _Dealer(Struct):
 
 class _Dial(Struct):
     port: int
-    way: Way = DIRECT
+    path: NetworkPath = DIRECT
     asking: Asking = Asking.NOTHING
     dealers: list[_Dealer] = field(default_factory=list)
 
@@ -410,10 +410,12 @@ class Dials:
         """The dials whose connection stands, so that an answer may still come."""
         return [number for number, dial in self._dials.items() if any(each.is_connected for each in dial.dealers)]
 
-    def open(self, dial: int, host: str, port: int, way: Way = DIRECT, asking: Asking = Asking.NOTHING) -> None:
+    def open(
+        self, dial: int, host: str, port: int, path: NetworkPath = DIRECT, asking: Asking = Asking.NOTHING
+    ) -> None:
         """Connect to the host, and send the request once connected."""
-        self._dials[dial] = _Dial(port, way, asking)
-        if way.relay or is_literal(host):
+        self._dials[dial] = _Dial(port, path, asking)
+        if path.relay or is_literal(host):
             self._connect(dial, host)
         else:
             self._resolver.resolve(
@@ -458,7 +460,7 @@ class Dials:
         self._reactor.watch(socket, partial(self._send_request, dial, address, socket), writable=True)
         self._reactor.watch(monitor.reader, partial(self._on_events, dial, address, dealer))
         with contextlib.suppress(OSError):  # as above
-            connect(socket, endpoint(*address), self._dials[dial].way)
+            connect(socket, endpoint(*address), self._dials[dial].path)
 
     def _send_request(self, dial: int, address: _Address, dealer: zmq.Socket[bytes]) -> None:
         if dial not in self._dials:
@@ -552,7 +554,9 @@ class Introductions:
         self.allowed = allowed
         self._incidents = incidents
         self._clock = clock
-        self._dialler = Dialler(timings.redial_interval_s, timings.redial_interval_max_s, random, slowness_of(timings))
+        self._dialler = Dialler(
+            timings.redial_interval_s, timings.redial_interval_max_s, random, timeout_scale_of(timings)
+        )
         self._dials = Dials(
             context,
             identity,
@@ -608,7 +612,7 @@ class Introductions:
         elif relays:
             addresses = [relayed_address(contact, via) for via in relays]
             self._look(contact)
-            self._members.try_relays(contact, [(*each, self._relays.way_to(each[0])) for each in addresses])
+            self._members.try_relays(contact, [(*each, self._relays.path_to(each[0])) for each in addresses])
         self._do(self._dialler.dial_node(self._clock(), contact, addresses))
 
     def start_anew(self) -> None:
@@ -744,7 +748,7 @@ class Introductions:
         self._do(self._dialler.rejected(self._clock(), dial, "unreachable", reason))
 
     def _on_failure(self, dial: int, address: tuple[str, int], failure: Failure) -> None:
-        if self._relays.way_to(address[0]).relay:
+        if self._relays.path_to(address[0]).relay:
             return  # the relay has lost the node
         if failure is Failure.HUNG_UP:
             self._hang_ups[dial] = self._hang_ups.get(dial, 0) + 1
@@ -761,7 +765,7 @@ class Introductions:
         for effect in effects:
             match effect:
                 case OpenDial(dial, host, port):
-                    self._dials.open(dial, host, port, self._relays.way_to(host))
+                    self._dials.open(dial, host, port, self._relays.path_to(host))
                 case CloseDial(dial):
                     self._hang_ups.pop(dial, None)
                     self._dials.close(dial)
@@ -780,7 +784,7 @@ class Introductions:
         self.completed += 1
         # The control port is the one after the introduction port, at the address that answered (specification, section
         # 1).
-        route = ControlAddress(host, port + 1, verified.curve_public, self._relays.way_to(host))
+        route = ControlAddress(host, port + 1, verified.curve_public, self._relays.path_to(host))
         self._members.introduced(verified, certificate, contact, route)
 
 
@@ -961,7 +965,9 @@ class _EnrolmentAttempt:
     def _failure(self, timeout_s: float) -> str:
         """Describe the failure at each address, and what to do."""
         addresses = self._asked
-        probes = {address: apart(partial(_probe, address)) for address in addresses if not self._why.get(address)}
+        probes = {
+            address: start_thread(partial(_probe, address)) for address in addresses if not self._why.get(address)
+        }
         reasons = [self._why.get(address) or probes[address].result() for address in addresses]
         tried = "; ".join(f"{address}: {reason}" for address, reason in zip(addresses, reasons, strict=True))
         return (

@@ -109,8 +109,8 @@ class MemberNotices:
             where = (
                 "at no address"
                 if route is None
-                else f"through {route.way.relay}"
-                if route.way.relay
+                else f"through {route.path.relay}"
+                if route.path.relay
                 else f"at {route.host}"
             )
             self._give(MemberEventKind.CHANGED, member.announced, f"reached {where} now")
@@ -141,7 +141,7 @@ class MemberNotices:
                 is_wide=self._is_wide(),
                 members=self._size(),
                 shift=route.port - record.control_port if route is not None else 0,
-                way=route.way if route is not None else DIRECT,
+                path=route.path if route is not None else DIRECT,
             )
         )
 
@@ -152,4 +152,4 @@ def _need_not_wait(member: _KnownMember, route: ControlAddress | None) -> bool:
     That is for new relays, and for new connections after a change of this node's network. A start keeps its ports.
     """
     is_same_start = member.announced is not None and member.announced.incarnation == member.alive.incarnation
-    return is_same_start and route is not None and route.way != DIRECT
+    return is_same_start and route is not None and route.path != DIRECT

@@ -68,7 +68,7 @@ from zmesh.security.crypto.certificates import StatementSigner
 from zmesh.security.policy.signed import PolicyOrder
 from zmesh.security.protocol.rulings import Standing
 from zmesh.security.rulings_file import Rulings
-from zmesh.transport.interfaces import ControlAddress, SharedPlaneState, Way
+from zmesh.transport.interfaces import ControlAddress, NetworkPath, SharedPlaneState
 from zmesh.transport.zeromq import has_input
 
 FRAMES_PER_TURN: Final = 1000  # after so many frames, timers get their turn
@@ -185,7 +185,7 @@ class Members:
         ``at_the_door`` counts the open connections of the introduction port.
         """
         settings = membership_settings(timings)
-        self._crowd = Crowd(lambda: at_the_door() + len(self.machine.records.wants), settings.slowness)
+        self._crowd = Crowd(lambda: at_the_door() + len(self.machine.records.wants), settings.timeout_scale)
         own = Alive(contact_of(record), 0, record.version, b"", record.certificate)
         notary = StatementSigner(identity, verifier, now_ms)
         self.record = record
@@ -399,7 +399,7 @@ class Members:
                 self.has_news = True
                 self._routes.find(alive.contact, is_member=True)
             self._notices.settle(alive.node_id)
-        self._routes.review(self.machine.state.settings.slowness)
+        self._routes.review(self.machine.state.settings.timeout_scale)
         self._review_unreached(now)
         for node_id in self._incidents.sources(IncidentKind.ONE_SIDED):
             if node_id not in view.members and self.heard_ms.get(node_id, 0) < now_ms() - GONE_MS:
@@ -442,22 +442,22 @@ class Members:
         """Handle a node to which we have introduced ourselves, and which answered at ``route``."""
         self.allowed.admit(verified, certificate)
         self._routes.met(contact, route)
-        if route.way.relay:  # which leads to all its ports; in a wide mesh, no control connection may follow
+        if route.path.relay:  # which leads to all its ports; in a wide mesh, no control connection may follow
             self._unreached.pop(contact.node_id, None)
         self._incidents.end(IncidentKind.ONE_SIDED, source=contact.node_id)
         self._notices.settle(contact.node_id)
         self._meet(contact)
 
-    def try_relays(self, contact: Contact, ways: Sequence[tuple[str, int, Way]]) -> None:
+    def try_relays(self, contact: Contact, ways: Sequence[tuple[str, int, NetworkPath]]) -> None:
         """Let a member that was relayed before not wait for an introduction, which takes many round trips."""
         member, own = self.view.members.get(contact.node_id), self.record.node_id
         current = self._links.connected_route(contact.node_id)
-        if member is None or member.contact != contact or (current and current.host in [way[0] for way in ways]):
+        if member is None or member.contact != contact or (current and current.host in [path[0] for path in ways]):
             return
-        for host, port, way in ways:
-            relay = self._links.connected_route(way.relay)
-            if way.relay == own or (relay is not None and not relay.way.relay):
-                self._routes.try_relay(contact, host, port, way)
+        for host, port, path in ways:
+            relay = self._links.connected_route(path.relay)
+            if path.relay == own or (relay is not None and not relay.path.relay):
+                self._routes.try_relay(contact, host, port, path)
                 return
 
     def introduction_failed(self, node_id: str, reason: str) -> None:
@@ -484,7 +484,7 @@ class Members:
         for node_id, (since, contact) in list(self._unreached.items()):
             if self._links.connected_route(node_id) is not None:
                 del self._unreached[node_id]
-            elif now - since > SETTLE_S * self.machine.state.settings.slowness:
+            elif now - since > SETTLE_S * self.machine.state.settings.timeout_scale:
                 del self._unreached[node_id]
                 self.cannot_dial(contact)
 
@@ -673,7 +673,7 @@ class Members:
     def _doubt_relay(self, node_id: str) -> None:
         """One of two nodes does not hear the other. That may be the fault of a relay, so dial through all of them."""
         route, member = self._links.route_of(node_id), self.machine.view.members.get(node_id)
-        if route is not None and route.way.relay and member is not None and len(relays_of(member.contact)) > 1:
+        if route is not None and route.path.relay and member is not None and len(relays_of(member.contact)) > 1:
             self._routes.doubt(member.contact)
 
     def _member_changed(self, change: NotifyMember) -> None:

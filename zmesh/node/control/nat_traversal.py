@@ -38,7 +38,7 @@ from zmesh.registry.protocol.relay_selection import (
     Unreached,
 )
 from zmesh.security import Identity
-from zmesh.transport.relay.thread import LineState, RelayThread
+from zmesh.transport.relay.thread import RelayThread, TunnelState
 
 BEHIND_NAT_S: Final = 0.1  # of silence after an introduction, if the peer has seen an address that this node lacks
 SILENT_S: Final = 0.5  # the same otherwise
@@ -81,7 +81,7 @@ class OwnReach:
         self._members, self._links, self._introductions, self._thread = members, links, introductions, thread
         self._settings, self._incidents, self._random, self._clock = settings, incidents, random, clock
         self._announce = announce
-        self._choice = RelayChoice(identity.node_id, settings.slowness)
+        self._choice = RelayChoice(identity.node_id, settings.timeout_scale)
         self._dials = Dials(
             context, identity, reactor, incidents, introductions.request, self._answered, self._failed, self._failed
         )
@@ -106,7 +106,7 @@ class OwnReach:
             return
         if contact.node_id not in view.members or contact.node_id in view.neighbours(own.node_id):
             is_behind_nat = bool(welcome.seen_at) and welcome.seen_at not in own.hosts and not own.via
-            wait_s = (BEHIND_NAT_S if is_behind_nat else SILENT_S) * self._settings.slowness
+            wait_s = (BEHIND_NAT_S if is_behind_nat else SILENT_S) * self._settings.timeout_scale
             wait_s += self._members.machine.interval_s if contact.node_id in view.members else 0.0
             self._watched.setdefault(contact.node_id, (self._clock() + wait_s, now_ms(), contact))
             has_moved = self._clock() < self._moved_until
@@ -135,9 +135,9 @@ class OwnReach:
                 due = self._clock() + self._random.uniform(0.0, SPREAD_S * len(view))
                 self._watched[via.relay] = (due, now_ms(), relay.contact)
 
-    def line_changed(self, relay: str, state: LineState) -> None:
+    def tunnel_changed(self, relay: str, state: TunnelState) -> None:
         is_up, is_busy, failure = state.is_up, state.is_busy, state.failure
-        self._do(self._choice.line_changed(self._clock(), relay, is_up=is_up, is_busy=is_busy, failure=failure))
+        self._do(self._choice.tunnel_changed(self._clock(), relay, is_up=is_up, is_busy=is_busy, failure=failure))
 
     def revoked(self, node_id: str) -> None:
         self._do(self._choice.revoked(node_id))
@@ -167,7 +167,7 @@ class OwnReach:
         if not question.dial:
             return self._clock() + NO_ROUTE_S
         wait_s = QUESTION_S if question.dial in self._dials.connected() else UNCONNECTED_S
-        return question.since + wait_s * self._settings.slowness
+        return question.since + wait_s * self._settings.timeout_scale
 
     def handle_timeout(self) -> None:
         now = self._clock()
@@ -182,7 +182,7 @@ class OwnReach:
                         self._do(self._choice.follow(now, contact))
                     self._do(self._choice.doubt(now, contact))
         for question in self._questions[:]:
-            if not question.dial and now - question.since < UNCONNECTED_S * self._settings.slowness:
+            if not question.dial and now - question.since < UNCONNECTED_S * self._settings.timeout_scale:
                 self._send(question)
             elif not question.dial or self._due(question) <= now:
                 self._end(question, None)
@@ -190,7 +190,7 @@ class OwnReach:
     def review(self, now: float) -> bool:
         """Ask neighbours that can be dialled, and are silent. Returns whether this is needed again in a second."""
         machine, own = self._members.machine, self._members.record
-        for contact in machine.silent_for(SILENT_S * self._settings.slowness + machine.interval_s):
+        for contact in machine.silent_for(SILENT_S * self._settings.timeout_scale + machine.interval_s):
             if contact.machine != own.machine and self._links.connected_route(contact.node_id) is not None:
                 self._do(self._choice.doubt(now, contact))
         members = machine.view.members
@@ -229,8 +229,8 @@ class OwnReach:
 
     def _send(self, question: _Question) -> None:
         if (route := self._links.route_of(question.contact.node_id)) is not None:
-            question.dial, question.since, question.is_direct = next(self._numbers), self._clock(), not route.way.relay
-            self._dials.open(question.dial, route.host, route.port - 1, route.way, question.asking)
+            question.dial, question.since, question.is_direct = next(self._numbers), self._clock(), not route.path.relay
+            self._dials.open(question.dial, route.host, route.port - 1, route.path, question.asking)
 
     def _answered(self, dial: int, _address: tuple[str, int], frame: bytes) -> None:
         try:
@@ -264,9 +264,9 @@ class OwnReach:
                 case Ask(contact, asking):
                     self._ask(contact, asking, partial(self._tell_choice, contact.node_id))
                 case Hold(relay, offset):
-                    self._thread.hold(relay, offset, self._members.record.incarnation)
+                    self._thread.open_tunnel(relay, offset, self._members.record.incarnation)
                 case HangUp(relay):
-                    self._thread.hang_up(relay)
+                    self._thread.close_tunnel(relay)
                 case Reconnect():
                     self._introductions.start_anew()
                     self._members.reconnect(is_hidden=self._choice.is_active)

@@ -23,11 +23,11 @@ from typing import ClassVar, Final, Unpack
 
 import zmq
 
-from zmesh.base.config import Timings, membership_settings, slowness_of
+from zmesh.base.config import Timings, membership_settings, timeout_scale_of
 from zmesh.base.incidents import Incident, IncidentKind, IncidentLog
 from zmesh.base.model import now_ms
 from zmesh.base.process.memory import RETURN_S, return_freed_memory
-from zmesh.base.process.timers import PULSE_S, earliest, pulse_s
+from zmesh.base.process.timers import IDLE_INTERVAL_S, earliest, idle_interval_s
 from zmesh.base.records import NodeRecord, RecordChanges, Via, addresses_of, contact_of
 from zmesh.base.statistics import ControlStatistics
 from zmesh.errors import check
@@ -92,7 +92,13 @@ class ControlPlane:
         self._incidents = IncidentLog(notify)
         self.allowed = AllowList()
         self.zap = ZapHandler(
-            context, self.allowed, self._incidents, now_ms, time.monotonic, slowness_of(timings), timings.least_wait_s
+            context,
+            self.allowed,
+            self._incidents,
+            now_ms,
+            time.monotonic,
+            timeout_scale_of(timings),
+            timings.least_wait_s,
         )
         keys = (identity.curve_public, identity.curve_secret)
         self.relays = RelayThread(identity.node_id, keys, IncidentLog(notify), timings.dead_after_s, RelayLimits())
@@ -190,7 +196,7 @@ class ControlPlane:
             addresses = []
             for host, port in (relayed_address(contact_of(record), via) for via in record.via):
                 with suppress(OSError):  # there are no more files
-                    if (proxy := self.relays.way_to(host).proxy) is not None:
+                    if (proxy := self.relays.path_to(host).proxy) is not None:
                         addresses.append(proxy.endpoint_for(host, port))
             opened.set_result(addresses)
 
@@ -309,10 +315,10 @@ class HandlerWatch:
         plane_state: SharedPlaneState,
         loop_thread: int,
         least_wait_s: float,
-        pulse_s: float = PULSE_S,
+        idle_interval_s: float = IDLE_INTERVAL_S,
     ) -> None:
         """``least_wait_s`` is that of ``Timings``: on a machine that stalls, only a handler is sure to be at fault."""
-        self._least_wait_s, self._pulse_s = least_wait_s, pulse_s
+        self._least_wait_s, self._idle_interval_s = least_wait_s, idle_interval_s
         self._loop = asyncio._get_running_loop()  # None where the control plane runs alone
         self._incidents = incidents
         self._plane_state = plane_state
@@ -323,7 +329,7 @@ class HandlerWatch:
 
     def review(self) -> None:
         """Compare the loop's turns with those at the last call. Call this at each pulse."""
-        turns = self._plane_state.loop_turns
+        turns = self._plane_state.loop_ticks
         self._still_pulses = self._still_pulses + 1 if turns == self._turns else 0
         self._turns = turns
         if self._still_pulses < BLOCKED_PULSES:
@@ -331,7 +337,7 @@ class HandlerWatch:
         elif not self._line:
             self._report()
         self._free_s = {
-            line: 0 if line == self._line else free_s + self._pulse_s for line, free_s in self._free_s.items()
+            line: 0 if line == self._line else free_s + self._idle_interval_s for line, free_s in self._free_s.items()
         }
         for line in [line for line, free_s in self._free_s.items() if free_s >= FREE_S]:
             del self._free_s[line]
@@ -339,7 +345,7 @@ class HandlerWatch:
 
     def _report(self) -> None:
         what, line = "handler", _handler_line(self._loop_thread)
-        if not line and self._loop is not None and self._still_pulses * self._pulse_s >= self._least_wait_s:
+        if not line and self._loop is not None and self._still_pulses * self._idle_interval_s >= self._least_wait_s:
             task = asyncio.current_task(self._loop)
             what = "line" if task is None else f"line of the task {task.get_name()!r}"
             line = _calling_line(self._loop_thread)
@@ -489,9 +495,9 @@ class ControlLoop:
         ]
         allowed.when_expelled(self._cut)
         self._standstill = StandstillWatch(incidents, identity.node_id, threading.get_ident())
-        self._pulse_s = pulse_s(timings.heartbeat_interval_s)
+        self._idle_interval_s = idle_interval_s(timings.heartbeat_interval_s)
         self._handler_watch = HandlerWatch(
-            incidents, plane_state, threading.get_ident(), timings.least_wait_s, self._pulse_s
+            incidents, plane_state, threading.get_ident(), timings.least_wait_s, self._idle_interval_s
         )
         self._review_at = self._pulse_at = 0.0
         self._has_news = True  # since the last review: anything but heartbeats that change nothing
@@ -511,7 +517,13 @@ class ControlLoop:
         settings, reactor, record = membership_settings(timings), self._reactor, self.members.record
         self._relays = relays
         self._checks = DirectChecks(
-            context, identity, reactor, self._incidents, time.monotonic, self.introductions.request, settings.slowness
+            context,
+            identity,
+            reactor,
+            self._incidents,
+            time.monotonic,
+            self.introductions.request,
+            settings.timeout_scale,
         )
         self.own_reach = OwnReach(
             context=context,
@@ -542,7 +554,7 @@ class ControlLoop:
             OwnPorts(bound_host(self._bound.control), self._bound.base_port, tls_offset),
             self.members.allowed.name_of,
             self._route_to,
-            lambda relay, state: self.call(partial(self.own_reach.line_changed, relay, state)),
+            lambda relay, state: self.call(partial(self.own_reach.tunnel_changed, relay, state)),
         )
 
     def _announce_relays(self, via: tuple[Via, ...]) -> None:
@@ -656,7 +668,7 @@ class ControlLoop:
             self._checks.next_deadline(),
             self.own_reach.next_deadline(),
             self._review_at if self._has_news or members.has_news else None,
-            self._pulse_at + self._pulse_s * EARLY_SHARE,
+            self._pulse_at + self._idle_interval_s * EARLY_SHARE,
             self._ends_at,
         )
         while True:
@@ -685,9 +697,9 @@ class ControlLoop:
             self.server.handle_timeout()
         self._checks.handle_timeout()
         self.own_reach.handle_timeout()
-        is_pulse = now >= self._pulse_at + self._pulse_s * (-EARLY_SHARE if is_awake else EARLY_SHARE)
+        is_pulse = now >= self._pulse_at + self._idle_interval_s * (-EARLY_SHARE if is_awake else EARLY_SHARE)
         if is_pulse:
-            self._pulse_at = now + self._pulse_s
+            self._pulse_at = now + self._idle_interval_s
         if now >= self._review_at if self._has_news or self.members.has_news else is_pulse:
             self._review(now)
         if is_pulse:
@@ -706,7 +718,7 @@ class ControlLoop:
         are_all_up = self.links.review()
         for listener in self.listeners:
             listener.review()
-        self._incidents.review()
+        self._incidents.flush_nameless()
         is_unfinished = any(each.unfinished for each in self.listeners)
         self._has_news = self.zap.is_waiting or not are_all_up or is_unfinished or is_hidden
 

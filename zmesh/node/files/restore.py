@@ -32,7 +32,7 @@ from zmesh.security.crypto.keys import (
     FILE_MODE,
     check_directory,
     make_directory,
-    rename_unless_there,
+    rename_unless_exists,
     sync_directory,
     write_private,
 )
@@ -147,7 +147,7 @@ def _restore(reader: BackupReader, source: Path, directory: Path, key: StorageKe
         for folder, _, _ in os.walk(new):
             sync_directory(Path(folder))
         write_private(directory.parent / JOINED_LAST, directory.name.encode())  # it counts once the mesh is there
-        if not rename_unless_there(new, directory):
+        if not rename_unless_exists(new, directory):
             raise UsageError(f"a node has made {directory} meanwhile: stop it, and move that directory away")
         return restored
     finally:

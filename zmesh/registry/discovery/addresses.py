@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.config import parse_peer_address
-from zmesh.base.process.network_interfaces import InterfaceNews, first_card, list_addresses
+from zmesh.base.process.network_interfaces import InterfaceChanges, first_card, list_addresses
 from zmesh.base.process.portability import boot_identity
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import look_up
@@ -179,7 +179,7 @@ async def watch_addresses(interval_s: float = _WATCH_INTERVAL_S) -> AsyncGenerat
 
     Where the system announces no changes, this polls.
     """
-    with closing(InterfaceNews()) as news:
+    with closing(InterfaceChanges()) as news:
         known = (usable_addresses(), connected_addresses())
         while True:
             await asyncio.sleep(interval_s * (1 - _SETTLE_SHARE))
@@ -389,7 +389,7 @@ class BootstrapDiscovery:
             if is_numeric(host):
                 self._found(DiscoveredNode((host,), port, f"bootstrap: {address}"))
             else:
-                self._tasks.keep(f"look-ups of {host}", partial(self._follow, address, host, port))
+                self._tasks.supervise(f"look-ups of {host}", partial(self._follow, address, host, port))
 
     async def stop(self) -> None:
         """Stop resolving. Idempotent."""

@@ -20,8 +20,8 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.config import EtcdAddress
 from zmesh.base.etcd_client import (
     DELETED,
+    EtcdClient,
     EtcdKeyValue,
-    Gateway,
     MemberUnavailable,
     PutRequest,
     PutResponse,
@@ -126,7 +126,7 @@ class CatalogDiscovery:
         """Start both tasks, without waiting."""
         self._follow_anew()
         if self._describe is not None:
-            self._staying = self._tasks.keep(f"entry in {self._name}", partial(self._stay, self._describe))
+            self._staying = self._tasks.supervise(f"entry in {self._name}", partial(self._stay, self._describe))
 
     async def stop(self) -> None:
         """Remove the entry, and stop. Idempotent. If the server does not answer, this takes ``GOODBYE_S``."""
@@ -190,7 +190,7 @@ class CatalogDiscovery:
     def _follow_anew(self) -> None:
         if self._following is not None:
             self._following.cancel()
-        self._following = self._tasks.keep(f"listings of {self._name}", self._follow)
+        self._following = self._tasks.supervise(f"listings of {self._name}", self._follow)
 
     async def _follow(self) -> None:
         failures = 0
@@ -242,7 +242,7 @@ class EtcdCatalog:
     advice_if_hidden = "check that all its addresses belong to one etcd, and that nothing deletes keys below zmesh/"
 
     def __init__(self, address: EtcdAddress, least_wait_s: float = 0.0) -> None:
-        self._gateway = Gateway(address, asyncio.get_running_loop().time, least_wait_s=least_wait_s)
+        self._gateway = EtcdClient(address, asyncio.get_running_loop().time, least_wait_s=least_wait_s)
         self._answer_s = max(ANSWER_S, least_wait_s)
         self._lease = 0
 

@@ -16,7 +16,7 @@ import aiohttp
 import msgspec
 
 from zmesh.base.config import ConsulAddress
-from zmesh.base.etcd_client import MAX_SHOWN, OK, distrust, open_session
+from zmesh.base.etcd_client import MAX_SHOWN, OK, open_session, untrusted_certificate
 from zmesh.errors import NetworkError, PeerError, Refused
 from zmesh.registry.discovery.addresses import Announcement, instance_label
 from zmesh.registry.discovery.catalogs import ANSWER_S, LEASE_S, Listing
@@ -133,7 +133,7 @@ class ConsulCatalog:
             ):
                 data = await _read(self._url, response)
         except aiohttp.ClientConnectorCertificateError as error:
-            raise distrust(self._url, error) from None
+            raise untrusted_certificate(self._url, error) from None
         except TimeoutError:
             raise PeerError(f"{self._url} does not answer") from None
         except (aiohttp.ClientError, OSError) as error:

@@ -81,7 +81,7 @@ class DnsDiscovery:
 
     async def start(self) -> None:
         """Start the look-ups, without waiting."""
-        self._tasks.keep(f"look-ups of {self._name}", self._follow)
+        self._tasks.supervise(f"look-ups of {self._name}", self._follow)
 
     async def stop(self) -> None:
         """Stop the look-ups. Idempotent."""

@@ -159,7 +159,7 @@ class MdnsDiscovery:
         # The name contains a hash of mesh and node, so checking first whether it is taken would only cost 0.7 s.
         self._announce(await self._zeroconf.async_register_service(self._info, cooperating_responders=True))
         self._browser = AsyncServiceBrowser(self._zeroconf.zeroconf, SERVICE_TYPE, handlers=[self._on_change])
-        self._tasks.keep("mDNS announcement", self._watch_alone)
+        self._tasks.supervise("mDNS announcement", self._watch_alone)
         self._ask_anew(ASK_AGAIN.first_s)
         self._state = f"announcing on {', '.join(interfaces)}"
 
@@ -244,7 +244,7 @@ class MdnsDiscovery:
         """Query other nodes, after this pause and then after growing ones."""
         if self._asking is not None:
             self._asking.cancel()
-        self._asking = self._tasks.keep("mDNS queries", lambda: self._keep_asking(pause_s))
+        self._asking = self._tasks.supervise("mDNS queries", lambda: self._keep_asking(pause_s))
 
     async def _keep_asking(self, pause_s: float) -> None:
         while True:

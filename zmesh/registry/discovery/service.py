@@ -236,8 +236,8 @@ class Discovery:
             await self._mdns.start()
         elif self._is_mdns_delayed:
             self._tasks.spawn(self._start_mdns_later(), "start of mDNS")
-        self._tasks.keep("watch of the interfaces", self._watch_interfaces)
-        self._tasks.keep("dialling of found nodes", self._candidates.dial_strangers)
+        self._tasks.supervise("watch of the interfaces", self._watch_interfaces)
+        self._tasks.supervise("dialling of found nodes", self._candidates.dial_strangers)
 
     async def _start_mdns_later(self) -> None:
         await asyncio.sleep(MDNS_DELAY_S)

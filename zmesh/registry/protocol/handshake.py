@@ -231,9 +231,9 @@ class Dialler:
     """
 
     def __init__(
-        self, redial_interval_s: float, redial_interval_max_s: float, random: random.Random, slowness: float = 1.0
+        self, redial_interval_s: float, redial_interval_max_s: float, random: random.Random, timeout_scale: float = 1.0
     ) -> None:
-        self._timeout_s = DIAL_TIMEOUT_S * slowness
+        self._timeout_s = DIAL_TIMEOUT_S * timeout_scale
         self._redial = Backoff(redial_interval_s, redial_interval_max_s)
         self._random = random
         self._targets: dict[_Key, _Target] = {}

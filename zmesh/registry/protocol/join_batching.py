@@ -27,13 +27,13 @@ LONGEST_S: Final = 30.0  # of one request's wait, however many keep coming
 class Crowd:
     """The newcomers at this node. Times are in seconds."""
 
-    def __init__(self, under_way: Callable[[], int], slowness: float = 1.0) -> None:
+    def __init__(self, under_way: Callable[[], int], timeout_scale: float = 1.0) -> None:
         """``under_way`` counts the records that are being fetched, and the connections at the introduction port.
 
         Anybody can open the latter. So they prolong a wait, but only nodes with certificates begin one.
         """
         self._under_way = under_way
-        self._slowness = slowness
+        self._timeout_scale = timeout_scale
         self._expected: dict[str, float] = {}  # nodes that were introduced and have not asked yet, the oldest first
         self._waiting: dict[str, MembershipMessage] = {}  # the latest request of each
         self._first_at = self._last_at = -inf
@@ -79,8 +79,8 @@ class Crowd:
         missing = len(self._expected) + self._under_way()
         quiet_s = min(QUIET_EACH_S * len(self._waiting), LONGEST_QUIET_S)
         if missing:
-            quiet_s = max(quiet_s, (MANY_MISSING_S if missing > CROWD else FEW_MISSING_S) * self._slowness)
-        if self._waiting and now < min(self._last_at + quiet_s, self._first_at + LONGEST_S * self._slowness):
+            quiet_s = max(quiet_s, (MANY_MISSING_S if missing > CROWD else FEW_MISSING_S) * self._timeout_scale)
+        if self._waiting and now < min(self._last_at + quiet_s, self._first_at + LONGEST_S * self._timeout_scale):
             self.due = now + LOOK_S
             return {}
         waiting, self._waiting, self.due = self._waiting, {}, inf
@@ -89,7 +89,7 @@ class Crowd:
 
     def _forget_late(self, now: float) -> None:
         """Forget nodes that never ask, such as those of another part of the mesh."""
-        before = now - LONGEST_S * self._slowness
+        before = now - LONGEST_S * self._timeout_scale
         while self._expected and next(iter(self._expected.values())) < before:
             del self._expected[next(iter(self._expected))]
 

@@ -94,8 +94,8 @@ class _Complaint(Struct, frozen=True):
 class RelayChoice:
     """Decides whom to ask, and which lines to keep. Inputs take the time and return effects, in order."""
 
-    def __init__(self, node_id: str, slowness: float = 1.0) -> None:
-        self._node_id, self._slowness = node_id, slowness
+    def __init__(self, node_id: str, timeout_scale: float = 1.0) -> None:
+        self._node_id, self._timeout_scale = node_id, timeout_scale
         self.via: tuple[Via, ...] = ()  # as announced
         self._relays: dict[str, _Relay] = {}
         self._complaints: dict[str, _Complaint] = {}
@@ -154,7 +154,9 @@ class RelayChoice:
     def unanswered(self, node_id: str) -> None:
         self._open.pop(node_id, None)
 
-    def line_changed(self, now: float, node_id: str, *, is_up: bool, is_busy: bool, failure: str) -> list[RelayEffect]:
+    def tunnel_changed(
+        self, now: float, node_id: str, *, is_up: bool, is_busy: bool, failure: str
+    ) -> list[RelayEffect]:
         relay, had_line = self._relays.get(node_id), bool(self._up())
         if relay is None:
             return []
@@ -195,12 +197,12 @@ class RelayChoice:
             if not relay.is_up and len(up) >= WANTED_LINES and not self._is_needed(node_id):
                 self._drop(node_id)
             elif not relay.is_up and relay.ask_at <= now and node_id not in self._open:
-                relay.ask_at = now + DOWN_S * self._slowness
+                relay.ask_at = now + DOWN_S * self._timeout_scale
                 self._open[node_id] = ask = Ask(relay.contact, Asking.RELAY)
                 self._effects.append(ask)
         if self.wants_reserve:
             # Without a line this node soon has no members, but those that have offered lately may still be there.
-            lately = [each for each in self._complaints.values() if now - each.at < STALE_S * self._slowness]
+            lately = [each for each in self._complaints.values() if now - each.at < STALE_S * self._timeout_scale]
             offered = [each.contact for each in lately if each.answer.offers_relay and not up]
             for contact in itertools.chain(candidates, offered):
                 if contact.node_id not in self._relays and self._ask(now, contact, Asking.DIAL_BACK):
@@ -229,7 +231,7 @@ class RelayChoice:
             del self._asked[next(iter(self._asked))]
         times = 1 if now > ask_at + ASK_AGAIN.longest_s else times + 1
         backoff = ASK_UNSERVED if contact.node_id in self._complaints and not self._up() else ASK_AGAIN
-        self._asked[key] = now + backoff.pause_s(times) * self._slowness, times
+        self._asked[key] = now + backoff.pause_s(times) * self._timeout_scale, times
         self._open[contact.node_id] = ask = Ask(contact, asking)
         self._effects.append(ask)
         return True
@@ -252,7 +254,7 @@ class RelayChoice:
                 if not down:
                     return
                 self._drop(down[0])
-            self._relays[node_id] = _Relay(contact, offset, now, ask_at=now + DOWN_S * self._slowness)
+            self._relays[node_id] = _Relay(contact, offset, now, ask_at=now + DOWN_S * self._timeout_scale)
             self._effects.append(Hold(node_id, offset))
 
     def _drop(self, node_id: str) -> None:
@@ -278,7 +280,7 @@ class RelayChoice:
 
     def _serve(self, now: float) -> None:
         """Find a relay for each recent complaint that has none, or say why there is none."""
-        wait_s = FAILED_S * self._slowness
+        wait_s = FAILED_S * self._timeout_scale
         for node_id, complaint in self._complaints.items():
             if self._is_served(complaint) or now - complaint.at > 3 * wait_s:  # if it still matters, it is renewed
                 continue
@@ -299,7 +301,7 @@ class RelayChoice:
     def _give_up_unused(self, now: float, members: Collection[str]) -> None:
         """Callers leave a relay by themselves when they find a direct way. Then nothing keeps it but complaints."""
         relays: Sequence[_Relay] = list(self._relays.values())
-        wait_s = (IDLE_S if self._up() else STALE_S) * self._slowness
+        wait_s = (IDLE_S if self._up() else STALE_S) * self._timeout_scale
         if any(relay.is_busy or now - relay.since < wait_s for relay in relays):
             return
         for node_id, complaint in list(self._complaints.items()):

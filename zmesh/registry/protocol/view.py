@@ -307,7 +307,7 @@ class MembershipState:
 
     def batch_wait_s(self, *, are_many: bool = False) -> float:
         """How long to collect changes for one view: longer with each recent view, and if many are waiting."""
-        recent = sum(1 for at in self.installed_at if at > self.now - RECENT_S * self.settings.slowness)
+        recent = sum(1 for at in self.installed_at if at > self.now - RECENT_S * self.settings.timeout_scale)
         wait: float = self.settings.batch_s * (2.0 if self.view.is_near else 4.0) ** recent
         members = BATCH_MEMBERS_OF_MANY if are_many and not self.view.is_near else BATCH_MEMBERS
         return min(wait, self.settings.batch_max_s * min(max(len(self.view) / members, BATCH_LEAST), 1.0))
@@ -573,7 +573,7 @@ class RecordStore:
             if want is None or node_id in self._asked:  # the node has gone, or another hash was requested
                 continue
             self._asked[node_id] = None
-            want.deadline = self.state.now + PATIENCE.pause_s(want.attempt + 1) * self.state.settings.slowness
+            want.deadline = self.state.now + PATIENCE.pause_s(want.attempt + 1) * self.state.settings.timeout_scale
             self.due = min(self.due, want.deadline)
             want.asked = self.whom_to_ask(node_id, want)
             asked.setdefault(want.asked, []).append((node_id, want.record_hash))
@@ -733,7 +733,7 @@ class ViewExchange:
             return  # it cannot be asked, so there is no answer to wait for
         is_alone = len(state.view) == 1  # its request to join gets no other answer than this one
         patience_s = PULL_PATIENCE_S if self._pulled == digest else 0.0 if is_alone else PULL_PATIENCE_S / 4
-        if self._pulled is not None and state.now - self._pulled_at < patience_s * state.settings.slowness:
+        if self._pulled is not None and state.now - self._pulled_at < patience_s * state.settings.timeout_scale:
             return
         self._pulled, self._pulled_at = digest, state.now
         is_member = sender in state.view.members

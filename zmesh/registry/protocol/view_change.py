@@ -256,7 +256,7 @@ class ViewSteward:
         is_urgent = view.is_near and (self.left or not self.alive.keys() <= view.members.keys())
         due = self._first_at + (NEWCOMER_WAIT_S if is_urgent else self.state.batch_wait_s(are_many=are_many))
         if are_many:
-            due = max(due, self._last_join_at + settings.crowd_quiet_s)
+            due = max(due, self._last_join_at + settings.join_quiet_s)
         due = min(due, self._first_at + settings.batch_max_s)
         if len(self.alive) == len(self.conflicts) and self.conflicts and not self.left:
             due = max(due, min(conflict.until for conflict in self.conflicts.values()))

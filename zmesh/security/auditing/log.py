@@ -519,7 +519,7 @@ BURST_S: Final = 0.02  # entries that follow each other this closely wait so lon
 
 
 class AuditLog:
-    """Writes entries on a thread, many with one fsync. Any thread may call ``note``, which never blocks."""
+    """Writes entries on a thread, many with one fsync. Any thread may call ``record``, which never blocks."""
 
     def __init__(self, files: AuditFiles, on_trouble: Callable[[str], None]) -> None:
         """``on_trouble`` is called on that thread: with the reason if writing fails, and "" when it works again."""
@@ -538,7 +538,7 @@ class AuditLog:
         self._thread = threading.Thread(target=self._run, name="zmesh-audit", daemon=True)
         self._thread.start()
 
-    def note(self, entry: AuditEntry) -> None:
+    def record(self, entry: AuditEntry) -> None:
         """Write an entry soon."""
         self._queue.put(entry)
 
@@ -612,7 +612,7 @@ class AuditLog:
             self._on_trouble(trouble)
 
 
-def note_on_files(path: Path, event: AuditEvent, target: str = "", count: int = 1) -> None:
+def record_file_change(path: Path, event: AuditEvent, target: str = "", count: int = 1) -> None:
     """Write an entry about a change to a file of a stopped node, if that file is in a home directory. Blocks."""
     mesh_directory = path.absolute().parent.parent.parent
     if count and (mesh_directory / "mesh.msgpack").exists():

@@ -28,7 +28,7 @@ _LogId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
 _Text = Annotated[str, Meta(max_length=MAX_REASON)]
 
 
-class Beginning(Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
+class LogReset(Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
     mesh_id: str
     machine: _Text  # whose log it is
     log: _LogId  # the new one
@@ -42,19 +42,19 @@ class Beginning(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
         return f"accepted at {show_time(self.at_ms)} by {self.user} on {self.by.partition('/')[0]}: {self.reason}"
 
 
-class SignedBeginning(Struct, frozen=True):
-    beginning: Beginning
+class SignedLogReset(Struct, frozen=True):
+    reset: LogReset
     certificate: bytes  # the signer's chain
     proof: bytes  # all of it, as it is stored and sent
 
     def roles(self, rulings: Rulings) -> tuple[str, ...]:
         """Those that the signer's machine has now."""
-        _, machine, keys = prove(machine_certificate((self.beginning.by, self.certificate))[1], *rulings.mesh)
+        _, machine, keys = prove(machine_certificate((self.reset.by, self.certificate))[1], *rulings.mesh)
         return tuple(rulings.role_changes().roles_of(keys.public_keys[0].holder, machine.roles))
 
     def entry(self, at_ms: int, detail: str) -> AuditEntry:
         """The entry about it, in the new log and in those of witnesses."""
-        told = self.beginning
+        told = self.reset
         return AuditEntry(
             at_ms=at_ms,
             event=AuditEvent.ACCEPTED,
@@ -74,44 +74,44 @@ def check_reason(reason: object) -> str:
     return reason.strip()
 
 
-def sign_beginning(identity: Identity, machine: str, ended: Iterable[str], reason: str, now_ms: int) -> SignedBeginning:
+def sign_log_reset(identity: Identity, machine: str, ended: Iterable[str], reason: str, now_ms: int) -> SignedLogReset:
     """Of too many logs that end, the last ones count."""
     logs, log = tuple(dict.fromkeys(ended))[-MAX_ENDED:], os.urandom(16).hex()
-    beginning = Beginning(identity.mesh_id, machine, log, logs, identity.node_id, acting_user(), reason, now_ms)
-    body = msgspec.msgpack.encode(beginning)
+    reset = LogReset(identity.mesh_id, machine, log, logs, identity.node_id, acting_user(), reason, now_ms)
+    body = msgspec.msgpack.encode(reset)
     signature = SigningKey(identity.signing_seed).sign(CONTEXT + body).signature
     proof = msgspec.msgpack.encode((body, signature, identity.certificate))
-    return SignedBeginning(beginning, identity.certificate, proof)
+    return SignedLogReset(reset, identity.certificate, proof)
 
 
-def read_beginning(proof: bytes, mesh_id: str, authority_public: bytes) -> SignedBeginning:
+def read_log_reset(proof: bytes, mesh_id: str, authority_public: bytes) -> SignedLogReset:
     """Check that a member of this mesh has signed it. Raises ``ProtocolViolation``."""
     try:
         body, signature, certificate = msgspec.msgpack.decode(proof[:MAX_BYTES], type=tuple[bytes, bytes, bytes])
-        beginning = msgspec.msgpack.decode(body, type=Beginning)
+        reset = msgspec.msgpack.decode(body, type=LogReset)
         _, signer, _ = prove(certificate, mesh_id, authority_public)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, CertificateRefused) as error:
         raise ProtocolViolation("malformed_checkpoint", str(error)) from None
-    is_in_time = signer.not_before_ms - CLOCK_GRACE_MS <= beginning.at_ms <= signer.not_after_ms
-    is_signed = (beginning.mesh_id, beginning.by) == (mesh_id, signer.name) and is_in_time
+    is_in_time = signer.not_before_ms - CLOCK_GRACE_MS <= reset.at_ms <= signer.not_after_ms
+    is_signed = (reset.mesh_id, reset.by) == (mesh_id, signer.name) and is_in_time
     if not is_signed or not is_genuine(signer.signing_public, CONTEXT + body, signature):
         raise ProtocolViolation("forged_checkpoint", f"{signer.name} has not signed this beginning of an audit log")
-    if not (beginning.machine + beginning.user + beginning.reason).isprintable():
+    if not (reset.machine + reset.user + reset.reason).isprintable():
         raise ProtocolViolation("malformed_checkpoint", "its texts have control characters")
-    return SignedBeginning(beginning, certificate, proof)
+    return SignedLogReset(reset, certificate, proof)
 
 
-def beginning_of(files: AuditFiles, mesh_id: str, authority_public: bytes) -> SignedBeginning | None:
+def log_reset_of(files: AuditFiles, mesh_id: str, authority_public: bytes) -> SignedLogReset | None:
     """The statement by which the present log has begun, if any. Blocks. Raises ``KeystoreError``."""
     proof = files.beginning()
     try:
-        signed = read_beginning(proof, mesh_id, authority_public) if proof else None
+        signed = read_log_reset(proof, mesh_id, authority_public) if proof else None
     except ProtocolViolation:
         return None  # then it excuses nothing
-    return signed if signed is not None and signed.beginning.log == files.log_id() else None
+    return signed if signed is not None and signed.reset.log == files.log_id() else None
 
 
 def logs_so_far(files: AuditFiles, mesh_id: str, authority_public: bytes) -> list[str]:
     """The present log and those that it has ended, which a witness that was away may still remember. Blocks."""
-    signed, present = beginning_of(files, mesh_id, authority_public), files.log_id()
-    return [*(signed.beginning.ended if signed is not None else ()), *([present] if present else [])]
+    signed, present = log_reset_of(files, mesh_id, authority_public), files.log_id()
+    return [*(signed.reset.ended if signed is not None else ()), *([present] if present else [])]

@@ -31,7 +31,7 @@ from zmesh.security.auditing.log import (
     decode_line,
     first_hash,
 )
-from zmesh.security.auditing.reset import SignedBeginning, beginning_of
+from zmesh.security.auditing.reset import SignedLogReset, log_reset_of
 from zmesh.security.crypto.certificates import Identity, is_genuine, prove
 from zmesh.security.crypto.keys import explained
 from zmesh.security.protocol.chains import CLOCK_GRACE_MS, CertificateRefused
@@ -135,16 +135,16 @@ def check_log(
         check.compare(remembered)
     except _ProblemFound as found:
         check.problem = found.problem
-    last, signed = check.end.number if check.end else 0, beginning_of(files, mesh_id, authority_public)
-    beginning = str(signed.beginning) if signed is not None else ""
+    last, signed = check.end.number if check.end else 0, log_reset_of(files, mesh_id, authority_public)
+    beginning = str(signed.reset) if signed is not None else ""
     return AuditVerdict(check.first, last, check.signed, tuple(check.signers), check.problem, beginning=beginning)
 
 
-def end_log(files: AuditFiles, signed: SignedBeginning, problem: AuditProblem | None, now_ms: int) -> None:
+def end_log(files: AuditFiles, signed: SignedLogReset, problem: AuditProblem | None, now_ms: int) -> None:
     """Begin the log anew, because of that problem. Blocks. Raises ``UsageError`` without one, ``KeystoreError``."""
     if problem is None:
-        raise UsageError(f"the audit log of {signed.beginning.machine} is sound: only a damaged one can be ended")
-    files.begin_anew(signed.beginning.log, signed.entry(now_ms, f"in the log before, {problem.text}"))
+        raise UsageError(f"the audit log of {signed.reset.machine} is sound: only a damaged one can be ended")
+    files.begin_anew(signed.reset.log, signed.entry(now_ms, f"in the log before, {problem.text}"))
 
 
 class _ProblemFound(Exception):

@@ -189,7 +189,7 @@ class VerifiedCertificate(Struct, frozen=True):
     fingerprint: str  # the fingerprint of the node's key, for people to compare
 
 
-class Objections(Protocol):
+class RevocationList(Protocol):
     """The rulings that make certificates invalid. Thread-safe."""
 
     def objection(self, chain: CertifiedKeys) -> tuple[str, Ruling] | None:
@@ -222,7 +222,7 @@ class Verifier:
     statements and records. The dates are checked each time.
     """
 
-    def __init__(self, mesh_id: str, authority_public: bytes, rulings: Objections | None = None) -> None:
+    def __init__(self, mesh_id: str, authority_public: bytes, rulings: RevocationList | None = None) -> None:
         """``rulings`` has the revocations to check."""
         self._mesh_id = mesh_id
         self._authority_public = authority_public

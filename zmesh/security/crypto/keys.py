@@ -270,7 +270,7 @@ def remove(path: Path) -> None:
         path.unlink(missing_ok=True)
 
 
-def rename_unless_there(source: Path, target: Path) -> bool:
+def rename_unless_exists(source: Path, target: Path) -> bool:
     """Rename a directory, durably. Returns False if the name is taken. Raises ``KeystoreError``."""
     with explained("make", target):
         try:

@@ -185,7 +185,7 @@ class AccessControl:
         for key in [key for key in self._unjudged if self._knows(*key[:2])]:
             self._unjudged.pop(key)()
 
-    def note_audit(self, *, is_written: bool) -> None:
+    def set_audit_state(self, *, is_written: bool) -> None:
         """Note whether the audit log can be written now."""
         self._has_audit = is_written
         self.mesh_changed()
@@ -206,7 +206,7 @@ class AccessControl:
         if not self._has_audit and self.observed is not None and self.observed.needs_audit and not self.is_suspended:
             self._count(self._own, "work without an audit log", 1, is_allowed=True, would_be=False)
 
-    def note_impostor(self, node_id: str, agent_id: int) -> None:
+    def count_impostor(self, node_id: str, agent_id: int) -> None:
         """Count a message that a node has sent in the name of an agent that is not its own, or that is unknown."""
         key = node_id, agent_id
         if key in self.impostors or len(self.impostors) < MAX_REFUSALS:
@@ -282,7 +282,7 @@ class AccessControl:
                 call(node_id, agent_id)
         return verdict
 
-    def may_publish_openly(self, node_id: str, group: str | None) -> bool:
+    def may_publish_unsealed(self, node_id: str, group: str | None) -> bool:
         """Whether agents of this node may get what that node publishes to a group, or broadcasts, without a seal."""
         if self.policy is None or group is None or node_id == self._own:
             return True
@@ -293,7 +293,7 @@ class AccessControl:
         what = f"{Act.PUBLISH} {group}" + (" unsealed" if self.observed is not None else "")
         return self._judge(node_id, what, lambda policy: not policy.needs_sealed_messages(group))
 
-    def check_publish_openly(self, group: str | None) -> None:
+    def check_publish_unsealed(self, group: str | None) -> None:
         """Raises ``Refused`` if the policy requires messages to a group to be sealed."""
         if self.policy is not None and group is not None and not self._judge_unsealed(self._own, group):
             raise Refused(explain_unsealed_message(group))
@@ -355,10 +355,10 @@ class AccessControl:
 
         None stands for a value that cannot be sealed.
         """
-        if self.policy is not None and not self.may_write_as_it_is(self._own, key, value):
+        if self.policy is not None and not self.may_write_value(self._own, key, value):
             raise Refused(explain_unsealed(key))
 
-    def may_write_as_it_is(self, node_id: str, key: str, value: bytes | None) -> bool:
+    def may_write_value(self, node_id: str, key: str, value: bytes | None) -> bool:
         """Like ``may_hold``, and a refusal is counted for the writer."""
         if value is not None and is_sealed(value):
             return True
@@ -442,13 +442,13 @@ class AccessControl:
         is_allowed = policy is None or policy.allows_some(self._actor(policy, node_id, None), act)
         return is_allowed and not self.must_wait(node_id)
 
-    def may_keep_state(self, node_id: str) -> bool:
+    def may_replicate_state(self, node_id: str) -> bool:
         """Whether a node may hold copies of all keys, and pass on others' writes: it may read and write everything."""
         return self.enforced is None or self.enforced.keeps_state(self._actor(self.enforced, node_id, None))
 
-    def note_keeper(self) -> None:
+    def count_replica_refusal(self) -> None:
         """Count it if the observed policy would take the shared state from this node, which holds some for others."""
-        if self.may_keep_state(self._own):
+        if self.may_replicate_state(self._own):
             self._judge(self._own, KEEP_STATE, lambda by: by.keeps_state(self._actor(by, self._own, None)))
 
     def actor_of(self, node_id: str) -> Actor:
@@ -611,7 +611,7 @@ def certified_roles(
     return roles_of
 
 
-class Pauses:
+class PausedWatches:
     """Reports paused watches and memberships. Several with the same description are one problem."""
 
     def __init__(self, incidents: IncidentLog) -> None:

@@ -68,7 +68,7 @@ class StrongGuard:
         """Whether a node may send this request. None: not known yet, so the node may ask again soon."""
         if self._access.policy is None:
             return True
-        if not all(self._access.may_write_as_it_is(node_id, put.key, put.value) for put in self._to_seal(message)):
+        if not all(self._access.may_write_value(node_id, put.key, put.value) for put in self._to_seal(message)):
             return False
         if self._misnames_caller(node_id, message):
             return False
@@ -114,7 +114,7 @@ class StrongGuard:
         for need in dict.fromkeys(needs):
             act, target = need
             if need == PLACING:
-                yield from () if self._access.may_keep_state(node_id) else ((Act.READ, ANYTHING), need)
+                yield from () if self._access.may_replicate_state(node_id) else ((Act.READ, ANYTHING), need)
             elif act is not Act.ASK or not self._access.is_granted(node_id, Act.OFFER, target):
                 yield need
 

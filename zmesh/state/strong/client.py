@@ -14,7 +14,7 @@ from zmesh.base.config import nearest
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.loop import LoopThread
 from zmesh.errors import LeaseGone, MinorityPartition, NetworkError, Refused, UsageError
-from zmesh.security.policy.enforcer import Pauses
+from zmesh.security.policy.enforcer import PausedWatches
 from zmesh.state.protocol.kv_codec import (
     WRITE_FAILED,
     CancelWatch,
@@ -918,7 +918,7 @@ class WatchClient:
         send: Callable[[str, WatchKeys | CancelWatch], None],
         members: Callable[[], Sequence[str]],
         check: Check = nothing_refused,
-        pauses: Pauses | None = None,
+        pauses: PausedWatches | None = None,
         own: str = "",
     ) -> None:
         """``check`` raises ``Refused``, as for ``StrongClient``. Watches that it pauses are reported to ``pauses``.

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
-from zmesh.base.process.loop import called_back
+from zmesh.base.process.loop import wait_for_callback
 from zmesh.base.process.threads import in_thread
 from zmesh.base.sqlite.files import JournalLoss, delete_file
 from zmesh.base.sqlite.journal import Journal
@@ -176,14 +176,14 @@ class MemberFile:
         check(not self.group_id, "a file that belongs to no group yet")
         await in_thread(write_private, self._note, group_id)
         state = StoredHardState(0, "", 0, group_id, node_id)
-        await called_back(lambda done: self._log.write(hard_state=state, done=done))
+        await wait_for_callback(lambda done: self._log.write(hard_state=state, done=done))
         self.group_id, self.node_id, self._hard_state = group_id, node_id, state
 
     async def reset(self, group_id: bytes, node_id: str, term: int, leader: str) -> None:
         """See ``MemberDisk``. The file is damaged, so its old contents are not used."""
         state = StoredHardState(term, leader, 0, group_id, node_id)
         await in_thread(write_private, self._note, group_id)
-        await called_back(lambda done: self._log.reset(state, done))
+        await wait_for_callback(lambda done: self._log.reset(state, done))
         self.group_id, self.node_id = group_id, node_id
         self._hard_state, self._snapshot, self._entries, self.store = state, None, [], KeyValueStore()
 
@@ -237,17 +237,17 @@ class MemberFile:
     async def store_snapshot(self, point: SnapshotPoint, snapshot: StoreSnapshot) -> None:
         """See ``MemberDisk``. Writes piece by piece, so that other writes can go on meanwhile."""
         snapshots, pieces = self._log.snapshots, 0
-        await called_back(snapshots.begin)
+        await wait_for_callback(snapshots.begin)
         try:
             for piece in snapshot.pieces():
-                await called_back(partial(snapshots.append, encode_piece(piece)))
+                await wait_for_callback(partial(snapshots.append, encode_piece(piece)))
                 pieces += 1
         except JournalError:
-            await called_back(snapshots.begin)  # deletes the pieces, which may have taken the last room
+            await wait_for_callback(snapshots.begin)  # deletes the pieces, which may have taken the last room
             raise
         stored = _snapshot_of(point, pieces)
         index, term, configuration, _ = stored
-        await called_back(lambda done: snapshots.finish(index, term, configuration, done))
+        await wait_for_callback(lambda done: snapshots.finish(index, term, configuration, done))
         # else the leader's snapshot was installed meanwhile
         if self._snapshot is None or self._snapshot.last_index <= index:
             self._snapshot = stored
@@ -257,7 +257,7 @@ class MemberFile:
         if snapshot is None or snapshot.last_index != effect.point.index or effect.number >= snapshot.pieces:
             return None
         try:
-            data: bytes = await called_back(lambda done: self._log.snapshots.piece(snapshot, effect.number, done))
+            data: bytes = await wait_for_callback(lambda done: self._log.snapshots.piece(snapshot, effect.number, done))
         except JournalError:
             return None
         return data, effect.number == snapshot.pieces - 1

@@ -17,10 +17,12 @@ from zmesh.base.config import EtcdAddress, parse_etcd_address
 from zmesh.base.etcd_client import (
     DELETED,
     DeleteRangeRequest,
+    EtcdClient,
     EtcdCompare,
     EtcdEvent,
     EtcdKeyValue,
-    Gateway,
+    EtcdRequestOp,
+    EtcdResponseOp,
     LeaseRequest,
     LeaseTimeToLive,
     MemberUnavailable,
@@ -28,8 +30,6 @@ from zmesh.base.etcd_client import (
     RangeRequest,
     RangeResponse,
     Reasons,
-    RequestOp,
-    ResponseOp,
     RevisionGone,
     TxnRequest,
     TxnResponse,
@@ -127,7 +127,7 @@ class EtcdService:
     def handle_timeout(self, now: float) -> float:
         """Check an etcd that has failed to answer, and report whether it is absent."""
         if self.client.gateway.is_failing and (self._checking is None or self._checking.done()):
-            self._checking = self._tasks.keep("checking etcd", self.client.check_until_answered)
+            self._checking = self._tasks.supervise("checking etcd", self.client.check_until_answered)
         self.client.report_absence(self._incidents, is_quiet=False)
         return now + LOOK_S
 
@@ -153,7 +153,7 @@ class EtcdStore(StrongStore):
         incidents: IncidentLog | None = None,
     ) -> None:
         super().__init__(clock, incidents)
-        self.gateway = Gateway(address, clock, IF_SILENT, least_wait_s)
+        self.gateway = EtcdClient(address, clock, IF_SILENT, least_wait_s)
         self._keys = KeySpace(mesh_id)
         self.session: Session | None = None
         self._opening = asyncio.Lock()
@@ -405,14 +405,14 @@ def guarded(txn: Txn, keys: KeySpace, guard: TransactionGuard, lease: int) -> Tx
     repeated transaction has a put.
     """
     inner = unguarded(txn, keys)
-    inner.success.append(RequestOp(request_put=PutRequest(guard.key, THEN, lease)))
-    inner.failure.append(RequestOp(request_put=PutRequest(guard.key, ELSE, lease)))
+    inner.success.append(EtcdRequestOp(request_put=PutRequest(guard.key, THEN, lease)))
+    inner.failure.append(EtcdRequestOp(request_put=PutRequest(guard.key, ELSE, lease)))
     return TxnRequest(
         [EtcdCompare(guard.key, "VERSION", "EQUAL", version=guard.version)],
-        [RequestOp(request_txn=inner)],
+        [EtcdRequestOp(request_txn=inner)],
         [
-            RequestOp(request_range=RangeRequest(guard.key)),
-            RequestOp(request_put=PutRequest(guard.key + b"/again", b"", lease)),
+            EtcdRequestOp(request_range=RangeRequest(guard.key)),
+            EtcdRequestOp(request_put=PutRequest(guard.key + b"/again", b"", lease)),
         ],
     )
 
@@ -484,23 +484,23 @@ class KeySpace:
         setattr(said, operand, compare.operand)
         return said
 
-    def operation(self, operation: Operation) -> RequestOp:
+    def operation(self, operation: Operation) -> EtcdRequestOp:
         """Encode a read or write. A write also requests the old value, because its version gives the new version."""
         if isinstance(operation, Put):
             put = PutRequest(self._full(operation.key), operation.value, operation.lease, prev_kv=True)
-            return RequestOp(request_put=put)
+            return EtcdRequestOp(request_put=put)
         if isinstance(operation, Delete):
-            return RequestOp(request_delete_range=DeleteRangeRequest(self._full(operation.key), prev_kv=True))
+            return EtcdRequestOp(request_delete_range=DeleteRangeRequest(self._full(operation.key), prev_kv=True))
         return self.read(operation)
 
-    def read(self, read: Read, revision: int = 0) -> RequestOp:
+    def read(self, read: Read, revision: int = 0) -> EtcdRequestOp:
         """Encode a read of the present state, or of an earlier revision."""
         if isinstance(read, Get):
-            return RequestOp(request_range=RangeRequest(self._full(read.key), revision=revision))
+            return EtcdRequestOp(request_range=RangeRequest(self._full(read.key), revision=revision))
         first, end = self.span(read)
         if read.after:
             first = max(first, self._full(read.after) + b"\0")
-        return RequestOp(
+        return EtcdRequestOp(
             request_range=RangeRequest(first, end, limit=min(read.limit, PAGE_KEYS), revision=revision),
         )
 
@@ -516,11 +516,11 @@ class KeySpace:
 
     # -- answers -------------------------------------------------------------------------------------------------------
 
-    def answers(self, answers: Sequence[ResponseOp]) -> tuple[int | ReadResult, ...]:
+    def answers(self, answers: Sequence[EtcdResponseOp]) -> tuple[int | ReadResult, ...]:
         """Decode the answers to the operations of a transaction."""
         return tuple(map(self._answer, answers))
 
-    def _answer(self, answer: ResponseOp) -> int | ReadResult:
+    def _answer(self, answer: EtcdResponseOp) -> int | ReadResult:
         if answer.response_put is not None:
             before = answer.response_put.prev_kv
             return 1 if before is None else before.version + 1

@@ -16,12 +16,12 @@ from msgspec import Struct
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread
-from zmesh.base.process.timers import Alarms
+from zmesh.base.process.timers import Timers
 from zmesh.base.records import RecordChanges, StrongPart, Tenure
 from zmesh.errors import NetworkError
 from zmesh.registry.initial_sync import StartupPeers
 from zmesh.registry.registry import Registry
-from zmesh.security.policy.enforcer import AccessControl, Pauses
+from zmesh.security.policy.enforcer import AccessControl, PausedWatches
 from zmesh.state.channel import Channel, Service
 from zmesh.state.protocol.kv_codec import (
     WRITE_FAILED,
@@ -116,9 +116,9 @@ class StrongService:
         peers: StartupPeers,
         access: AccessControl,
         least_wait_s: float,
-        alarms: Alarms,
+        timers: Timers,
     ) -> None:
-        self._alarms = alarms
+        self._timers = timers
         self._channel, self._registry, self._clock = channel, registry, clock
         self._settings, self._own = settings, settings.own
         self._announce, self._incidents, self._has_met = announce, incidents, peers.are_met
@@ -161,7 +161,9 @@ class StrongService:
         self._requests: GroupRequests = GroupRequests(
             self._loop, clock, self._send, self.members, attendance.missing, lambda: attendance.absence
         )
-        self._watches = WatchClient(self._loop, self._send, self.members, self._check, Pauses(incidents), self._own)
+        self._watches = WatchClient(
+            self._loop, self._send, self.members, self._check, PausedWatches(incidents), self._own
+        )
         self.client = StrongClient(
             lease_clock,
             self._requests,
@@ -185,7 +187,7 @@ class StrongService:
         return self._seat.member
 
     def _seat_changed(self) -> None:
-        self._alarms.stir()
+        self._timers.wake()
         self._announce(strong=self.part if self.member is None else StrongPart.MEMBER)
 
     def members(self) -> list[str]:
@@ -205,7 +207,7 @@ class StrongService:
 
     def _candidates(self) -> list[AvailableNode]:
         """The nodes that are up, and may hold the store."""
-        return [node for node in self._available() if self._access.may_keep_state(node.name)]
+        return [node for node in self._available() if self._access.may_replicate_state(node.name)]
 
     def _available(self) -> list[AvailableNode]:
         return [AvailableNode.of(record) for record in self._registry.records_up() if not record.client]
@@ -223,7 +225,7 @@ class StrongService:
     def _check(self, txn: Txn) -> None:
         """Raises ``Refused``. Every node reads where shared state is placed, so that does not count as a use."""
         self._guard.check(txn)
-        self._alarms.stir()
+        self._timers.wake()
         self._is_used = self._is_used or any(need != PLACING for need in needs_of(txn))
 
     def _seek_founder(self) -> None:
@@ -246,7 +248,7 @@ class StrongService:
     # -- messages ------------------------------------------------------------------------------------------------------
 
     def _send(self, node_id: str, message: StrongMessage) -> None:
-        self._alarms.stir()
+        self._timers.wake()
         if node_id == self._own and isinstance(message, SubmitCommands | SubmitReads | CommandResults):
             self._receive(node_id, message)  # they are only noted, and nobody is called back in this turn of the loop
         elif node_id == self._own:
@@ -313,10 +315,10 @@ class StrongService:
             self._server.node_lost(node_id, partial(self._send, node_id))
         self.client.rights_changed()
         if self.member is not None:
-            self._access.note_keeper()
+            self._access.count_replica_refusal()
 
     def _review_own_copy(self) -> None:
-        if self._seat.has_file and not self._is_leaving and not self._access.may_keep_state(self._own):
+        if self._seat.has_file and not self._is_leaving and not self._access.may_replicate_state(self._own):
             if self._erasing is None or self._erasing.done():
                 self._erasing = self._tasks.spawn(self._erase_when_removed(), "leaving the strong store")
         else:
@@ -325,7 +327,7 @@ class StrongService:
     async def _erase_when_removed(self) -> None:
         """Delete this node's copy, which the policy forbids, once another leader has committed a group without it."""
         late_at, removed_at = self._clock() + ERASE_LATE_S, None
-        while self._seat.has_file and not self._access.may_keep_state(self._own):
+        while self._seat.has_file and not self._access.may_replicate_state(self._own):
             with suppress(NetworkError):
                 status = await self.client.status(max(TIMEOUT_S, self._least_wait_s))
                 members = [each.node_id for each in (*status.voters, *status.learners)]
@@ -334,7 +336,7 @@ class StrongService:
                 else:
                     if removed_at is None or removed_at[0] != status.term:
                         removed_at = status.term, status.last_index
-                    if status.commit_index >= removed_at[1] and not self._access.may_keep_state(self._own):
+                    if status.commit_index >= removed_at[1] and not self._access.may_replicate_state(self._own):
                         await self._seat.erase()
                         late_at = self._clock() + ERASE_S  # if that has failed
             if self._clock() >= late_at:
@@ -354,13 +356,13 @@ class StrongService:
         self._watches.receive(node_id, message)
 
     def _receive_raft(self, node_id: str, payload: bytes) -> None:
-        may_listen = self._seat.has_file or self._access.may_keep_state(self._own)
+        may_listen = self._seat.has_file or self._access.may_replicate_state(self._own)
         if self._may_speak(node_id) and may_listen and not self._seat.receive(node_id, payload):
             self._report_other_store(node_id)
 
     def _may_speak(self, node_id: str) -> bool:
         """A member that may no longer hold the store still takes part, also to hand it to one that has no log yet."""
-        if self.member is None or self._access.may_keep_state(node_id):
+        if self.member is None or self._access.may_replicate_state(node_id):
             return True
         status = self.member.status()
         return node_id in (status.leader, *status.configuration.members) or not status.configuration.members
@@ -455,7 +457,7 @@ class StrongService:
         member = self.member
         status = member.status() if member is not None else None
         if self._attendance.review(now, status):
-            self._alarms.stir()  # others ask whether there is a majority
+            self._timers.wake()  # others ask whether there is a majority
         self.client.report_absence(self._incidents, is_quiet=not self._is_used and member is None)
         if self._absent_founder and (self._exists() or self._attendance.is_up(self._absent_founder)):
             self._incidents.end(IncidentKind.STRONG_FOUNDER_ABSENT, source=self._absent_founder)
@@ -498,7 +500,7 @@ class StrongService:
             self._readmit(status)
         available = self._available()
         is_ready = {peer.name: peer.is_ready_to_vote for peer in status.peers}
-        unfit = [*self._damaged, *(node.name for node in available if not self._access.may_keep_state(node.name))]
+        unfit = [*self._damaged, *(node.name for node in available if not self._access.may_replicate_state(node.name))]
         plan = self._planner.review(now, status.configuration, available, is_ready, unfit, seating, heirs)
         if (seniors := self._planner.seniors(seating.seniors)) != seating.seniors:
             note = encode_command(Txn((), (Put(SENIORS_KEY, " ".join(seniors).encode()),)))

@@ -273,7 +273,7 @@ class HeldLeases:
         self._held[lease.lease_id] = lease, lost
         self._has_changed.set()
         if self._renewing is None or self._renewing.done():
-            self._renewing = self._tasks.keep("leases", self._renew)
+            self._renewing = self._tasks.supervise("leases", self._renew)
 
     def rely_on(self, lease: HeldLease, trust_s: float) -> None:
         """Note that a lease holds a lock now. See ``HeldLease.trust``."""
@@ -299,7 +299,7 @@ class HeldLeases:
         self.stop_renewing(lease)
         self._unwanted[lease] = None
         if not self._is_closed and (self._ending is None or self._ending.done()):
-            self._ending = self._tasks.keep("leases to end", self._end_unwanted)
+            self._ending = self._tasks.supervise("leases to end", self._end_unwanted)
 
     async def _end_unwanted(self) -> None:
         while self._unwanted:

@@ -112,7 +112,7 @@ class WeakGuard:
 
     def may_keep(self, node_id: str) -> bool:
         """Whether a node may hold shards."""
-        return self._access.may_keep_state(node_id)
+        return self._access.may_replicate_state(node_id)
 
     def may_have(self, node_id: str) -> bool:
         """Whether a node may have copies of shards at all."""

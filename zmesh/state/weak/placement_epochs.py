@@ -16,7 +16,7 @@ import msgspec
 
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.tasks import Tasks
-from zmesh.base.process.timers import Alarms
+from zmesh.base.process.timers import Timers
 from zmesh.errors import MinorityPartition, NetworkError
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Get, KeyValue, Put, Relation, Txn
 from zmesh.state.protocol.placement import (
@@ -94,9 +94,9 @@ class EpochFollower:
         incarnation_of: Callable[[str], int],
         guard: WeakGuard,
         incidents: IncidentLog,
-        alarms: Alarms,
+        timers: Timers,
     ) -> None:
-        self._alarms = alarms
+        self._timers = timers
         self._guard, self._incarnation_of = guard, incarnation_of
         self._strong, self._own, self._is_client, self._copies = strong, own, is_client, copies
         self._places = copies.places
@@ -112,10 +112,10 @@ class EpochFollower:
     def start(self) -> None:
         """Start to follow the epochs, unless the node leaves already."""
         if not self._is_closed:
-            self._tasks.keep("placement", self._follow)
+            self._tasks.supervise("placement", self._follow)
             if not self._is_client:
-                self._planning.keep("epoch planner", self._plan)
-                self._planning.keep("serial of the disk", self._note_serials)
+                self._planning.supervise("epoch planner", self._plan)
+                self._planning.supervise("serial of the disk", self._note_serials)
 
     async def close(self) -> None:
         """Stop following the epochs."""
@@ -152,7 +152,7 @@ class EpochFollower:
         return self.number
 
     async def _follow(self) -> None:
-        await self._alarms.until(lambda: self._strong.is_there, LOOK_S)
+        await self._timers.until(lambda: self._strong.is_there, LOOK_S)
         while True:
             if self._strong.is_there:
                 with suppress(NetworkError):  # cut off, or too far behind: start again
@@ -241,7 +241,7 @@ class EpochFollower:
         """While this node holds the planner's lock, begin each next epoch when it is due."""
         while True:
             await asyncio.sleep(LOOK_S)
-            await self._alarms.until(self._may_plan, LOOK_S)
+            await self._timers.until(self._may_plan, LOOK_S)
             if self._epoch is None:
                 with suppress(NetworkError):
                     await self.write(None, Epoch(1, tuple(sorted(self._places()))), ANSWER_S)

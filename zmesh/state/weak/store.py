@@ -25,12 +25,12 @@ from zmesh.base.model import NodeStatus
 from zmesh.base.process.loop import LoopThread, outcome
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread
-from zmesh.base.process.timers import Alarms, Look
+from zmesh.base.process.timers import TimerCheck, Timers
 from zmesh.base.sqlite.files import JournalLoss
 from zmesh.base.sqlite.journal import Journal
 from zmesh.errors import JournalError, MinorityPartition, NetworkError, NotJoined, Refused, UsageError
 from zmesh.registry.registry import Registry
-from zmesh.security.policy.enforcer import AccessControl, Pauses, machine_of
+from zmesh.security.policy.enforcer import AccessControl, PausedWatches, machine_of
 from zmesh.security.policy.rules import Act, Actor
 from zmesh.state.channel import Channel, Service
 from zmesh.state.protocol.anti_entropy import (
@@ -133,16 +133,16 @@ class WeakStore:
         incidents: IncidentLog,
         others_met: Callable[[], Awaitable[None]],
         access: AccessControl,
-        alarms: Alarms,
+        timers: Timers,
     ) -> None:
         """``others_met`` waits until this node knows which other nodes there are."""
-        self._access, self._alarms = access, alarms
+        self._access, self._timers = access, timers
         self.guard = WeakGuard(access, clock, self._dots_of)
         self.epochs = EpochFollower(
-            strong, own, is_client, self, registry.incarnation_of, self.guard, incidents, alarms
+            strong, own, is_client, self, registry.incarnation_of, self.guard, incidents, timers
         )
         self._strong = strong
-        self.watchers, self.pauses = KeyWatchers(), Pauses(incidents)
+        self.watchers, self.pauses = KeyWatchers(), PausedWatches(incidents)
         self.tasks = Tasks(incidents)  # each is ended by the one who has started it
         self.uses = [ShardUse(number) for number in range(SHARDS)]
         self.wall_ms = wall_ms
@@ -229,7 +229,7 @@ class WeakStore:
         self._review_disk()
         self._place(is_new=True)
         for look, spacing_s in self._looks():
-            self._alarms.add(look, spacing_s)
+            self._timers.add(look, spacing_s)
         self.epochs.start()
         early, self._early = self._early, []
         for node_id, payload in early:
@@ -442,7 +442,7 @@ class WeakStore:
         self.guard.note_own_writes(machine_of(self._own), self.copies)
         if not self._disk.is_ephemeral:
             if any(copy.is_holder for copy in self.copies.values()):
-                self._access.note_keeper()
+                self._access.count_replica_refusal()
             self._unreadable.rights_changed(self.copies, is_restricted=self.guard.is_restricted)
             if not self._is_clean:
                 self.commit_soon()
@@ -637,7 +637,7 @@ class WeakStore:
 
     def _do(self, effects: Iterable[Effect]) -> None:
         """Carry out the machine's effects, in order."""
-        self._alarms.stir()
+        self._timers.wake()
         for effect in effects:
             if isinstance(effect, Send):
                 if not self.guard.may_get(effect.node, effect.message):
@@ -761,7 +761,7 @@ class WeakStore:
         """Commit all writes in ``after_s``, including those made until then."""
         if not self._is_commit_due and self._machine is not None:
             self._is_commit_due = True
-            self._alarms.stir()
+            self._timers.wake()
             self._loop.call_later(after_s, self._commit)
 
     async def committed(self) -> None:
@@ -835,7 +835,7 @@ class WeakStore:
 
     # -- timers and shutdown -------------------------------------------------------------------------------------------
 
-    def _looks(self) -> tuple[tuple[Look, float], ...]:
+    def _looks(self) -> tuple[tuple[TimerCheck, float], ...]:
         """What the alarms call while the store is open, each with its spacing."""
         return (
             (self._review_places, PLACE_S),
@@ -865,7 +865,7 @@ class WeakStore:
         if self._machine is None or self._has_left:
             return inf
         self._expire(self._machine, now)
-        return min(now + EXPIRE_S, self._alarms.next_pulse(now))
+        return min(now + EXPIRE_S, self._timers.next_idle_check(now))
 
     def _review_remains(self, now: float) -> float:
         if self._machine is None or self._has_left:
@@ -923,7 +923,7 @@ class WeakStore:
         """Commit the last writes, and close the disk."""
         self._closed = error
         for look, _ in self._looks():
-            self._alarms.remove(look)
+            self._timers.remove(look)
         self.watchers.wake_all()
         if self._opening is not None:
             await asyncio.gather(self._opening, return_exceptions=True)

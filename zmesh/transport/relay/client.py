@@ -8,7 +8,7 @@ import time
 from contextlib import closing, suppress
 from typing import Final, Protocol
 
-from zmesh.base.process.network_interfaces import InterfaceNews
+from zmesh.base.process.network_interfaces import InterfaceChanges
 from zmesh.base.process.tasks import Tasks
 from zmesh.security.crypto.handshake import PROOF_BYTES, DiallerProof
 from zmesh.transport.interfaces import ControlAddress
@@ -16,14 +16,14 @@ from zmesh.transport.relay.codec import (
     PING,
     PROTOCOL,
     SIGNAL_BYTES,
+    RelayPurpose,
     RelayRequest,
     Reply,
-    Wish,
-    Word,
+    SignalKind,
     decode_signal,
     encode_request,
 )
-from zmesh.transport.relay.pipes import Pipes, dial, hear, release, released_on_failure, say
+from zmesh.transport.relay.pipes import Pipes, dial, receive_exactly, release, released_on_failure, send_now
 from zmesh.transport.relay.server import RelayRefused
 from zmesh.transport.zeromq import CurveKeys
 
@@ -46,10 +46,10 @@ async def ask_relay(keys: CurveKeys, relay: ControlAddress, request: RelayReques
     proof, data = DiallerProof(PROTOCOL, keys, relay.curve_public), encode_request(request)
     with released_on_failure(connection):
         try:
-            async with asyncio.timeout(REQUEST_S if request.wish is Wish.CALL else CONNECT_S):
-                say(connection, proof.hello + data)
-                say(connection, proof.answer(await hear(connection, PROOF_BYTES), data))
-                reply = Reply((await hear(connection, 1))[0])
+            async with asyncio.timeout(REQUEST_S if request.wish is RelayPurpose.CALL else CONNECT_S):
+                send_now(connection, proof.hello + data)
+                send_now(connection, proof.answer(await receive_exactly(connection, PROOF_BYTES), data))
+                reply = Reply((await receive_exactly(connection, 1))[0])
         except ValueError as error:
             raise ConnectionAbortedError(str(error)) from None
         if reply is not Reply.GRANTED:
@@ -57,20 +57,20 @@ async def ask_relay(keys: CurveKeys, relay: ControlAddress, request: RelayReques
     return connection
 
 
-class LineOwner(Protocol):
-    """What a ``Line`` needs of its node. It is called on the relay's thread."""
+class TunnelOwner(Protocol):
+    """What a ``Tunnel`` needs of its node. It is called on the relay's thread."""
 
     def find_relay(self, relay: str, offset: int) -> ControlAddress:
         """The address of a member's relay. Raises ``OSError``."""
 
-    async def take_call(self, connection: socket.socket, port: int, line: Line) -> None:
+    async def take_call(self, connection: socket.socket, port: int, line: Tunnel) -> None:
         """Lead a call to one of this node's own ports, and release it in the end."""
 
-    def line_changed(self, line: Line) -> None:
+    def tunnel_changed(self, line: Tunnel) -> None:
         """``is_up``, ``is_busy`` or ``failure`` has changed."""
 
 
-class Line:
+class Tunnel:
     """A guest's connection to one relay, which is opened again whenever it ends. For the relay's thread."""
 
     def __init__(
@@ -79,7 +79,7 @@ class Line:
         offset: int,
         incarnation: int,
         keys: CurveKeys,
-        owner: LineOwner,
+        owner: TunnelOwner,
         pipes: Pipes,
         tasks: Tasks,
         patience_s: float,
@@ -101,7 +101,7 @@ class Line:
             failure, heard = "", self._heard
             try:
                 relay = self._owner.find_relay(self.relay, self.offset)
-                line = await ask_relay(self._keys, relay, RelayRequest(Wish.STAY, self._incarnation))
+                line = await ask_relay(self._keys, relay, RelayRequest(RelayPurpose.STAY, self._incarnation))
             except OSError as error:
                 failure = _explained(error)
             else:
@@ -113,7 +113,7 @@ class Line:
     def _change(self, *, is_up: bool, is_busy: bool = False, failure: str = "") -> None:
         if (is_up, is_busy, failure) != (self.is_up, self.is_busy, self.failure):
             self.is_up, self.is_busy, self.failure = is_up, is_busy, failure
-            self._owner.line_changed(self)
+            self._owner.tunnel_changed(self)
 
     async def use(self, line: socket.socket, relay: ControlAddress) -> None:
         """Ping, and answer rings, until this connection ends. Releases it."""
@@ -123,11 +123,11 @@ class Line:
         try:
             with suppress(OSError, ValueError):
                 while True:
-                    signal = decode_signal(await hear(line, SIGNAL_BYTES))
+                    signal = decode_signal(await receive_exactly(line, SIGNAL_BYTES))
                     self._unanswered = 0
                     self._heard += 1
-                    if signal.word is not Word.RING:
-                        self._change(is_up=True, is_busy=signal.word is Word.BUSY)
+                    if signal.word is not SignalKind.RING:
+                        self._change(is_up=True, is_busy=signal.word is SignalKind.BUSY)
                     elif self._answering + self._pipes.of_owner[self] < MAX_ANSWERS:
                         self._answering += 1
                         self._tasks.spawn(self._answer(relay, signal.port, signal.number), "answer to a call")
@@ -141,9 +141,9 @@ class Line:
         in_doubt = asyncio.Event()
         checking = self._tasks.spawn(self._check(line, relay, in_doubt), "check of a line")
         try:
-            with suppress(OSError), closing(InterfaceNews()) as news:
+            with suppress(OSError), closing(InterfaceChanges()) as news:
                 while self._unanswered < self._pings:
-                    say(line, PING)
+                    send_now(line, PING)
                     self._unanswered += 1
                     sent_at = time.time()
                     await asyncio.sleep(self._ping_s)
@@ -176,7 +176,7 @@ class Line:
     async def _answer(self, relay: ControlAddress, port: int, number: int) -> None:
         try:
             with suppress(OSError):  # the caller tries again
-                connection = await ask_relay(self._keys, relay, RelayRequest(Wish.ANSWER, number))
+                connection = await ask_relay(self._keys, relay, RelayRequest(RelayPurpose.ANSWER, number))
                 await self._owner.take_call(connection, port, self)
         finally:
             self._answering -= 1

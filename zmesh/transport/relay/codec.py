@@ -16,7 +16,7 @@ SIGNAL_BYTES: Final = _SIGNAL.size
 PING: Final = b"\x01"  # all that a guest sends on its line
 
 
-class Wish(enum.IntEnum):
+class RelayPurpose(enum.IntEnum):
     """What a connection to a relay is for."""
 
     STAY = 1  # be the line of a guest
@@ -33,7 +33,7 @@ class Reply(enum.IntEnum):
     FULL = 4
 
 
-class Word(enum.IntEnum):
+class SignalKind(enum.IntEnum):
     """What a relay tells a guest."""
 
     IDLE = 1  # answers a ping: no call is joined with this guest
@@ -44,16 +44,16 @@ class Word(enum.IntEnum):
 class RelayRequest(NamedTuple):
     """What a member sends with its first packet. The proofs of both sides cover it."""
 
-    wish: Wish
+    wish: RelayPurpose
     number: int  # the incarnation of the guest; for an answer, the number of the ring
     port: int = 0  # of a call: counted from the guest's first port, which is 0
     name: bytes = bytes(NAME_BYTES)  # of a call: see ``name_hash``
 
 
-class Signal(NamedTuple):
+class RelaySignal(NamedTuple):
     """A message from a relay to a guest."""
 
-    word: Word
+    word: SignalKind
     port: int = 0
     number: int = 0
 
@@ -69,14 +69,14 @@ def encode_request(request: RelayRequest) -> bytes:
 def decode_request(data: bytes) -> RelayRequest:
     """Raises ``ValueError``."""
     wish, port, number, name = _REQUEST.unpack(data)
-    return RelayRequest(Wish(wish), number, port, name)
+    return RelayRequest(RelayPurpose(wish), number, port, name)
 
 
-def encode_signal(signal: Signal) -> bytes:
+def encode_signal(signal: RelaySignal) -> bytes:
     return _SIGNAL.pack(*signal)
 
 
-def decode_signal(data: bytes) -> Signal:
+def decode_signal(data: bytes) -> RelaySignal:
     """Raises ``ValueError``."""
     word, port, number = _SIGNAL.unpack(data)
-    return Signal(Word(word), port, number)
+    return RelaySignal(SignalKind(word), port, number)

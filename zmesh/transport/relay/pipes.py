@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from zmesh.base.process.forks import direct_descriptors
-from zmesh.base.process.portability import keep_alive, limit_unacknowledged, send_at_once
+from zmesh.base.process.portability import keep_alive, limit_unacknowledged, set_no_delay
 from zmesh.transport.zeromq import BEHIND_NAT_KEEPALIVE, UNACKED_MS
 
 CHUNK_BYTES: Final = 256 * 1024  # at one read, and so the most that one direction of a pipe holds
@@ -33,7 +33,7 @@ def own(plain: socket.socket) -> socket.socket:
     """Take over a TCP socket. It should end by ``release``."""
     connection = _Owned(plain.family, plain.type, plain.proto, plain.detach())
     connection.setblocking(False)
-    send_at_once(connection)
+    set_no_delay(connection)
     keep_alive(connection, *BEHIND_NAT_KEEPALIVE)
     limit_unacknowledged(connection, UNACKED_MS)
     direct_descriptors.add(connection.fileno())
@@ -62,7 +62,7 @@ async def dial(host: str, port: int) -> socket.socket:
     return connection
 
 
-async def hear(connection: socket.socket, size: int) -> bytes:
+async def receive_exactly(connection: socket.socket, size: int) -> bytes:
     """Read exactly so many bytes. Raises ``OSError``."""
     loop, heard = asyncio.get_running_loop(), b""
     while len(heard) < size:
@@ -72,7 +72,7 @@ async def hear(connection: socket.socket, size: int) -> bytes:
     return heard
 
 
-def say(connection: socket.socket, data: bytes) -> None:
+def send_now(connection: socket.socket, data: bytes) -> None:
     """Send a few bytes. Raises ``OSError``, also if the other side has not read those of a long time."""
     if connection.send(data) < len(data):
         raise BlockingIOError("the other side does not read")

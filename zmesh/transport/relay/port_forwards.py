@@ -36,7 +36,7 @@ class _StandIn(Struct, eq=False):
     accepting: asyncio.Task[None] | None = None
 
 
-class StandIns:
+class PortForwards:
     """Opens them when they are asked for, and closes those that are not used any more."""
 
     def __init__(self, call: Callable[[str, int], Awaitable[Called]], pipes: Pipes, tasks: Tasks) -> None:

@@ -23,16 +23,16 @@ from zmesh.transport.relay.codec import (
     PING,
     PROTOCOL,
     REQUEST_BYTES,
+    RelayPurpose,
     RelayRequest,
+    RelaySignal,
     Reply,
-    Signal,
-    Wish,
-    Word,
+    SignalKind,
     decode_request,
     encode_signal,
     name_hash,
 )
-from zmesh.transport.relay.pipes import Pipes, accept_all, hear, release, released_on_failure, say
+from zmesh.transport.relay.pipes import Pipes, accept_all, receive_exactly, release, released_on_failure, send_now
 from zmesh.transport.tls import machine_at
 from zmesh.transport.zeromq import CurveKeys
 
@@ -112,7 +112,7 @@ class RelayServer:
         self._rings[number] = guest, answer
         self._ringing += names
         try:
-            say(guest.line, encode_signal(Signal(Word.RING, port, number)))
+            send_now(guest.line, encode_signal(RelaySignal(SignalKind.RING, port, number)))
             async with asyncio.timeout(limits.ring_s):
                 connection = await answer
             if self._guests.get((name, incarnation)) is not guest:  # dismissed since it has answered
@@ -151,17 +151,17 @@ class RelayServer:
             try:
                 await self._grant(connection, key, request)
             except RelayRefused as refusal:
-                say(connection, bytes([refusal.reply]))
+                send_now(connection, bytes([refusal.reply]))
                 raise
 
     async def _identify(self, connection: socket.socket, address: str) -> tuple[bytes, RelayRequest]:
         try:
             async with asyncio.timeout(self._limits.handshake_s):
-                hello = await hear(connection, hello_bytes(PROTOCOL))
-                data = await hear(connection, REQUEST_BYTES) if hello.startswith(PROTOCOL) else b""
+                hello = await receive_exactly(connection, hello_bytes(PROTOCOL))
+                data = await receive_exactly(connection, REQUEST_BYTES) if hello.startswith(PROTOCOL) else b""
                 proof = ListenerProof(PROTOCOL, self._keys, hello, data)
-                say(connection, proof.answer)
-                return z85_encode(proof.dialler(await hear(connection, PROOF_BYTES))), decode_request(data)
+                send_now(connection, proof.answer)
+                return z85_encode(proof.dialler(await receive_exactly(connection, PROOF_BYTES))), decode_request(data)
         except ValueError as error:
             self._report_refusal(address, str(error))
             raise ConnectionAbortedError from error
@@ -179,19 +179,19 @@ class RelayServer:
 
     async def _grant(self, connection: socket.socket, key: bytes, request: RelayRequest) -> None:
         node_id = self._admitted(key)
-        if request.wish is Wish.STAY:
+        if request.wish is RelayPurpose.STAY:
             await self._keep_line(connection, key, request.number)
-        elif request.wish is Wish.CALL:
+        elif request.wish is RelayPurpose.CALL:
             answer, guest = await self.ring(node_id, request.name, request.number, request.port)
             with released_on_failure(answer):
                 self._admitted(key)  # it may have been revoked meanwhile
-                say(connection, bytes([Reply.GRANTED]))
+                send_now(connection, bytes([Reply.GRANTED]))
             self._pipes.join(connection, answer, guest, *{guest.node_id, node_id})
         else:
             rung, waiting = self._rings.get(request.number, (None, None))
             if rung is None or waiting is None or waiting.done() or rung.node_id != node_id:
                 raise RelayRefused(Reply.ABSENT)
-            say(connection, bytes([Reply.GRANTED]))
+            send_now(connection, bytes([Reply.GRANTED]))
             waiting.set_result(connection)
 
     # -- guests --------------------------------------------------------------------------------------------------------
@@ -203,12 +203,15 @@ class RelayServer:
         self._make_room(place)
         guest = self._guests[place] = _Guest(node_id, line, asyncio.current_task())
         try:
-            say(line, bytes([Reply.GRANTED]))
+            send_now(line, bytes([Reply.GRANTED]))
             while self._name_of(key) == node_id:
                 async with asyncio.timeout(self._limits.silence_s):
-                    if await hear(line, len(PING)) != PING:
+                    if await receive_exactly(line, len(PING)) != PING:
                         break
-                say(line, encode_signal(Signal(Word.BUSY if guest in self._pipes.of_owner else Word.IDLE)))
+                send_now(
+                    line,
+                    encode_signal(RelaySignal(SignalKind.BUSY if guest in self._pipes.of_owner else SignalKind.IDLE)),
+                )
             raise ConnectionAbortedError
         finally:
             if self._guests.get(place) is guest:

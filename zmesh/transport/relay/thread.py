@@ -23,11 +23,11 @@ from zmesh.base.process.loop import loop_factory
 from zmesh.base.process.open_files import file_limit
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.records import Contact, Via
-from zmesh.transport.interfaces import DIRECT, ControlAddress, Way, endpoint_of
-from zmesh.transport.relay.client import Line, ask_relay
-from zmesh.transport.relay.codec import RelayRequest, Wish, name_hash
+from zmesh.transport.interfaces import DIRECT, ControlAddress, NetworkPath, endpoint_of
+from zmesh.transport.relay.client import Tunnel, ask_relay
+from zmesh.transport.relay.codec import RelayPurpose, RelayRequest, name_hash
 from zmesh.transport.relay.pipes import Pipes, dial, own, release, released_on_failure
-from zmesh.transport.relay.port_forwards import LOOPBACK, Called, StandIns
+from zmesh.transport.relay.port_forwards import LOOPBACK, Called, PortForwards
 from zmesh.transport.relay.server import RelayLimits, RelayServer
 from zmesh.transport.tls import listen_beside
 from zmesh.transport.zeromq import BLOCK_STEP, CurveKeys
@@ -46,8 +46,8 @@ class OwnPorts(Struct, frozen=True):
     tls_offset: int = 0  # from the first; 0 if it has none
 
 
-class LineState(Struct, frozen=True):
-    """What the control thread hears of a ``Line``."""
+class TunnelState(Struct, frozen=True):
+    """What the control thread hears of a ``Tunnel``."""
 
     is_up: bool
     is_busy: bool
@@ -84,13 +84,13 @@ class RelayThread:
     def __init__(
         self, node_id: str, keys: CurveKeys, incidents: IncidentLog, patience_s: float, limits: RelayLimits
     ) -> None:
-        """``incidents`` is used on the relay's thread. ``patience_s``: see ``Line``."""
+        """``incidents`` is used on the relay's thread. ``patience_s``: see ``Tunnel``."""
         self.incidents = incidents
         self._node_id, self._keys, self._patience_s, self._limits = node_id, keys, patience_s, limits
         self._ports = OwnPorts("", 0)
         self._name_of: Callable[[bytes], str] = lambda key: ""
         self._route_to: Callable[[str], ControlAddress | None] = lambda node_id: None
-        self._changed: Callable[[str, LineState], None] = lambda relay, state: None
+        self._changed: Callable[[str, TunnelState], None] = lambda relay, state: None
         self.take_tls: Callable[[socket.socket, str], None] | None = None  # takes a call on any thread
         self._thread: threading.Thread | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -98,16 +98,16 @@ class RelayThread:
         self._tasks = Tasks(incidents)
         self._pipes: Pipes
         self._server: RelayServer
-        self._lines: dict[str, tuple[Line, asyncio.Task[None]]] = {}
+        self._lines: dict[str, tuple[Tunnel, asyncio.Task[None]]] = {}
         self._offset = 0  # of the relay's port, once it is open
-        self._stand_ins: StandIns
+        self._stand_ins: PortForwards
 
     def attach(
         self,
         ports: OwnPorts,
         name_of: Callable[[bytes], str],
         route_to: Callable[[str], ControlAddress | None],
-        changed: Callable[[str, LineState], None],
+        changed: Callable[[str, TunnelState], None],
     ) -> None:
         """Call this first. The callbacks run on the relay's thread. ``name_of``: see ``RelayServer``."""
         self._ports, self._name_of, self._route_to, self._changed = ports, name_of, route_to, changed
@@ -123,11 +123,11 @@ class RelayThread:
                 self._soon(lambda: self._tasks.spawn(self._server.serve(owned), "relay"))
         return self._offset
 
-    def hold(self, relay: str, offset: int, incarnation: int) -> None:
+    def open_tunnel(self, relay: str, offset: int, incarnation: int) -> None:
         """Keep a line to a relay. It replaces the present one."""
         self._soon(partial(self._hold, relay, offset, incarnation))
 
-    def hang_up(self, relay: str) -> None:
+    def close_tunnel(self, relay: str) -> None:
         self._soon(partial(self._hang_up, relay))
 
     def expel(self, node_id: str) -> None:
@@ -135,12 +135,12 @@ class RelayThread:
         if self._loop is not None:
             self._soon(lambda: self._server.expel(node_id))
 
-    def way_to(self, host: str) -> Way:
+    def path_to(self, host: str) -> NetworkPath:
         """How to connect to a host, which may be one of ``relayed_address``."""
         if _THROUGH not in host:
             return DIRECT
         self._start()
-        return Way(relay=_target_at(host).via.relay, proxy=self)
+        return NetworkPath(relay=_target_at(host).via.relay, proxy=self)
 
     def endpoint_for(self, host: str, port: int) -> str:
         """Implements ``Proxy``."""
@@ -174,7 +174,7 @@ class RelayThread:
             self._stopped, self._pipes = loop.create_future(), Pipes(loop)
             limits = replace(self._limits, pipes=min(self._limits.pipes, file_limit() // FILES_FOR_PIPE))
             self._server = RelayServer(self._keys, self._name_of, self._pipes, self._tasks, self.incidents, limits)
-            self._stand_ins = StandIns(self._call, self._pipes, self._tasks)
+            self._stand_ins = PortForwards(self._call, self._pipes, self._tasks)
             self._thread = threading.Thread(target=self._run, args=(loop,), name="zmesh-relay", daemon=True)
             self._thread.start()
             self._loop = loop
@@ -204,23 +204,23 @@ class RelayThread:
 
     def _hold(self, relay: str, offset: int, incarnation: int) -> None:
         self._hang_up(relay)
-        line = Line(relay, offset, incarnation, self._keys, self, self._pipes, self._tasks, self._patience_s)
-        self._lines[relay] = line, self._tasks.keep("line to a relay", line.keep)
+        line = Tunnel(relay, offset, incarnation, self._keys, self, self._pipes, self._tasks, self._patience_s)
+        self._lines[relay] = line, self._tasks.supervise("line to a relay", line.keep)
 
     def _hang_up(self, relay: str) -> None:
         if relay in self._lines:
             self._lines.pop(relay)[1].cancel()
 
-    def line_changed(self, line: Line) -> None:
-        self._changed(line.relay, LineState(line.is_up, line.is_busy, line.failure))
+    def tunnel_changed(self, line: Tunnel) -> None:
+        self._changed(line.relay, TunnelState(line.is_up, line.is_busy, line.failure))
 
     def find_relay(self, relay: str, offset: int) -> ControlAddress:
         route = self._route_to(relay)
-        if route is None or route.way.relay or route.port - 1 + offset > 65_535:
+        if route is None or route.path.relay or route.port - 1 + offset > 65_535:
             raise ConnectionAbortedError("this node cannot dial it")
         return replace(route, port=route.port - 1 + offset)
 
-    async def take_call(self, connection: socket.socket, port: int, line: Line) -> None:
+    async def take_call(self, connection: socket.socket, port: int, line: Tunnel) -> None:
         """A relay can only lead a call to the node's own ports."""
         with released_on_failure(connection):
             if port < PORTS_PER_NODE:
@@ -240,7 +240,7 @@ class RelayThread:
             connection, guest = await self._server.ring(self._node_id, name, target.incarnation, port)
             return connection, (guest, target.node_id)
         relay = self.find_relay(target.via.relay, target.via.offset)
-        return await ask_relay(self._keys, relay, RelayRequest(Wish.CALL, target.incarnation, port, name)), ()
+        return await ask_relay(self._keys, relay, RelayRequest(RelayPurpose.CALL, target.incarnation, port, name)), ()
 
     async def _call_for(self, called: Future[socket.socket], host: str, port: int) -> None:
         try:

@@ -24,7 +24,7 @@ from zmesh.base.records import NodeRecord
 from zmesh.messaging.groups.publisher import Groups, PublishedTopic
 from zmesh.messaging.groups.subscriber import topic_of
 from zmesh.messaging.protocol.topics import PublisherEffect, TellSubscriber
-from zmesh.transport.connections import NodeCarrier
+from zmesh.transport.connections import NodeTransports
 from zmesh.transport.interfaces import PeerAddress
 from zmesh.transport.zeromq import NoMoreFiles, SubSocket
 
@@ -42,14 +42,14 @@ async def counts_as_subscriber(publisher: zmesh.AgentNetwork, subscriber: str, g
 async def test_groups_are_heard_although_a_file_was_missing_for_the_connection(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    failures, connect = [NoMoreFiles(), NoMoreFiles()], NodeCarrier.new_subscription
+    failures, connect = [NoMoreFiles(), NoMoreFiles()], NodeTransports.new_subscription
 
-    def scarce(self: NodeCarrier, address: PeerAddress, received: Callable[[bytes], None]) -> SubSocket:
+    def scarce(self: NodeTransports, address: PeerAddress, received: Callable[[bytes], None]) -> SubSocket:
         if failures:
             raise failures.pop()
         return connect(self, address, received)
 
-    monkeypatch.setattr(NodeCarrier, "new_subscription", scarce)
+    monkeypatch.setattr(NodeTransports, "new_subscription", scarce)
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         seven, nine = await agents(a, b)

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zmesh.base.wildcards import PatternIndex, is_pattern, matches, name_error
+from zmesh.base.wildcards import WildcardIndex, is_pattern, matches, name_error
 
 TOKENS = st.sampled_from(["a", "b", "ab", "a*", "ü"])
 NAMES = st.lists(TOKENS, min_size=1, max_size=4).map(".".join)
@@ -87,7 +87,7 @@ def test_the_matcher_does_what_the_rule_says(pattern: str, name: str) -> None:
 @settings(max_examples=100)
 @given(st.lists(st.tuples(st.booleans(), PATTERNS, st.integers(0, 3))), st.lists(NAMES, min_size=1, max_size=5))
 def test_the_index_finds_what_a_naive_search_finds(changes: list[tuple[bool, str, int]], names: list[str]) -> None:
-    index: PatternIndex[int] = PatternIndex()
+    index: WildcardIndex[int] = WildcardIndex()
     added: dict[tuple[str, int], None] = {}
     for is_added, pattern, value in changes:
         if is_added:
@@ -106,10 +106,10 @@ def test_the_index_finds_what_a_naive_search_finds(changes: list[tuple[bool, str
 
 @given(st.lists(st.tuples(PATTERNS, st.integers(0, 3))))
 def test_the_index_keeps_nothing_of_what_was_taken_out(added: list[tuple[str, int]]) -> None:
-    index: PatternIndex[int] = PatternIndex()
+    index: WildcardIndex[int] = WildcardIndex()
     for pattern, value in added:
         index.add(pattern, value)
     for pattern, value in added:
         index.discard(pattern, value)
     assert not index
-    assert pickle.dumps(index) == pickle.dumps(PatternIndex())
+    assert pickle.dumps(index) == pickle.dumps(WildcardIndex())

@@ -434,7 +434,7 @@ def test_a_crowd_does_not_wait_for_what_members_or_the_same_newcomers_say_again(
     steward.receive(0.1, "n1", Proposal(0, tuple(map(alive, newcomers))))
     for number, name in enumerate(("n1", "n2", "n3", newcomers[0])):
         steward.receive(0.3 + number / 20, "n1", Proposal(0, (alive(name, life=1),)))
-    steward.handle_timeout(0.11 + steward.state.settings.crowd_quiet_s)
+    steward.handle_timeout(0.11 + steward.state.settings.join_quiet_s)
     assert set(newcomers) <= set(steward.view.members)
 
 
