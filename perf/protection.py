@@ -18,7 +18,7 @@ from harness.runner import run_script
 
 from zmesh.base.model import now_ms
 from zmesh.base.sqlite.journal import Journal
-from zmesh.messaging.durable.tables import MESSAGES_FILE, OutboxTable, StoredRun
+from zmesh.messaging.durable.tables import MESSAGES_FILE, OutboxTable, StoredSpan
 from zmesh.security import AuditEntry, AuditEvent, Keystore, Verifier
 from zmesh.security.auditing.log import AuditLog
 from zmesh.security.crypto.sealing import Sealer
@@ -102,7 +102,7 @@ def durable(directory: Path) -> float:
 
     for first in range(1, STORED, 100):
         runs = [
-            StoredRun(9, 1, number, number, [7], 1, f"desk:{number:x}", 0, 0, [bytes(200)], 200)
+            StoredSpan(9, 1, number, number, [7], 1, f"desk:{number:x}", 0, 0, [bytes(200)], 200)
             for number in range(first, first + 100)
         ]
         table.append(runs, stored)

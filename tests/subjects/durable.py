@@ -16,20 +16,20 @@ from msgspec import Struct
 
 from tests.subjects.faults import faults_with_disks
 from zmesh.messaging.protocol.durable import (
-    Cause,
+    AckStored,
     DeleteMessages,
-    DeliverRun,
+    DeliverSpan,
     DurableReceiver,
     DurableSender,
     ForgetMessages,
     Gap,
-    InboxRun,
-    Kept,
-    OutboxRun,
+    ReceivedSpan,
     ReceiverEffect,
+    RemovalCause,
+    SendDurableBatch,
     SenderEffect,
-    SendPost,
-    StreamKey,
+    SentSpan,
+    SequenceKey,
     parts_by_attempts,
 )
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, Subject, names_of
@@ -64,7 +64,7 @@ class Hello(Struct, frozen=True):
 class Posted(Struct, frozen=True):
     """A Post on its way: for each run its numbers, ``after``, and its letters with what is left of their ttl."""
 
-    runs: tuple[tuple[OutboxRun, int, tuple[Letter, ...]], ...]
+    runs: tuple[tuple[SentSpan, int, tuple[Letter, ...]], ...]
 
 
 class Answer(Struct, frozen=True):
@@ -90,7 +90,7 @@ class Forgotten(Struct, frozen=True):
     """Observation: the sender lets go of a message."""
 
     name: str
-    cause: Cause
+    cause: RemovalCause
 
 
 def agents_of(receivers: Sequence[str]) -> dict[int, str]:
@@ -112,7 +112,7 @@ class SenderProcess(Process):
         self.log = self.log_class(host, "journal")
         self._places = agents_of(receivers)
         self._links: dict[str, Stream] = {}
-        self._rows: dict[OutboxRun, tuple[tuple[Letter, ...], float | None]] = {}
+        self._rows: dict[SentSpan, tuple[tuple[Letter, ...], float | None]] = {}
         self._newest: dict[tuple[int, int], int] = {}
         self._count = 0
         self._chance = host.random("user")
@@ -169,7 +169,7 @@ class SenderProcess(Process):
 
     def _send(self, agent: int, priority: int, size: int) -> None:
         chance, last = self._chance, self._newest.get((agent, priority), 0)
-        run = OutboxRun(agent, priority, last + 1, last + chance.choice(TOGETHER))
+        run = SentSpan(agent, priority, last + 1, last + chance.choice(TOGETHER))
         self._newest[agent, priority] = run.last
         ttl_ms = chance.choice(TTLS_MS)
         letters = tuple(self._new_letter(ttl_ms) for _ in range(run.first, run.last + 1))
@@ -190,7 +190,7 @@ class SenderProcess(Process):
         return Letter(f"{self.host.name}/{self.host.run}/{self._count}{mark}", ttl_ms)
 
     def _accept(
-        self, run: OutboxRun, size: int, letters: tuple[Letter, ...], expires_at: float | None, is_committed: bool
+        self, run: SentSpan, size: int, letters: tuple[Letter, ...], expires_at: float | None, is_committed: bool
     ) -> None:
         if not is_committed:
             return  # ``send`` raises; the numbers are never used again by this process, and were never seen
@@ -201,10 +201,10 @@ class SenderProcess(Process):
 
     # -- what the post office does -------------------------------------------------------------------------------------
 
-    def _load(self, now: float) -> Iterable[tuple[OutboxRun, int, float | None]]:
-        sizes: dict[OutboxRun, int] = {}
+    def _load(self, now: float) -> Iterable[tuple[SentSpan, int, float | None]]:
+        sizes: dict[SentSpan, int] = {}
         for kind, agent, priority, first, last, *rest in self.log.records:
-            run = OutboxRun(agent, priority, first, last)
+            run = SentSpan(agent, priority, first, last)
             if kind == "gone":
                 sizes.pop(run, None)
                 continue
@@ -218,12 +218,12 @@ class SenderProcess(Process):
 
     def _apply(self, effects: Iterable[SenderEffect]) -> None:
         for effect in effects:
-            if isinstance(effect, SendPost):
+            if isinstance(effect, SendDurableBatch):
                 self._links[effect.node_id].send(self._posted(effect))
             else:
                 self._forget(effect)
 
-    def _posted(self, post: SendPost) -> Posted:
+    def _posted(self, post: SendDurableBatch) -> Posted:
         runs, now = [], self.host.now
         for run, after in zip(post.runs, post.afters, strict=True):
             letters, expires_at = self._rows[run]
@@ -264,7 +264,7 @@ class HandedOut(Struct, frozen=True):
     """Observation: a handler begins."""
 
     name: str
-    stream: StreamKey
+    stream: SequenceKey
     number: int
     run: int
 
@@ -272,7 +272,7 @@ class HandedOut(Struct, frozen=True):
 class Ended(Struct, frozen=True):
     """Observation: a handler has ended, well or not."""
 
-    stream: StreamKey
+    stream: SequenceKey
     run: int
 
 
@@ -314,8 +314,8 @@ class ReceiverProcess(Process):
         self._agents = [number * 10 + agent for agent in range(AGENTS)]
         self._senders = {_journal_id(name): name for name in senders}
         self._links: dict[str, Stream] = {}
-        self._letters: dict[tuple[StreamKey, int], Letter] = {}  # those that have ended too
-        self._kept: dict[tuple[StreamKey, int], None] = {}
+        self._letters: dict[tuple[SequenceKey, int], Letter] = {}  # those that have ended too
+        self._kept: dict[tuple[SequenceKey, int], None] = {}
         self._chance = host.random("handlers")
 
     # -- inputs --------------------------------------------------------------------------------------------------------
@@ -335,12 +335,12 @@ class ReceiverProcess(Process):
             return
         judged, runs, letters = [], [], []
         for run, after, those in message.runs:
-            stream = StreamKey(_journal_id(sender), run.to_agent, run.priority)
+            stream = SequenceKey(_journal_id(sender), run.to_agent, run.priority)
             new = self.machine.first_new(stream, run.first, run.last, after)
             judged.append((stream, new))
             if new is not None and new <= run.last:
                 expires_at = now + those[0].ttl_ms / 1000 if those[0].ttl_ms else None
-                runs.append(InboxRun(stream, new, run.last, run.last, expires_at))
+                runs.append(ReceivedSpan(stream, new, run.last, run.last, expires_at))
                 letters.append(those[new - run.first :])
         if not runs:
             self._answer(judged)
@@ -365,8 +365,8 @@ class ReceiverProcess(Process):
 
     def _committed(
         self,
-        judged: list[tuple[StreamKey, int | None]],
-        runs: list[InboxRun],
+        judged: list[tuple[SequenceKey, int | None]],
+        runs: list[ReceivedSpan],
         letters: list[tuple[Letter, ...]],
         is_committed: bool,
     ) -> None:
@@ -381,7 +381,7 @@ class ReceiverProcess(Process):
         self._apply(self.machine.stored(self.host.now, runs))
         self._answer(judged)
 
-    def _answer(self, judged: list[tuple[StreamKey, int | None]]) -> None:
+    def _answer(self, judged: list[tuple[SequenceKey, int | None]]) -> None:
         self._apply(self.machine.answers(judged))
 
     def _tell(self, sender: str, kept: list[tuple[int, int, int]], gaps: list[tuple[int, int, int]]) -> None:
@@ -392,7 +392,7 @@ class ReceiverProcess(Process):
 
     # -- the journal ---------------------------------------------------------------------------------------------------
 
-    def _records(self, runs: list[InboxRun], letters: list[tuple[Letter, ...]]) -> list[list[object]]:
+    def _records(self, runs: list[ReceivedSpan], letters: list[tuple[Letter, ...]]) -> list[list[object]]:
         wall_ms = self.host.wall_ms
         return [
             [
@@ -408,16 +408,16 @@ class ReceiverProcess(Process):
             for ttl_ms in (those[0].ttl_ms,)
         ]
 
-    def _load(self, now: float) -> tuple[dict[StreamKey, int], list[InboxRun]]:
-        lasts: dict[StreamKey, int] = {}
-        runs: list[InboxRun] = []
-        attempts: dict[StreamKey, dict[int, int]] = {}
+    def _load(self, now: float) -> tuple[dict[SequenceKey, int], list[ReceivedSpan]]:
+        lasts: dict[SequenceKey, int] = {}
+        runs: list[ReceivedSpan] = []
+        attempts: dict[SequenceKey, dict[int, int]] = {}
         for kind, journal_id, agent, priority, number, *rest in self.log.records:
-            stream = StreamKey(journal_id, agent, priority)
+            stream = SequenceKey(journal_id, agent, priority)
             if kind == "in":
                 last, names, ttl_ms, expires_ms = rest
                 expires_at = now + (expires_ms - self.host.wall_ms) / 1000 if expires_ms else None
-                runs.append(InboxRun(stream, number, last, last, expires_at))
+                runs.append(ReceivedSpan(stream, number, last, last, expires_at))
                 for at, name in enumerate(names, number):
                     self._letters[stream, at] = Letter(name, ttl_ms)
                     self._kept[stream, at] = None
@@ -436,11 +436,11 @@ class ReceiverProcess(Process):
     def _apply(self, effects: Iterable[ReceiverEffect]) -> None:
         answers: dict[str, tuple[list[tuple[int, int, int]], list[tuple[int, int, int]]]] = {}
         for effect in effects:
-            if isinstance(effect, Kept | Gap):
+            if isinstance(effect, AckStored | Gap):
                 journal_id, agent, priority = effect.stream
                 said = answers.setdefault(self._senders[journal_id], ([], []))
                 said[isinstance(effect, Gap)].append((agent, priority, effect.last))
-            elif isinstance(effect, DeliverRun):
+            elif isinstance(effect, DeliverSpan):
                 self._hand_out(effect)
             elif isinstance(effect, DeleteMessages):
                 for run in effect.runs:
@@ -450,7 +450,7 @@ class ReceiverProcess(Process):
         for sender, (kept, gaps) in answers.items():
             self._tell(sender, kept, gaps)
 
-    def _remove(self, run: InboxRun, reason: str) -> None:
+    def _remove(self, run: ReceivedSpan, reason: str) -> None:
         for number in range(run.first, run.last + 1):
             name = self._letters[run.stream, number].name
             self._kept.pop((run.stream, number), None)
@@ -464,7 +464,7 @@ class ReceiverProcess(Process):
 
     # -- handlers ------------------------------------------------------------------------------------------------------
 
-    def _hand_out(self, effect: DeliverRun) -> None:
+    def _hand_out(self, effect: DeliverSpan) -> None:
         run = effect.run
         if not effect.must_count_first:
             self._begin(run, effect.attempt)
@@ -472,7 +472,7 @@ class ReceiverProcess(Process):
         counted = [["try", *run.stream, number, effect.attempt] for number in range(run.first, run.last + 1)]
         self.log.persist(counted, partial(self._begin, run, effect.attempt))
 
-    def _begin(self, run: InboxRun, attempt: int) -> None:
+    def _begin(self, run: ReceivedSpan, attempt: int) -> None:
         """Give the messages of a run to handlers, until one waits."""
         for number in range(run.first, run.last + 1):
             letter = self._letters[run.stream, number]
@@ -486,7 +486,7 @@ class ReceiverProcess(Process):
             self.host.observe(Handled(letter.name, self.host.run, False))
         self._apply(self.machine.handled(self.host.now, run, run.last))
 
-    def _wait(self, run: InboxRun, number: int, letter: Letter, attempt: int) -> None:
+    def _wait(self, run: ReceivedSpan, number: int, letter: Letter, attempt: int) -> None:
         """The handler waits: its attempt is counted now."""
         self.log.persist([["try", *run.stream, number, attempt]], _nothing_counted)
         if letter.is_poison:
@@ -498,7 +498,7 @@ class ReceiverProcess(Process):
         self.host.world.after(0.2, self.host.start_again)
         self.host.kill()
 
-    def _handle(self, run: InboxRun, number: int, letter: Letter) -> None:
+    def _handle(self, run: ReceivedSpan, number: int, letter: Letter) -> None:
         if self._chance.random() < FAILURES:
             self._fail(run)
         elif letter.name in self._effects:
@@ -506,19 +506,19 @@ class ReceiverProcess(Process):
         else:
             self.effects.submit([[letter.name]], partial(self._have_effect, run, number, letter))
 
-    def _have_effect(self, run: InboxRun, number: int, letter: Letter, is_committed: bool) -> None:
+    def _have_effect(self, run: ReceivedSpan, number: int, letter: Letter, is_committed: bool) -> None:
         if is_committed:
             self._effects.add(letter.name)
             self._succeed(run, number, letter, True)
         else:
             self._fail(run)
 
-    def _succeed(self, run: InboxRun, number: int, letter: Letter, is_effect_new: bool) -> None:
+    def _succeed(self, run: ReceivedSpan, number: int, letter: Letter, is_effect_new: bool) -> None:
         self.host.observe(Ended(run.stream, self.host.run))
         self.host.observe(Handled(letter.name, self.host.run, is_effect_new))
         self._apply(self.machine.handled(self.host.now, run, number))
 
-    def _fail(self, run: InboxRun) -> None:
+    def _fail(self, run: ReceivedSpan) -> None:
         self.host.observe(Ended(run.stream, self.host.run))
         self._apply(self.machine.failed(self.host.now, run, "it raised"))
 
@@ -570,8 +570,8 @@ class Lives(Checker):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self.lives: dict[str, Life] = {}
-        self._first: dict[StreamKey, int] = {}  # the last number that was handed out for the first time
-        self._in_hand: dict[StreamKey, int] = {}  # in which run
+        self._first: dict[SequenceKey, int] = {}  # the last number that was handed out for the first time
+        self._in_hand: dict[SequenceKey, int] = {}  # in which run
 
     def observed(self, host: Host, observation: Any) -> None:
         if isinstance(observation, Stored):
@@ -595,7 +595,7 @@ class Lives(Checker):
 
     def _forgotten(self, host: Host, forgotten: Forgotten) -> None:
         life = self.lives[forgotten.name]
-        if forgotten.cause is Cause.KEPT:
+        if forgotten.cause is RemovalCause.KEPT:
             self._demand(life.is_stored or life.is_expired, "acknowledged, and not stored", host)
         else:
             life.is_expired = True

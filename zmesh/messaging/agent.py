@@ -354,7 +354,7 @@ class Agent:
         """
         self._messenger.check_open(self)
         await self._groups.join(self, group, checked_last(last, last_values), queue, is_newest=newest)
-        await self._messenger.recipients.tell(self, group, queue, is_there=True)
+        await self._messenger.recipients.announce_membership(self, group, queue, is_present=True)
 
     def on_missed(self, callback: Callable[[MissedMessages], object] | None) -> None:
         """Call ``callback(missed)`` when this agent has missed messages of a group, or broadcasts, for good.
@@ -373,7 +373,7 @@ class Agent:
         """
         self._messenger.check_open(self)
         await self._groups.leave(self, group)
-        await self._messenger.recipients.tell(self, group, None, is_there=False)
+        await self._messenger.recipients.announce_membership(self, group, None, is_present=False)
 
     @property
     def capabilities(self) -> tuple[str, ...]:
@@ -616,7 +616,7 @@ class Messenger:
         agent = self._agents[agent_id] = Agent(self, mailbox, names, metadata or {}, weight, is_lasting=is_lasting)
         self.health.watch(agent_id, health)
         self.announce(agent_id)
-        self._durable.serve(agent_id, is_there=True)
+        self._durable.serve(agent_id, is_present=True)
         return agent
 
     async def unregister(self, agent_id: int) -> None:
@@ -628,7 +628,7 @@ class Messenger:
         agent.forget_routes()
         self.places.close(agent_id)
         self.turns.fail(UnknownAgent(f"{agent!r} was closed: register it again"), agent_id)
-        self._durable.serve(agent_id, is_there=False)
+        self._durable.serve(agent_id, is_present=False)
         groups = self.recipients.groups_of(agent)
         self.groups.forget_agent(agent_id)
         mailbox = self._mailboxes.pop(agent_id)

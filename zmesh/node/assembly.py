@@ -727,7 +727,7 @@ class Node:
             await self._coordination.leave(drain_s)
         if self._shared is not None:
             await self._shared.step_down()
-        await self.durable.hand_over(drain_s)
+        await self.durable.drain_and_transfer(drain_s)
         self.durable.stop_delivering()
         await self.plane.mailboxes.stop_handlers(leaving)  # their last writes still reach other nodes
         await self.messenger.groups.leave_mesh(drain_s)

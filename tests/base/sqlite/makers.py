@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from zmesh.base.sqlite.files import JournalLoss, Schema
 from zmesh.base.sqlite.journal import Journal
-from zmesh.messaging.durable.tables import MESSAGES_FILE, UNCHECKED, InboxTable, OutboxTable, StoredRun
+from zmesh.messaging.durable.tables import MESSAGES_FILE, UNCHECKED, InboxTable, OutboxTable, StoredSpan
 
 ROOT = Path(__file__).parents[3]
 SENDER = b"the sender's id."
@@ -31,12 +31,12 @@ def payload_of(number: int, size: int = 256) -> bytes:
 
 def outgoing(
     first: int, last: int | None = None, *, to_agent: int = AGENT, priority: int = PRIORITY, size: int = 256
-) -> StoredRun:
+) -> StoredSpan:
     """One message to be sent, or several that were sent together."""
     numbers = range(first, (last or first) + 1)
     payloads = [payload_of(number, size) for number in numbers]
     name = f"id:{first:x}"
-    return StoredRun(
+    return StoredSpan(
         to_agent,
         priority,
         first,
@@ -59,7 +59,7 @@ def incoming(
     priority: int = PRIORITY,
     journal_id: bytes = SENDER,
     follows: int = UNCHECKED,
-) -> StoredRun:
+) -> StoredSpan:
     """One message that has come, or several that have come together."""
     run = outgoing(first, last, to_agent=to_agent, priority=priority)
     return replace(run, second_text="desk/2", journal_id=journal_id, follows=follows)

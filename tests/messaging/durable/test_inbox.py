@@ -10,7 +10,7 @@ import zmesh
 from tests.messaging.durable.test_outbox import WORK, Sender, Worker, fill_disk, free_disk, numbers, work_at_b
 from tests.support.directed import directed
 from tests.support.real_meshes import node_of
-from zmesh.messaging.durable.receiver import MAX_UNCOMMITTED, MESSAGE_BYTES, DispatchedRun
+from zmesh.messaging.durable.receiver import MAX_UNCOMMITTED, MESSAGE_BYTES, DispatchedSpan
 from zmesh.messaging.durable.tables import InboxTable
 from zmesh.messaging.mailboxes.handlers import CANCEL_PATIENCE_S
 from zmesh.messaging.protocol.durable import COUNTED_AT_START
@@ -172,7 +172,7 @@ async def test_a_node_keeps_nothing_in_memory_of_a_failed_attempt(mesh):
     with pytest.raises(zmesh.NetworkError, match="to be forgotten"):
         await sender.handled(await sender.send(9, b"x"))
     gc.collect()
-    assert not [each for each in gc.get_objects() if type(each) is DispatchedRun and "forgotten" in str(each.error)]
+    assert not [each for each in gc.get_objects() if type(each) is DispatchedSpan and "forgotten" in str(each.error)]
 
 
 @directed

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 import zmesh
 from tests.support.real_meshes import Mesh, in_loop, until
 from zmesh.messaging.durable.receiver import runs_of
-from zmesh.messaging.durable.service import PendingPost, PendingPosts, report_from_journal
+from zmesh.messaging.durable.service import PendingBatch, PendingBatches, report_from_journal
 from zmesh.messaging.protocol.durable import RUN_BYTES
 from zmesh.messaging.protocol.frames import Post, PostedMessage
 
@@ -26,12 +26,12 @@ class Pending:
     """Pending Posts with one message each, and the numbers of those that were dropped."""
 
     def __init__(self) -> None:
-        self.posts = PendingPosts()
+        self.posts = PendingBatches()
         self.dropped: list[int] = []
 
     def arrive(self, number: int, session: object, journal_id: bytes = ONE) -> None:
         post = Post(journal_id, [PostedMessage(9, 1, number, 0, 7, 1, 0, 0, f"id-{number}", b"x")])
-        self.posts.add(PendingPost("a", post, lambda: self.dropped.append(number), session))
+        self.posts.add(PendingBatch("a", post, lambda: self.dropped.append(number), session))
 
     def take(self, room: int) -> list[int]:
         taken: list[int] = []

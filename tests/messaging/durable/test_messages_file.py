@@ -30,7 +30,7 @@ from zmesh.messaging.durable.tables import (
     MessageTable,
     NewDeadLetter,
     OutboxTable,
-    StoredRun,
+    StoredSpan,
 )
 
 pytestmark = pytest.mark.computes
@@ -38,12 +38,12 @@ pytestmark = pytest.mark.computes
 U64 = (1 << 64) - 1
 
 
-def without_payloads(run: StoredRun, payload_bytes: int) -> StoredRun:
+def without_payloads(run: StoredSpan, payload_bytes: int) -> StoredSpan:
     """A run as it is when a journal is opened."""
     return replace(run, payloads=None, payload_bytes=payload_bytes)
 
 
-def checked(found: list[StoredRun]) -> list[StoredRun]:
+def checked(found: list[StoredSpan]) -> list[StoredSpan]:
     """What was read, but for the checksum."""
     return [replace(run, payload_checksum=0) for run in found]
 
@@ -52,7 +52,7 @@ def checked(found: list[StoredRun]) -> list[StoredRun]:
 def test_what_is_stored_comes_back_as_it_was(tmp_path: Path, payloads: list[bytes]) -> None:
     last = 6 + len(payloads)
     senders = [U64 - 1, 0, 5][: len(payloads)]
-    run = StoredRun(U64, 3, 7, last, senders, 2, "ü" * 100 + ":a", 1_600_000_000_000, 1_700_000_000_000, payloads, 0)
+    run = StoredSpan(U64, 3, 7, last, senders, 2, "ü" * 100 + ":a", 1_600_000_000_000, 1_700_000_000_000, payloads, 0)
     with opened(tmp_path / "j") as journal:
         OutboxTable(journal).append([run])
         settle(journal)
@@ -275,7 +275,7 @@ def test_damaged_attempts_begin_again_and_are_reported(tmp_path: Path) -> None:
         assert journal.losses == {"corrupt_attempts": 1}
 
 
-def bury(inbox: InboxTable, run: StoredRun, *numbers: int) -> None:
+def bury(inbox: InboxTable, run: StoredSpan, *numbers: int) -> None:
     """Make messages of a run dead letters, and delete those before them."""
     inbox.delete([], new_dead_letters=[NewDeadLetter(run.row, number, BOOM) for number in numbers or [run.first]])
 

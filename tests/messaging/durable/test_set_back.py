@@ -7,7 +7,7 @@ import pytest
 from tests.messaging.durable.test_outbox import WORK, Sender, Worker, fill_disk, free_disk, numbers
 from tests.support.directed import directed
 from zmesh.messaging.durable import receiver as inbox
-from zmesh.messaging.durable.sender_epochs import FORGOTTEN, SPARE_EPOCHS, UNKNOWN, Epochs
+from zmesh.messaging.durable.sender_epochs import FORGOTTEN, SPARE_EPOCHS, UNKNOWN, ProducerHistory
 from zmesh.messaging.protocol.frames import Post
 
 pytestmark = pytest.mark.computes
@@ -145,7 +145,7 @@ async def test_a_receiver_that_is_set_back_gets_the_jobs_again_before_newer_ones
 
 
 def test_epochs_are_remembered_while_the_sender_has_messages_of_them_and_a_little_longer():
-    epochs = Epochs()
+    epochs = ProducerHistory()
     for epoch in range(1, 101):
         assert epochs.note(epoch, 10 * epoch, oldest=11)
         assert not epochs.note(epoch, 10 * epoch + 5, oldest=11)

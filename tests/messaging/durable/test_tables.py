@@ -8,17 +8,17 @@ import pytest
 from zmesh.base.sqlite.journal import Journal, wait_for
 from zmesh.messaging.durable.tables import (
     MESSAGES_FILE,
-    Membership,
     MemberTable,
     OutboxTable,
-    StoredRun,
+    StoredGroupMember,
+    StoredSpan,
     open_row,
     seal,
 )
 
 
 def message(number, **fields):
-    return StoredRun(9, 1, number, number, [7], 1, f"abc:9:1:{number:x}", 1000, 0, [b"x"], 1, **fields)
+    return StoredSpan(9, 1, number, number, [7], 1, f"abc:9:1:{number:x}", 1000, 0, [b"x"], 1, **fields)
 
 
 def change(path, statement, *values):
@@ -35,7 +35,7 @@ def test_a_row_keeps_its_group_and_whether_its_sender_has_it_too(group, is_share
 
 def test_damaged_members_of_a_group_are_reported_once_and_the_others_stay(tmp_path):
     path, losses = tmp_path / "messages.sqlite", []
-    members = [Membership(9, 1000), Membership(10, 2000, is_lasting=False)]
+    members = [StoredGroupMember(9, 1000), StoredGroupMember(10, 2000, is_lasting=False)]
     with closing(Journal(path, MESSAGES_FILE)) as journal:
         for queue in ("", "workers"):
             MemberTable(journal).store("jobs", queue, members)

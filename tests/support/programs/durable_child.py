@@ -52,7 +52,7 @@ class _Watched:
 
 def _die_at(step: str, commit: int) -> None:
     """Between these steps lies all that a journal does to its disk; the write and the sync are in the COMMIT."""
-    plain_commit, plain_tell = Journal.commit, Journal.tell
+    plain_commit, plain_tell = Journal.commit, Journal.report_results
     count = 0
 
     def at(here: str) -> None:
@@ -73,7 +73,7 @@ def _die_at(step: str, commit: int) -> None:
         at("told")
 
     setattr(Journal, "commit", watched_commit)  # noqa: B010  # mypy lets nobody assign to a method
-    setattr(Journal, "tell", watched_tell)  # noqa: B010  # as above
+    setattr(Journal, "report_results", watched_tell)  # noqa: B010  # as above
 
 
 def _once(connection: sqlite3.Connection, message: zmesh.AgentMessage) -> bool:

@@ -151,7 +151,7 @@ class Journal:
 
         On a full disk it gets a few at a time, each in a transaction, since the log needs room for all changed pages.
         """
-        self._put(Removal(work, items, done, may_wait=may_wait))
+        self._put(RemovalTask(work, items, done, may_wait=may_wait))
 
     def claim(self, size: int, *, may_use_headroom: bool = False) -> None:
         """Call this in a task before it adds so many bytes. It ends the task if no reserve would be left."""
@@ -353,7 +353,7 @@ class Journal:
 
     def commit(self, group: list[JournalTask[Any]]) -> None:
         if self._transact(group):
-            self.tell(group)
+            self.report_results(group)
             return
         told: list[JournalTask[Any]] = []
         try:
@@ -361,7 +361,9 @@ class Journal:
             self._commit_in_parts(group, told)
         finally:
             self._refusal = None
-            self.tell(group[len(told) :])  # none, except after an error; each has the outcome of its last attempt
+            self.report_results(
+                group[len(told) :]
+            )  # none, except after an error; each has the outcome of its last attempt
 
     def _commit_in_parts(self, group: list[JournalTask[Any]], told: list[JournalTask[Any]]) -> None:
         """Commit what a full disk allows, in order, and add the finished tasks to ``told``."""
@@ -372,19 +374,19 @@ class Journal:
             self._commit_in_parts(group[: len(group) // 2], told)
             self._commit_in_parts(group[len(group) // 2 :], told)
             return
-        elif isinstance(first, Removal):
+        elif isinstance(first, RemovalTask):
             self._remove_in_parts(first)
         elif self._has_claimed:
             self._refusal = first.error
         told += group
-        self.tell(group)
+        self.report_results(group)
 
-    def _remove_in_parts(self, removal: Removal[Any]) -> None:
+    def _remove_in_parts(self, removal: RemovalTask[Any]) -> None:
         """Halve the parts until they fit. What was deleted stays so, even if the rest fails."""
         removed, start, count = 0, 0, len(removal.items) // 2
         losses: list[JournalLoss] = []
         while count and start < len(removal.items):
-            part = Removal(removal.work, removal.items[start : start + count], None)
+            part = RemovalTask(removal.work, removal.items[start : start + count], None)
             if not self._transact_with_reserve([part]):
                 count //= 2
             elif part.error is None:
@@ -476,7 +478,7 @@ class Journal:
             raise error
         return explain(error, self.path) if isinstance(error, sqlite3.Error) else error
 
-    def tell(self, group: list[JournalTask[Any]]) -> None:
+    def report_results(self, group: list[JournalTask[Any]]) -> None:
         losses, self._new_losses = self._new_losses, []
         for loss in losses:
             self.losses[loss.cause] += loss.count
@@ -513,7 +515,7 @@ class Journal:
         if self.set_aside is not None:
             losses = [JournalLoss("corrupt_journal", f"{self.reason}; the file is now {self.set_aside}"), *losses]
         self._new_losses = losses
-        self.tell([])
+        self.report_results([])
 
 
 class JournalCopy:
@@ -645,7 +647,7 @@ class JournalTask(Generic[T]):
         self.error: Exception | None = None
 
 
-class Removal(JournalTask[int], Generic[Item]):
+class RemovalTask(JournalTask[int], Generic[Item]):
     """A task that deletes items, and can be done in parts."""
 
     __slots__ = ("items", "work")

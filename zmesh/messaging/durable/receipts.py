@@ -11,14 +11,14 @@ from weakref import ref
 
 from zmesh.errors import MessageFailed, NetworkError
 from zmesh.messaging.links.receipts import Receipt, message_failure
-from zmesh.messaging.protocol.durable import OutboxRun
+from zmesh.messaging.protocol.durable import SentSpan
 
 SPARE: Final = 512  # runs without receipts, or agents without messages, that may collect before they are removed
 HANDLED: Final = "handled"
 SENT, KEPT, ENDED = range(3)  # the stages that a receipt can wait for
 
 
-class RunProgress:
+class SpanProgress:
     """How far the messages of one run have come, for their receipts.
 
     They are sent together and kept together, and end one after the other.
@@ -26,7 +26,7 @@ class RunProgress:
 
     __slots__ = ("__weakref__", "_outcomes", "_receipts", "_waiting", "is_kept", "numbers", "receipt_prefix", "run")
 
-    def __init__(self, receipts: DurableReceipts, run: OutboxRun, receipt_prefix: str) -> None:
+    def __init__(self, receipts: DurableReceipts, run: SentSpan, receipt_prefix: str) -> None:
         self.receipt_prefix = receipt_prefix
         self.run = run  # where its messages were stored last
         self.numbers = range(run.first, run.last + 1)  # that its receipts know
@@ -127,7 +127,7 @@ class Followed:
 
     __slots__ = ("first", "last", "moved_by", "progress")
 
-    def __init__(self, run: OutboxRun, moved_by: int, progress: RunProgress) -> None:
+    def __init__(self, run: SentSpan, moved_by: int, progress: SpanProgress) -> None:
         self.first = run.first
         self.last = run.last
         self.moved_by = moved_by  # the difference between these numbers and those that the receipts know
@@ -147,18 +147,18 @@ class DurableReceipts:
         """``is_out`` says whether a message (agent, priority, number) that is not kept has left."""
         self.loop = loop
         self.is_out = is_out
-        self.leaving: dict[OutboxRun, RunProgress] = {}  # runs that have not left, and whose receipts wait for that
+        self.leaving: dict[SentSpan, SpanProgress] = {}  # runs that have not left, and whose receipts wait for that
         self._held: dict[tuple[int, int], list[Followed]] = {}  # by stream, in the order of their numbers
         self._count = 0
         self._look_through_at = SPARE
 
-    def add(self, run: OutboxRun, receipt_prefix: str) -> RunProgress:
+    def add(self, run: SentSpan, receipt_prefix: str) -> SpanProgress:
         """Follow a run that was stored."""
-        progress = RunProgress(self, run, receipt_prefix)
+        progress = SpanProgress(self, run, receipt_prefix)
         self._hold(run, 0, progress)
         return progress
 
-    def _hold(self, run: OutboxRun, moved_by: int, progress: RunProgress) -> None:
+    def _hold(self, run: SentSpan, moved_by: int, progress: SpanProgress) -> None:
         self._held.setdefault(run[:2], []).append(Followed(run, moved_by, progress))
         self._count += 1
         if self._count > self._look_through_at:
@@ -167,7 +167,7 @@ class DurableReceipts:
             self._count = sum(map(len, self._held.values()))
             self._look_through_at = 2 * self._count + SPARE
 
-    def _find(self, run: OutboxRun) -> Iterator[tuple[Followed, RunProgress]]:
+    def _find(self, run: SentSpan) -> Iterator[tuple[Followed, SpanProgress]]:
         """The progress of these messages, as far as their receipts are in use."""
         held = self._held.get(run[:2], [])
         for at in range(max(0, bisect_right(held, run.first, key=_FIRST) - 1), len(held)):
@@ -177,7 +177,7 @@ class DurableReceipts:
             if followed.last >= run.first and (progress := followed.progress()) is not None:
                 yield followed, progress
 
-    def move(self, before: OutboxRun, run: OutboxRun) -> None:
+    def move(self, before: SentSpan, run: SentSpan) -> None:
         """Follow messages that have got other numbers. ``before`` may be a part of a run that was stored."""
         for followed, progress in list(self._find(before)):
             if self.leaving.pop(progress.run, None) is not None:
@@ -185,22 +185,22 @@ class DurableReceipts:
             progress.run = run
             self._hold(run, followed.moved_by + run.last - before.last, progress)
 
-    def forget(self, run: OutboxRun) -> None:
+    def forget(self, run: SentSpan) -> None:
         """Stop following messages under these numbers, which are the last of their run: they were moved."""
         for followed, _ in self._find(run):
             followed.last = run.first - 1
 
-    def left(self, run: OutboxRun) -> None:
+    def left(self, run: SentSpan) -> None:
         """Report that a run has left in a Post."""
         if (progress := self.leaving.pop(run, None)) is not None:
             progress.reached(SENT)
 
-    def kept(self, run: OutboxRun) -> None:
+    def kept(self, run: SentSpan) -> None:
         """Report that the receiving node keeps a run."""
         for _, progress in self._find(run):
             progress.reached(KEPT)
 
-    def ended(self, run: OutboxRun, cause: str, error: str) -> None:
+    def ended(self, run: SentSpan, cause: str, error: str) -> None:
         """Report that messages were handled, or never will be. They may be parts of several runs that were stored."""
         for followed, progress in self._find(run):
             first, last = max(run.first, followed.first), min(run.last, followed.last)

@@ -20,16 +20,16 @@ from zmesh.base.process.loop import wait_for_callback
 from zmesh.base.process.timers import earliest
 from zmesh.errors import JournalError, ProtocolViolation, Refused
 from zmesh.messaging.context import NodeRuntime, unsealed
-from zmesh.messaging.durable.sender import CACHED_BYTES, GATHER_S, RETRY_S, MeshView, on_clock, read_payloads
+from zmesh.messaging.durable.sender import CACHED_BYTES, GATHER_S, RETRY_S, AgentLocator, on_clock, read_payloads
 from zmesh.messaging.durable.sender_epochs import UNKNOWN
-from zmesh.messaging.durable.shipping import PostNotes
+from zmesh.messaging.durable.shipping import DurableBatchAcks
 from zmesh.messaging.durable.tables import (
     DeadLetter,
     FailedAttempts,
     InboxTable,
     MessageJournal,
     NewDeadLetter,
-    StoredRun,
+    StoredSpan,
     part_of,
 )
 from zmesh.messaging.mailboxes.batches import Batch, NoCredit
@@ -41,16 +41,16 @@ from zmesh.messaging.protocol.durable import (
     ENDED,
     RECORD_BYTES,
     RUN_BYTES,
-    Cause,
+    AckStored,
     DeleteMessages,
-    DeliverRun,
+    DeliverSpan,
     DurableReceiver,
     Gap,
-    InboxRun,
-    Kept,
     MakeDeadLetter,
+    ReceivedSpan,
     ReceiverEffect,
-    StreamKey,
+    RemovalCause,
+    SequenceKey,
     parts_by_attempts,
     parts_in,
 )
@@ -85,7 +85,7 @@ STALLED_S: Final = 1.0  # a job that takes longer holds up those behind it, so o
 NO_TERMS: Final = PostTerms(0, UNKNOWN, 0)
 _PAYLOAD: Final = attrgetter("payload")
 
-MaySend = Callable[[str, int, int, str, bool], bool | None]  # as ``MeshView.may_reach``
+MaySend = Callable[[str, int, int, str, bool], bool | None]  # as ``AgentLocator.may_reach``
 
 
 def size_of(post: Post) -> int:
@@ -95,13 +95,13 @@ def size_of(post: Post) -> int:
 
 def runs_of(
     post: Post, node_id: str, wall_ms: int, may_send: MaySend, *, is_own: bool = False
-) -> Iterator[tuple[StoredRun, int]]:
+) -> Iterator[tuple[StoredSpan, int]]:
     """Divide a Post into runs as they are stored, each with the number before it that the sender still has.
 
     Messages that were sent together differ only in their numbers, senders, ids and payloads. The policy of the mesh
     decides the same for all messages of a run, so that those which it refuses become dead letters at once.
     """
-    run: StoredRun | None = None
+    run: StoredSpan | None = None
     before = room = ttl_ms = sender = 0
     is_refused = False
     ids: list[str] = []
@@ -144,7 +144,7 @@ def runs_of(
             is_refused = (
                 may_send(origin or node_id, message.from_agent, message.to_agent, message.group, is_sealed) is False
             )
-            run = StoredRun(
+            run = StoredSpan(
                 message.to_agent,
                 message.priority,
                 number,
@@ -175,7 +175,7 @@ def runs_of(
         yield from _with_ids(run, ids, before)
 
 
-def _with_ids(run: StoredRun, ids: list[str], before: int) -> Iterator[tuple[StoredRun, int]]:
+def _with_ids(run: StoredSpan, ids: list[str], before: int) -> Iterator[tuple[StoredSpan, int]]:
     """The run, if its messages have successive ids.
 
     Messages that were moved from another agent may not have them: then each gets a run.
@@ -199,11 +199,11 @@ class DurableInbox:
         runtime: NodeRuntime,
         mailboxes: Mailboxes,
         journal: MessageJournal,
-        notes: PostNotes,
+        notes: DurableBatchAcks,
         attempts: int,
         silence_s: float,
         *,
-        mesh: MeshView,
+        mesh: AgentLocator,
         room_made: Callable[[], object],
     ) -> None:
         """Reads the journal, which blocks. ``room_made`` is called when ``held_bytes`` has decreased."""
@@ -218,21 +218,21 @@ class DurableInbox:
         self.machine = DurableReceiver(chance, attempts)
         self._attempts = attempts
         self._has_ended_at_last_attempt = False  # a message has, and its deletion may not be submitted yet
-        self._runs: dict[int, StoredRun] = {}  # by row
+        self._runs: dict[int, StoredSpan] = {}  # by row
         self._cached_bytes = 0
         self.held_bytes = 0  # of messages that have not ended, or are being stored
         self._storing = 0  # Posts that the journal has not committed yet
         self.obstacle = ""  # why the last messages could not be stored; empty if they were
         self._is_leaving = False
-        self._shared: dict[int, dict[StreamKey, None]] = {}  # streams with messages that their senders keep, by agent
-        self._suspended: dict[StreamKey, float] = {}  # streams whose senders are asked what is left, and until when
+        self._shared: dict[int, dict[SequenceKey, None]] = {}  # streams with messages that their senders keep, by agent
+        self._suspended: dict[SequenceKey, float] = {}  # streams whose senders are asked what is left, and until when
         self._ask_at = 0.0
-        self.recalled_at: dict[StreamKey, float] = {}  # when senders last asked for streams of shared messages
-        self._taken: dict[StreamKey, int] = {}  # streams whose senders must give new numbers, and from which one on
+        self.recalled_at: dict[SequenceKey, float] = {}  # when senders last asked for streams of shared messages
+        self._taken: dict[SequenceKey, int] = {}  # streams whose senders must give new numbers, and from which one on
         self._away: dict[str, None] = {}  # senders that are away
         # By id: the agent that has done a message whose number does not tell that; 0 if another agent got the message.
         self.outcomes: dict[str, int] = {}
-        self._unsaved_dead_letters: dict[tuple[int, int], StreamKey] = {}  # not committed yet, by row and number
+        self._unsaved_dead_letters: dict[tuple[int, int], SequenceKey] = {}  # not committed yet, by row and number
         self._refused_on_arrival: dict[int, None] = {}  # rows, until they have ended in the same turn of the loop
         self._dispatcher = InboxDispatcher(runtime, mailboxes, self._go_on, silence_s)
         self._updates = InboxUpdates(
@@ -244,10 +244,10 @@ class DurableInbox:
         now, wall_ms = self._runtime.clock(), self._runtime.wall_ms()
         restored = [part for stored in self._restored for part in self._restore(stored, now, wall_ms)]
         self._restored = []
-        lasts = {StreamKey(*key): last for key, last in self.table.last_numbers.items()}
+        lasts = {SequenceKey(*key): last for key, last in self.table.last_numbers.items()}
         self._do(self.machine.restore(now, lasts, restored))
 
-    def _restore(self, stored: StoredRun, now: float, wall_ms: int) -> list[InboxRun]:
+    def _restore(self, stored: StoredSpan, now: float, wall_ms: int) -> list[ReceivedSpan]:
         self._runs[stored.row] = stored
         self._notes.senders[stored.journal_id] = stored.second_text
         self._note_shared(stored)
@@ -256,9 +256,9 @@ class DurableInbox:
         self.held_bytes += stored.payload_bytes + MESSAGE_BYTES * (len(stored.senders) - stored.ended_behind)
         return [part for part in parts if part.attempts != ENDED]
 
-    def _note_shared(self, stored: StoredRun) -> None:
+    def _note_shared(self, stored: StoredSpan) -> None:
         if stored.is_shared:
-            stream = StreamKey(stored.journal_id, stored.to_agent, stored.priority)
+            stream = SequenceKey(stored.journal_id, stored.to_agent, stored.priority)
             self._shared.setdefault(stored.to_agent, {})[stream] = None
 
     def leave(self) -> None:
@@ -274,7 +274,7 @@ class DurableInbox:
             self._updates.count(stored, number, attempt - 1)
         self._updates.flush()
 
-    def _interrupted(self) -> Iterator[tuple[StoredRun, int, int]]:
+    def _interrupted(self) -> Iterator[tuple[StoredSpan, int, int]]:
         """The messages that mailboxes or handlers have: run, number and the attempt that was counted."""
         for dispatched in self._dispatcher.unfinished():
             for number in range(dispatched.next, dispatched.last + 1):
@@ -316,13 +316,13 @@ class DurableInbox:
         except JournalError as error:  # it is closed, or has had too many streams
             done(None, error)
 
-    def _judge(self, node_id: str, post: Post) -> tuple[list[tuple[StreamKey, int | None]], list[StoredRun]]:
+    def _judge(self, node_id: str, post: Post) -> tuple[list[tuple[SequenceKey, int | None]], list[StoredSpan]]:
         """The results of ``first_new`` that are to be answered, and the messages that are new."""
-        judged: list[tuple[StreamKey, int | None]] = []
-        fresh: list[StoredRun] = []
+        judged: list[tuple[SequenceKey, int | None]] = []
+        fresh: list[StoredSpan] = []
         is_own = node_id == self._runtime.node_id
         for stored, after in runs_of(post, node_id, self._runtime.wall_ms(), self._mesh.may_reach, is_own=is_own):
-            stream = StreamKey(post.journal_id, stored.to_agent, stored.priority)
+            stream = SequenceKey(post.journal_id, stored.to_agent, stored.priority)
             stored.follows = self.machine.accepted(stream)
             if (self._taken or stored.first <= stored.follows) and self._are_numbers_taken(stream, stored, after):
                 continue
@@ -340,7 +340,7 @@ class DurableInbox:
                     fresh.append(stored)
         return judged, fresh
 
-    def _are_numbers_taken(self, stream: StreamKey, stored: StoredRun, after: int) -> bool:
+    def _are_numbers_taken(self, stream: SequenceKey, stored: StoredSpan, after: int) -> bool:
         """Whether a run must wait for new numbers, because its sender has forgotten that it has used these."""
         if after >= self._taken.get(stream, after + 1):
             return True  # it follows such a run
@@ -354,14 +354,14 @@ class DurableInbox:
         self._notes.taken(stream, stored.epoch, stored.first, last)
         return True
 
-    def _is_of_earlier_epoch(self, stream: StreamKey, stored: StoredRun, post: Post) -> bool:
+    def _is_of_earlier_epoch(self, stream: SequenceKey, stored: StoredSpan, post: Post) -> bool:
         """Whether a duplicate is from an earlier process of its sender, who may have forgotten what came after it."""
         return post.epoch not in (UNKNOWN, stored.epoch) and stored.epoch in (
             UNKNOWN,
             self.table.epochs_of(*stream).at(stored.last),
         )
 
-    def _stored(self, judged: list[tuple[StreamKey, int | None]], fresh: list[StoredRun]) -> None:
+    def _stored(self, judged: list[tuple[SequenceKey, int | None]], fresh: list[StoredSpan]) -> None:
         now, wall_ms = self._runtime.clock(), self._runtime.wall_ms()
         for stored in fresh:
             self._runs[stored.row] = stored
@@ -379,7 +379,7 @@ class DurableInbox:
             self._notes.send_open()
         self._do(handing_out)
 
-    def _admit(self, run: InboxRun, now: float) -> InboxRun:
+    def _admit(self, run: ReceivedSpan, now: float) -> ReceivedSpan:
         """Let a run that is refused end at once, as if it expired: it must not wait for an agent, and take room."""
         if self._runtime.access.enforced is not None and self._permitted(run) == (run, False):
             self._refused_on_arrival[run.row] = None
@@ -388,14 +388,14 @@ class DurableInbox:
 
     # -- handlers ------------------------------------------------------------------------------------------------------
 
-    def serve(self, agent_id: int, *, is_there: bool) -> None:
-        if is_there:
+    def serve(self, agent_id: int, *, is_present: bool) -> None:
+        if is_present:
             self._suspend(self._shared.get(agent_id, ()))
-        self._do(self.machine.serve(self._runtime.clock(), agent_id, SLOTS if is_there else 0))
+        self._do(self.machine.serve(self._runtime.clock(), agent_id, SLOTS if is_present else 0))
 
     # -- messages that their senders keep too, and may have moved while their agent was away ---------------------------
 
-    def _suspend(self, streams: Iterable[StreamKey]) -> None:
+    def _suspend(self, streams: Iterable[SequenceKey]) -> None:
         """Ask what is still to be done of streams whose agent or sender is back, before they continue."""
         now = self._runtime.clock()
         for stream in streams:
@@ -434,25 +434,25 @@ class DurableInbox:
             return
         now = self._runtime.clock()
         for share in note.shares:
-            stream = StreamKey(note.journal_id, share.to_agent, share.priority)
+            stream = SequenceKey(note.journal_id, share.to_agent, share.priority)
             self._suspended.pop(stream, None)
             self._do(self.machine.share(now, stream, share.last, share.left, partial(self._is_known, share)))
         for each in note.asked:
-            stream = StreamKey(note.journal_id, each.to_agent, each.priority)
+            stream = SequenceKey(note.journal_id, each.to_agent, each.priority)
             if (last := self.machine.last(stream)) < each.last:  # this journal is older than the one that had them
-                self._notes.kept(Kept(stream, last))
+                self._notes.kept(AckStored(stream, last))
             self._tell_ended(stream)
         for each in note.recalled:
-            self._answer_recall(now, StreamKey(note.journal_id, each.to_agent, each.priority))
+            self._answer_recall(now, SequenceKey(note.journal_id, each.to_agent, each.priority))
 
-    def _is_known(self, share: SharesNote, run: InboxRun) -> bool:
+    def _is_known(self, share: SharesNote, run: ReceivedSpan) -> bool:
         """Whether the sender speaks of a run. If its disk was set back, it has not moved the run, but forgotten it."""
         epoch = self._runs[run.row].epoch
         return run.is_shared and (
             epoch == UNKNOWN or any(known == epoch and run.last <= last for known, last in share.known)
         )
 
-    def _answer_recall(self, now: float, stream: StreamKey) -> None:
+    def _answer_recall(self, now: float, stream: SequenceKey) -> None:
         """Tell a sender what is gone and what was tried, and release the jobs that a long one holds up."""
         unended = self.machine.unended_runs(stream)
         if unended:
@@ -472,7 +472,7 @@ class DurableInbox:
             self._suspend([stream])
             self._notes.released(stream, busy)
 
-    def release(self, now: float, stream: StreamKey) -> int | None:
+    def release(self, now: float, stream: SequenceKey) -> int | None:
         """Suspend a stream that makes no progress. Returns the number behind which no message has begun."""
         if stream in self._suspended or self._is_leaving:
             return None
@@ -490,15 +490,15 @@ class DurableInbox:
         self._dispatcher.shorten(dispatched, last)
         return last
 
-    def _tell_tried(self, stored: StoredRun, first: int, last: int, attempts: int) -> None:
+    def _tell_tried(self, stored: StoredSpan, first: int, last: int, attempts: int) -> None:
         """Report attempts to the sender of shared messages. It passes them on if this node is lost."""
         if stored.is_shared:
-            stream = StreamKey(stored.journal_id, stored.to_agent, stored.priority)
+            stream = SequenceKey(stored.journal_id, stored.to_agent, stored.priority)
             self._notes.tried(stream, stored.epoch, first, last, attempts)
 
     # -- jobs that this node takes over from their senders (``takeover.py``) -------------------------------------------
 
-    def shared_streams(self) -> dict[StreamKey, str]:
+    def shared_streams(self) -> dict[SequenceKey, str]:
         """The streams with shared messages, each with its sender's node. Those that have none left are forgotten."""
         found = {}
         for agent_id, streams in list(self._shared.items()):
@@ -512,14 +512,14 @@ class DurableInbox:
                 del self._shared[agent_id]
         return found
 
-    def ask(self, stream: StreamKey) -> None:
+    def ask(self, stream: SequenceKey) -> None:
         """Ask the sender of a stream which messages it has given to other agents."""
         self._suspend([stream])
 
-    def stored_of(self, run: InboxRun) -> StoredRun:
+    def stored_of(self, run: ReceivedSpan) -> StoredSpan:
         return self._runs[run.row]
 
-    def all_stored(self) -> Iterable[StoredRun]:
+    def all_stored(self) -> Iterable[StoredSpan]:
         return self._runs.values()
 
     def held_up(self, now: float, for_s: float) -> Iterator[tuple[int, str, float]]:
@@ -531,20 +531,20 @@ class DurableInbox:
             if not dispatched.is_busy or dispatched.next < run.last or any(self.machine.waiting_runs(run.stream)):
                 yield run.stream.to_agent, dispatched.stored.ids()[dispatched.next - dispatched.stored.first], silent_s
 
-    async def copy_of(self, run: InboxRun) -> StoredRun | None:
+    async def copy_of(self, run: ReceivedSpan) -> StoredSpan | None:
         """The messages of a run with their payloads; None if they are damaged, or have ended meanwhile."""
         stored = self._runs.get(run.row)
         if stored is None or not await self._load(run, stored) or stored.payloads is None or run.first < stored.first:
             return None
         return stored.part(run.first, run.last, stored.payloads)
 
-    def give_away(self, stream: StreamKey, runs: Iterable[InboxRun]) -> None:
+    def give_away(self, stream: SequenceKey, runs: Iterable[ReceivedSpan]) -> None:
         """Delete runs that are in this node's outbox now, and continue their stream."""
         self._do(self.machine.give_away(self._runtime.clock(), stream, frozenset(runs)))
 
     # -- giving messages to handlers -----------------------------------------------------------------------------------
 
-    def _go_on(self, dispatched: DispatchedRun) -> None:
+    def _go_on(self, dispatched: DispatchedSpan) -> None:
         """Process the progress of messages that were given to a handler."""
         now, run = self._runtime.clock(), dispatched.run
         if dispatched.next > dispatched.reported:
@@ -563,12 +563,12 @@ class DurableInbox:
     def _do(self, effects: Iterable[ReceiverEffect]) -> None:
         self._runtime.timers.wake()
         for effect in effects:
-            if isinstance(effect, DeliverRun):
+            if isinstance(effect, DeliverSpan):
                 if not self._is_leaving:
                     self._deliver(effect)
             elif isinstance(effect, DeleteMessages):
                 self._delete(effect)
-            elif isinstance(effect, Kept):
+            elif isinstance(effect, AckStored):
                 self._notes.kept(effect)
             elif isinstance(effect, Gap):
                 self._notes.gap(effect)
@@ -577,26 +577,26 @@ class DurableInbox:
 
     def _delete(self, effect: DeleteMessages) -> None:
         for run in effect.runs:
-            if effect.cause is Cause.HANDLED:
+            if effect.cause is RemovalCause.HANDLED:
                 self._runtime.statistics.durable_handled += 1 + run.last - run.first
                 self._tell_outcome(run, effect.cause.value, "")
                 if self._has_moved(self._runs[run.row]):
                     self.note_outcome(self._ids_of(run), run.stream.to_agent)
-            elif effect.cause is Cause.MOVED:
+            elif effect.cause is RemovalCause.MOVED:
                 self.note_outcome(self._ids_of(run), 0)
-            elif effect.cause is Cause.REFUSED or run.row in self._refused_on_arrival:
+            elif effect.cause is RemovalCause.REFUSED or run.row in self._refused_on_arrival:
                 self._refuse(run)
                 continue
             else:
                 self._note_lost(LossCause.EXPIRED, run, "its ttl ran out before it was handled")
-                self._tell_outcome(run, Cause.EXPIRED.value, "")
+                self._tell_outcome(run, RemovalCause.EXPIRED.value, "")
             self._end(run)
 
-    def _tell_outcome(self, run: InboxRun, outcome: str, error: str) -> None:
+    def _tell_outcome(self, run: ReceivedSpan, outcome: str, error: str) -> None:
         may_wait = run.last < self.machine.last(run.stream) and not self._is_leaving
         self._notes.handled(run, outcome, error, self._runs[run.row].epoch, may_wait=may_wait)
 
-    def _has_moved(self, stored: StoredRun) -> bool:
+    def _has_moved(self, stored: StoredSpan) -> bool:
         """Whether messages had other numbers first, which their ids name, or were replayed."""
         if stored.message_id in self.outcomes:
             return True
@@ -610,7 +610,7 @@ class DurableInbox:
             if len(self.outcomes) > MOST_OUTCOMES:
                 del self.outcomes[next(iter(self.outcomes))]
 
-    def _tell_ended(self, stream: StreamKey) -> None:
+    def _tell_ended(self, stream: SequenceKey) -> None:
         """Report the progress to the sender of messages that it keeps too."""
         before_letters = [number - 1 for (_, number), key in self._unsaved_dead_letters.items() if key == stream]
         self._notes.ended(stream, min([self.machine.last_ended(stream), *before_letters]))
@@ -622,7 +622,7 @@ class DurableInbox:
             if stream is not None:
                 self._tell_ended(stream)
 
-    def _permitted(self, run: InboxRun) -> tuple[InboxRun, bool | None]:
+    def _permitted(self, run: ReceivedSpan) -> tuple[ReceivedSpan, bool | None]:
         """The first messages of a run for which the policy decides the same, and that decision."""
         stored = self._runs[run.row]
         if stored.origin:  # its senders are agents of a node that is away, and no node may use another's agent ids
@@ -641,7 +641,7 @@ class DurableInbox:
         differs = next(at for at, sender in enumerate(senders) if may_send[sender] is not first)
         return run._replace(last=run.first + differs - 1), first
 
-    def _refuse(self, run: InboxRun) -> None:
+    def _refuse(self, run: ReceivedSpan) -> None:
         """Make dead letters of messages that the policy refuses, so that they can be replayed once it allows them."""
         self._refused_on_arrival.pop(run.row, None)
         stored = self._runs[run.row]
@@ -652,7 +652,7 @@ class DurableInbox:
         self._report_dead_letter(self._ids_of(run)[0], stored.to_agent, text)
         self._end(run, FailedAttempts(text, self._runtime.wall_ms(), 0))
 
-    async def withhold(self, message: StoredRun, text: str) -> None:
+    async def withhold(self, message: StoredSpan, text: str) -> None:
         """Keep a message of this node as a dead letter, since its agent may not get it. Raises ``JournalError``."""
         await wait_for_callback(partial(self.table.withhold, message, FailedAttempts(text, message.timestamp_ms, 0)))
         self._runtime.losses.note_durable(
@@ -660,15 +660,15 @@ class DurableInbox:
         )
         self._report_dead_letter(message.message_id, message.to_agent, text)
 
-    def _not_admitted(self, run: InboxRun, part: InboxRun, may_send: bool | None) -> None:
+    def _not_admitted(self, run: ReceivedSpan, part: ReceivedSpan, may_send: bool | None) -> None:
         """End messages that are forbidden. If their sender is not known now, try again later."""
         now = self._runtime.clock()
         if may_send is None:
             self._do(self.machine.failed(now, run, SENDER_UNKNOWN))
         else:
-            self._do(self.machine.handled(now, run, part.last, cause=Cause.REFUSED))
+            self._do(self.machine.handled(now, run, part.last, cause=RemovalCause.REFUSED))
 
-    def _deliver(self, effect: DeliverRun) -> None:
+    def _deliver(self, effect: DeliverSpan) -> None:
         stored = self._runs[effect.run.row]
         part, may_send = self._permitted(effect.run)
         if not may_send:  # the policy may have changed while they waited
@@ -676,9 +676,9 @@ class DurableInbox:
         elif effect.must_count_first or stored.payloads is None or self._updates.uncommitted >= MAX_UNCOMMITTED:
             self._runtime.tasks.spawn(self._count_and_deliver(effect, part, stored))
         else:
-            self._give(DispatchedRun(effect.run, part.last, stored, effect.attempt, 0))
+            self._give(DispatchedSpan(effect.run, part.last, stored, effect.attempt, 0))
 
-    async def _count_and_deliver(self, effect: DeliverRun, counted: InboxRun, stored: StoredRun) -> None:
+    async def _count_and_deliver(self, effect: DeliverSpan, counted: ReceivedSpan, stored: StoredSpan) -> None:
         run = effect.run
         if self._has_ended_at_last_attempt:
             await self._updates.written()  # else that message would be a dead letter if this one kills the process
@@ -692,11 +692,11 @@ class DurableInbox:
         if not may_send:  # the policy has changed meanwhile
             self._not_admitted(run, part, may_send)
         elif is_there:
-            self._give(DispatchedRun(run, part.last, stored, effect.attempt, part.last))
+            self._give(DispatchedSpan(run, part.last, stored, effect.attempt, part.last))
         else:
             self._drop(run, LossCause.DAMAGED, "its row in the receiver's journal fails its checksum")
 
-    def _give(self, dispatched: DispatchedRun) -> None:
+    def _give(self, dispatched: DispatchedSpan) -> None:
         """Give messages to their agent. Sealed ones, which share one sender, stay sealed in the journal."""
         stored = dispatched.stored
         if stored.message_type >= SEALED:
@@ -710,14 +710,14 @@ class DurableInbox:
                 return
         self._dispatcher.give(dispatched)
 
-    def _drop(self, run: InboxRun, cause: LossCause, text: str) -> None:
+    def _drop(self, run: ReceivedSpan, cause: LossCause, text: str) -> None:
         """Report the messages of a run as lost, because they cannot be given to a handler."""
         self._note_lost(cause, run, text)
         self._tell_outcome(run, cause, text)
         self._end(run)
         self._do(self.machine.lost(self._runtime.clock(), run))
 
-    async def _load(self, run: InboxRun, stored: StoredRun) -> bool:
+    async def _load(self, run: ReceivedSpan, stored: StoredSpan) -> bool:
         """Read the payloads of a run, and of the next ones of its stream. Returns False if they are damaged."""
         if stored.payloads is not None:
             return True
@@ -756,11 +756,11 @@ class DurableInbox:
         )
         self._incidents.report(IncidentKind.DEAD_LETTER, source=str(to_agent), reason=reason)
 
-    def _ids_of(self, run: InboxRun) -> list[str]:
+    def _ids_of(self, run: ReceivedSpan) -> list[str]:
         stored = self._runs[run.row]
         return stored.ids()[run.first - stored.first :][: 1 + run.last - run.first]
 
-    def _note_lost(self, cause: LossCause, run: InboxRun, detail: str) -> None:
+    def _note_lost(self, cause: LossCause, run: ReceivedSpan, detail: str) -> None:
         stored = self._runs[run.row]
         senders = stored.senders[run.first - stored.first :]
         for message_id, from_agent in zip(self._ids_of(run), senders, strict=False):
@@ -773,7 +773,7 @@ class DurableInbox:
                 detail=detail,
             )
 
-    def _end(self, run: InboxRun, failure: FailedAttempts | None = None) -> None:
+    def _end(self, run: ReceivedSpan, failure: FailedAttempts | None = None) -> None:
         """Remove messages that have ended. With a ``failure``, they become dead letters."""
         stored = self._runs[run.row]
         if failure is None and stored.attempts.get(run.first, 0) >= self._attempts:
@@ -821,14 +821,14 @@ class DurableInbox:
     async def replay(self, letters: list[int]) -> int:
         """Give dead letters to handlers again, with no attempt counted. Returns how many there were."""
         await self._updates.written()
-        found: list[StoredRun] = await wait_for_callback(lambda done: self.table.replay(letters, done))
+        found: list[StoredSpan] = await wait_for_callback(lambda done: self.table.replay(letters, done))
         now, wall_ms = self._runtime.clock(), self._runtime.wall_ms()
         runs = [run for stored in found for run in self._restore(stored, now, wall_ms)]
         self.note_outcome([stored.message_id for stored in found], 0)
         self._do(self.machine.readmit(now, runs))
         return len(found)
 
-    async def letters(self, letters: list[int]) -> list[StoredRun]:
+    async def letters(self, letters: list[int]) -> list[StoredSpan]:
         """These dead letters with their payloads, except those that are gone."""
         await self._updates.written()
         return await wait_for_callback(lambda done: self.table.letters(letters, done))
@@ -854,18 +854,18 @@ class DurableInbox:
         """
         began = self.table.last_numbers
         for journal_id in dict.fromkeys((*self._notes.senders, *(key[0] for key in began))):
-            key = StreamKey(journal_id, to_agent, priority)
+            key = SequenceKey(journal_id, to_agent, priority)
             epoch = self.table.epochs_of(*key).at(number)
             if self.machine.accepted(key) and prefix in (journal_id[:6].hex(), f"{epoch:012x}"):
                 return began.get(key, 0), self.machine.last(key)
         return 0, 0
 
 
-def run_of(stored: StoredRun, now: float, wall_ms: int) -> InboxRun:
-    stream = StreamKey(stored.journal_id, stored.to_agent, stored.priority)
+def run_of(stored: StoredSpan, now: float, wall_ms: int) -> ReceivedSpan:
+    stream = SequenceKey(stored.journal_id, stored.to_agent, stored.priority)
     expires_at = on_clock(stored.expires_ms, now, wall_ms)
     attempts = stored.attempts.get(stored.first, 0) if stored.first == stored.last else 0
-    return InboxRun(
+    return ReceivedSpan(
         stream, stored.first, stored.last, stored.row, expires_at, attempts, stored.is_shared, stored.is_suspect
     )
 
@@ -877,8 +877,8 @@ class EndedMessages:
     """Messages that have ended, and are written together."""
 
     def __init__(self) -> None:
-        self.runs: list[StoredRun] = []  # whose messages have all ended
-        self.begun: dict[int, StoredRun] = {}  # by row: those with some messages left
+        self.runs: list[StoredSpan] = []  # whose messages have all ended
+        self.begun: dict[int, StoredSpan] = {}  # by row: those with some messages left
         self.counted: list[int] = []  # rows whose attempts were counted
         self.new_dead_letters: list[NewDeadLetter] = []
         self.count = 0
@@ -915,7 +915,7 @@ class InboxUpdates:
         self._is_gathering = False  # for ``GATHER_S`` after a write was submitted
         self.uncommitted = 0  # messages that have ended
 
-    def ended(self, stored: StoredRun, run: InboxRun, failure: FailedAttempts | None, *, is_over: bool) -> None:
+    def ended(self, stored: StoredSpan, run: ReceivedSpan, failure: FailedAttempts | None, *, is_over: bool) -> None:
         """Add messages of a row that have ended, or become a dead letter. ``is_over``: the row has no others."""
         count = 1 + run.last - run.first
         self.uncommitted += count
@@ -945,7 +945,7 @@ class InboxUpdates:
         self._is_gathering = False
         self.write()
 
-    def count(self, stored: StoredRun, number: int, attempt: int, *, may_wait: bool = False) -> None:
+    def count(self, stored: StoredSpan, number: int, attempt: int, *, may_wait: bool = False) -> None:
         """Count an attempt: a handler is given the message for the ``attempt``-th time.
 
         With ``may_wait`` a busy node gathers the counts, and writes none for a message that ends meanwhile.
@@ -954,7 +954,7 @@ class InboxUpdates:
         if not (may_wait and self._is_gathering):
             self._write_soon()
 
-    async def count_first(self, stored: StoredRun, run: InboxRun, attempt: int) -> None:
+    async def count_first(self, stored: StoredSpan, run: ReceivedSpan, attempt: int) -> None:
         """Like ``count``, for a run, and wait until it is on the disk. Retries while the disk fails."""
         stored.attempts |= dict.fromkeys(range(run.first, run.last + 1), attempt)
         attempts = {stored.row_of(number): attempt for number in range(run.first, run.last + 1)}
@@ -1038,7 +1038,7 @@ MAX_ORIGINS: Final = 4096
 STEPS_PER_TURN: Final = 64  # runs that are given, or have ended; then sockets and timers get their turn
 
 
-class DispatchedRun:
+class DispatchedSpan:
     """Messages of a run on their way through their agent's handler, one after the other."""
 
     __slots__ = (
@@ -1058,7 +1058,7 @@ class DispatchedRun:
         "stored",
     )
 
-    def __init__(self, run: InboxRun, last: int, stored: StoredRun, attempt: int, counted: int) -> None:
+    def __init__(self, run: ReceivedSpan, last: int, stored: StoredSpan, attempt: int, counted: int) -> None:
         self.run = run
         self.last = last  # of the messages that the handler may have now
         self.stored = stored
@@ -1106,7 +1106,7 @@ class InboxDispatcher:
     """Gives messages to mailboxes in the way of requests, so that each has an outcome."""
 
     def __init__(
-        self, runtime: NodeRuntime, mailboxes: Mailboxes, go_on: Callable[[DispatchedRun], None], silence_s: float
+        self, runtime: NodeRuntime, mailboxes: Mailboxes, go_on: Callable[[DispatchedSpan], None], silence_s: float
     ) -> None:
         """``go_on`` gets the runs that were given to a mailbox, and those of which messages have ended.
 
@@ -1115,23 +1115,23 @@ class InboxDispatcher:
         self._runtime = runtime
         self._mailboxes = mailboxes
         self._go_on = go_on
-        self._given: dict[int, DispatchedRun] = {}
+        self._given: dict[int, DispatchedSpan] = {}
         self._next = 1
         self._credit = NoCredit()
         self._origins: dict[tuple[str, str], Origin] = {}  # by node and group
-        self._to_give: deque[DispatchedRun] = deque()
-        self._moved: dict[int, DispatchedRun] = {}  # runs to report to ``go_on``
+        self._to_give: deque[DispatchedSpan] = deque()
+        self._moved: dict[int, DispatchedSpan] = {}  # runs to report to ``go_on``
         self._is_scheduled = False
         self._silence_s = silence_s
         self._look_at = 0.0  # when to check for silent handlers
         self.closed = None  # like an open outbox, because handlers answer to this object
 
-    def give(self, dispatched: DispatchedRun) -> None:
+    def give(self, dispatched: DispatchedSpan) -> None:
         """Give messages to their agent, in a callback of the loop: it may start a task, which no other task can."""
         self._to_give.append(dispatched)
         self._schedule()
 
-    def _give(self, dispatched: DispatchedRun) -> None:
+    def _give(self, dispatched: DispatchedSpan) -> None:
         stored = dispatched.stored
         if stored.trace is not None:
             self._runtime.tracing.follow()
@@ -1157,18 +1157,18 @@ class InboxDispatcher:
         mailbox.deliver(Batch(messages, 1, self._credit, answers_to, 0, None, is_durable=True))
         self._moved[token] = dispatched
 
-    def unfinished(self) -> list[DispatchedRun]:
+    def unfinished(self) -> list[DispatchedSpan]:
         """The messages that mailboxes or handlers have."""
         return [dispatched for dispatched in self._given.values() if dispatched.error is None]
 
-    def stalled(self, now: float, stream: StreamKey) -> DispatchedRun | None:
+    def stalled(self, now: float, stream: SequenceKey) -> DispatchedSpan | None:
         """The run of a stream, if its handler has had one message for ``STALLED_S``, or has not begun for so long."""
         for token, dispatched in self._given.items():
             if dispatched.run.stream == stream and token not in self._moved:
                 return dispatched if now - dispatched.began_at >= STALLED_S else None
         return None
 
-    def shorten(self, dispatched: DispatchedRun, last: int) -> None:
+    def shorten(self, dispatched: DispatchedSpan, last: int) -> None:
         """Give the handler no message after ``last``."""
         dispatched.run, dispatched.last = dispatched.run._replace(last=last), last
         if last < dispatched.next:

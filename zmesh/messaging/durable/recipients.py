@@ -20,8 +20,8 @@ from zmesh.base.model import MessagePriority, MessageState
 from zmesh.base.wildcards import matches
 from zmesh.errors import NetworkError, Refused, UnknownAgent, UsageError
 from zmesh.messaging.durable.sender import AnyOf, GroupQueue, text_of
-from zmesh.messaging.durable.service import Copy, DurableMessages
-from zmesh.messaging.durable.tables import Membership, StoredRun
+from zmesh.messaging.durable.service import DurableMessages, MemberCopy
+from zmesh.messaging.durable.tables import StoredGroupMember, StoredSpan
 from zmesh.messaging.groups.publisher import GROUP_TIMEOUT_S, Groups, check_sealable
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import Receipt
@@ -43,7 +43,7 @@ ANNOUNCING_S: Final = 30.0  # for the record of a node to list an agent that it 
 MAX_MEMBERS: Final = 10_000  # of one group or queue; each gets a copy
 
 
-class GroupMember(Protocol):
+class LocalMember(Protocol):
     """The part of an ``Agent`` that is used here."""
 
     agent_id: int
@@ -52,7 +52,7 @@ class GroupMember(Protocol):
 
 
 class Recipients:
-    """The ``MeshView`` of durable messages. Used on the loop's thread."""
+    """The ``AgentLocator`` of durable messages. Used on the loop's thread."""
 
     def __init__(
         self,
@@ -61,7 +61,7 @@ class Recipients:
         router: Router,
         groups: Groups,
         durable: DurableMessages,
-        agents: Mapping[int, GroupMember],
+        agents: Mapping[int, LocalMember],
         absence_s: float,
     ) -> None:
         """``agents`` are those of this node. ``absence_s`` is how long an absent member still gets messages."""
@@ -73,7 +73,7 @@ class Recipients:
         self._durable = durable
         self._agents = agents
         self._absence_s = absence_s
-        self._members: dict[tuple[str, str], dict[int, Membership]] = {}  # by group or pattern, and queue or ""
+        self._members: dict[tuple[str, str], dict[int, StoredGroupMember]] = {}  # by group or pattern, and queue or ""
         self._matching: dict[str, list[tuple[str, str]]] = {}  # a cache: the keys of ``_members`` that match a group
         # by agent id: the node of a member that the registry does not list yet, and until when to wait for that
         self._unlisted: dict[int, tuple[str, float]] = {}
@@ -106,7 +106,7 @@ class Recipients:
         node_id = self.home_of(agent_id) or self._registry.table.last_home_of(agent_id)
         return node_id is not None and self._registry.table.is_without_tenure(node_id)
 
-    def may_pass_on(self, job: StoredRun, to_agent: int) -> bool:
+    def may_pass_on(self, job: StoredSpan, to_agent: int) -> bool:
         """Another node judges the job as one of this node's own. So this node checks its first sender too."""
         own, node_id = self._runtime.node_id, self.home_of(to_agent)
         if node_id is None or node_id == own:
@@ -197,7 +197,9 @@ class Recipients:
             await self._groups.publish_to_earlier(from_agent, group, data, receipt.message_id)
         return receipt
 
-    def _sealed(self, from_agent: int, group: str, copies: Iterable[Copy], data: bytes) -> Iterator[tuple[Copy, bytes]]:
+    def _sealed(
+        self, from_agent: int, group: str, copies: Iterable[MemberCopy], data: bytes
+    ) -> Iterator[tuple[MemberCopy, bytes]]:
         """Each copy, sealed for its member's node. It counts as lost if that node is forgotten or revoked."""
         if (sealer := self._runtime.sealer) is None:
             raise UsageError("this node has no keys to seal with")
@@ -217,17 +219,17 @@ class Recipients:
     def _knows_members(self, node_id: str) -> bool:
         return node_id == self._runtime.node_id or self._registry.table.is_current(node_id)
 
-    def _copies(self, from_agent: int, group: str) -> Iterator[Copy]:
+    def _copies(self, from_agent: int, group: str) -> Iterator[MemberCopy]:
         keys = self._keys_of(group)
         plain = (self._members_to_serve(key).values() for key in keys if not key[1])
         members = {one.agent_id: one for each in plain for one in each if one.agent_id != from_agent}
         for agent_id, member in members.items():
             wait_s = self._absence_s if member.is_lasting else min(PASSING_S, self._absence_s)
-            yield Copy(agent_id, int(wait_s * MS))
+            yield MemberCopy(agent_id, int(wait_s * MS))
         for pattern, name in keys:
             queue = GroupQueue(pattern, name)
             if name and (taker := self._choose_member(queue, from_agent)) is not None:
-                yield Copy(taker, to=text_of(queue))
+                yield MemberCopy(taker, to=text_of(queue))
 
     def may_hear(self, agent_id: int, group: str) -> bool:
         """Whether the policy still lets the agent hear this group. An absent one may: it was checked when it joined."""
@@ -288,14 +290,14 @@ class Recipients:
             found = self._matching[group] = [key for key in self._members if matches(key[0], group)]
         return found
 
-    def _members_to_serve(self, key: tuple[str, str]) -> dict[int, Membership]:
+    def _members_to_serve(self, key: tuple[str, str]) -> dict[int, StoredGroupMember]:
         """The members that get copies: those that are present, and those that have not been absent for too long."""
         members, now_ms = self._members.get(key, {}), self._runtime.wall_ms()
         for agent_id, member in list(members.items()):
             reachability, age_ms = self.reachability(agent_id), now_ms - member.seen_ms
             if reachability is Reachability.PRESENT:
                 if age_ms > SEEN_MS:
-                    self._put(key, Membership(agent_id, now_ms, member.is_lasting))
+                    self._put(key, StoredGroupMember(agent_id, now_ms, member.is_lasting))
             elif age_ms > self._absence_s * MS + SEEN_MS or (
                 not member.is_lasting and self._node_of_member(agent_id) is None  # one that is cut off may return
             ):
@@ -316,9 +318,9 @@ class Recipients:
                 for other in [other for other in self._members if other[0] == one.group]:
                     self._remove(other, one.agent_id)  # an agent is in a group once: plainly, or in one queue
                 if one.is_there and len(self._members.get(key, ())) < MAX_MEMBERS:
-                    self._put(key, Membership(one.agent_id, now_ms, one.is_lasting))
+                    self._put(key, StoredGroupMember(one.agent_id, now_ms, one.is_lasting))
 
-    def _put(self, key: tuple[str, str], member: Membership) -> None:
+    def _put(self, key: tuple[str, str], member: StoredGroupMember) -> None:
         if key not in self._members:
             self._members[key] = {}
             self._matching.clear()
@@ -386,9 +388,9 @@ class Recipients:
         for at in range(0, max(1, len(members)), MAX_TOLD):
             outbox.tell(MembersNote(members[at : at + MAX_TOLD], at + MAX_TOLD >= len(members)))
 
-    async def tell(self, agent: GroupMember, group: str, queue: str | None, *, is_there: bool) -> None:
+    async def announce_membership(self, agent: LocalMember, group: str, queue: str | None, *, is_present: bool) -> None:
         """Announce that an agent here has joined or left a group. Returns when the nodes that publish durably know."""
-        one = ReportedMember(group, agent.agent_id, queue or "", agent.is_lasting, is_there)
+        one = ReportedMember(group, agent.agent_id, queue or "", agent.is_lasting, is_present)
         if self._is_loaded:
             self._update_members([one])
         askers = [asker for asker in self._askers if asker.closed is None]
@@ -399,15 +401,15 @@ class Recipients:
             async with asyncio.timeout(self._runtime.patient(GROUP_TIMEOUT_S)):
                 await asyncio.gather(*taken, return_exceptions=True)
 
-    def groups_of(self, agent: GroupMember) -> list[tuple[str, str]]:
+    def groups_of(self, agent: LocalMember) -> list[tuple[str, str]]:
         """The groups that an agent here is in, each with its queue or ""."""
         plainly = [(group, "") for group, agent_id in self._groups.memberships() if agent_id == agent.agent_id]
         return plainly + list(agent.queues.items())
 
-    async def forget(self, agent: GroupMember, groups: Collection[tuple[str, str]]) -> None:
+    async def forget(self, agent: LocalMember, groups: Collection[tuple[str, str]]) -> None:
         """Announce that an agent here, which was closed, has left these groups."""
         for group, queue in groups:
-            await self.tell(agent, group, queue, is_there=False)
+            await self.announce_membership(agent, group, queue, is_present=False)
 
 
 class GroupDelivery:

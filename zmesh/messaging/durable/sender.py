@@ -1,7 +1,7 @@
 """Durable messages at their sender: stored in the journal, then posted to the nodes that have their agents.
 
 ``DurableOutbox.submit`` adds a message to a run, and what was submitted in one turn of the event loop is stored
-together. ``messaging/protocol/durable.py`` decides when a run leaves, in a Post with others, and ``PostQueues`` carries
+together. ``messaging/protocol/durable.py`` decides when a run leaves, in a Post with others, and ``DurableBatchQueues`` carries
 Posts over the links. The receiving node answers with notes: what it keeps, and what was handled.
 """
 
@@ -28,20 +28,20 @@ from zmesh.errors import JournalError, NetworkError, ProtocolViolation, UsageErr
 from zmesh.messaging.context import NodeRuntime
 from zmesh.messaging.durable.receipts import SPARE, DurableReceipts
 from zmesh.messaging.durable.sender_epochs import UNKNOWN
-from zmesh.messaging.durable.shipping import Payloads, PostQueues
-from zmesh.messaging.durable.tables import MAX_NUMBER, MessageJournal, OutboxTable, RunTable, StoredRun
+from zmesh.messaging.durable.shipping import DurableBatchQueues, Payloads
+from zmesh.messaging.durable.tables import MAX_NUMBER, MessageJournal, OutboxTable, SpanTable, StoredSpan
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.durable import (
     ENDED,
     RECORD_BYTES,
     RUN_BYTES,
-    Cause,
     DurableSender,
     ForgetMessages,
-    OutboxRun,
+    RemovalCause,
+    SendDurableBatch,
     SenderEffect,
-    SendPost,
+    SentSpan,
 )
 from zmesh.messaging.protocol.frames import (
     MAX_POSTED,
@@ -58,7 +58,7 @@ from zmesh.messaging.protocol.frames import (
     TracedMessage,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.protocol.work_queue import AbsenceTracker, Reachability, SharedWork, ranges_of
+from zmesh.messaging.protocol.work_queue import AbsenceTracker, AssignedWork, Reachability, ranges_of
 from zmesh.messaging.routes.router import KEYED
 
 CACHED_BYTES: Final = 16 * 1024 * 1024  # payloads kept in memory; others are read from the journal when they are needed
@@ -116,7 +116,7 @@ def new_epoch() -> int:
     return int(message_sources.get()[1]()[-12:], 16) or 1
 
 
-class MeshView(Protocol):
+class AgentLocator(Protocol):
     """What durable messages need to know of the mesh."""
 
     def home_of(self, agent_id: int) -> str | None:
@@ -140,7 +140,7 @@ class MeshView(Protocol):
     def knows_no_epochs(self, agent_id: int) -> bool:
         """Whether the agent is, or was last, on a node of a version up to 0.3.0."""
 
-    def may_pass_on(self, job: StoredRun, to_agent: int) -> bool:
+    def may_pass_on(self, job: StoredSpan, to_agent: int) -> bool:
         """Whether the policy lets this node give a job of another node to that agent."""
 
     def may_hear(self, agent_id: int, group: str) -> bool:
@@ -150,12 +150,12 @@ class MeshView(Protocol):
         """Whether the policy lets that agent send to ``to_agent``, or publish to ``group``. None: not known now."""
 
 
-class SubmittedRun:
+class SubmittedSpan:
     """Messages that are stored together, and the futures of their receipts."""
 
     __slots__ = ("futures", "part", "prefix", "replaces", "room", "stored", "ttl_ms")
 
-    def __init__(self, stored: StoredRun, ttl_ms: int, replaces: OutboxRun | None = None) -> None:
+    def __init__(self, stored: StoredSpan, ttl_ms: int, replaces: SentSpan | None = None) -> None:
         self.stored = stored
         self.ttl_ms = ttl_ms
         self.replaces = replaces  # the run of another agent that these messages were in before
@@ -174,7 +174,7 @@ class DurableOutbox:
         journal: MessageJournal,
         limit_bytes: int,
         *,
-        mesh: MeshView,
+        mesh: AgentLocator,
         takeover_s: float,
         link_to: Callable[[str], Outbox],
         deliver_here: Callable[[Post], None],
@@ -189,9 +189,9 @@ class DurableOutbox:
         self._mesh = mesh
         self._tell = tell
         # Runs that any of several agents may take, by the chosen agent and what they were sent to.
-        self._movable: dict[tuple[int, str], dict[OutboxRun, None]] = {}
-        self._moving: dict[OutboxRun, None] = {}  # runs that are being moved to another agent
-        self._shared = SharedWork()
+        self._movable: dict[tuple[int, str], dict[SentSpan, None]] = {}
+        self._moving: dict[SentSpan, None] = {}  # runs that are being moved to another agent
+        self._shared = AssignedWork()
         self._absence_tracker = AbsenceTracker(takeover_s)
         self.backlog: Counter[int] = Counter()  # their unfinished messages, by agent
         self._queued: Counter[int] = Counter()  # those of them that were sent to queues
@@ -215,16 +215,16 @@ class DurableOutbox:
         self.table = OutboxTable(journal, runtime.wall_ms())
         self.machine = DurableSender(self._shared.last_stored)
         self._last_numbers = self.table.last_numbers
-        self._runs: dict[OutboxRun, StoredRun] = {}
+        self._runs: dict[SentSpan, StoredSpan] = {}
         self._cached_bytes = 0
         self.held_bytes = 0
-        self._submitted: list[SubmittedRun] = []  # in this turn of the loop
-        self._open: dict[tuple[int, int], SubmittedRun] = {}  # the last one for each agent and priority
-        self._to_delete: list[StoredRun] = []  # to be deleted at the end of this turn of the loop
+        self._submitted: list[SubmittedSpan] = []  # in this turn of the loop
+        self._open: dict[tuple[int, int], SubmittedSpan] = {}  # the last one for each agent and priority
+        self._to_delete: list[StoredSpan] = []  # to be deleted at the end of this turn of the loop
         # The same at the end of ``GATHER_S``, or None: if these are sent again, they are only duplicates.
-        self._kept: list[StoredRun] | None = None
+        self._kept: list[StoredSpan] | None = None
         self._damaged: dict[tuple[int, int, int], int] = {}  # by the last number of a damaged run: the number before it
-        self._posts = PostQueues(
+        self._posts = DurableBatchQueues(
             runtime, link_to, deliver_here, self._in_memory, self._read, self._make_post, self._connection_lost
         )
         self._tidy_at = SPARE  # agents known to the machine, before idle ones are forgotten
@@ -282,7 +282,7 @@ class DurableOutbox:
         ):
             wall_ms = self._runtime.wall_ms()
             expires_ms = wall_ms + ttl_ms if ttl_ms else 0
-            stored = StoredRun(
+            stored = StoredSpan(
                 to_agent,
                 priority,
                 0,
@@ -298,7 +298,7 @@ class DurableOutbox:
                 group=group,
                 trace=trace,
             )
-            run = self._open[to_agent, priority] = SubmittedRun(stored, ttl_ms)
+            run = self._open[to_agent, priority] = SubmittedSpan(stored, ttl_ms)
             self._submit(run)
         if to:
             self._unstored[to_agent] += 1
@@ -317,15 +317,15 @@ class DurableOutbox:
                 f"{self._limit_bytes}: wait until their agents are there, give them a ttl, or raise the limit"
             )
 
-    def resend_dead_letter(self, letter: StoredRun, to_agent: int, to: str) -> asyncio.Future[Receipt]:
+    def resend_dead_letter(self, letter: StoredSpan, to_agent: int, to: str) -> asyncio.Future[Receipt]:
         """Store a dead letter for another agent, as a message from the one that has failed. It keeps its id."""
         return self._submit_whole(resent_run(letter, to_agent, self._runtime.wall_ms(), to))
 
-    def send_withheld(self, letter: StoredRun) -> asyncio.Future[Receipt]:
+    def send_withheld(self, letter: StoredSpan) -> asyncio.Future[Receipt]:
         """Store a dead letter of ``InboxTable.withhold`` for the agent that it was meant for."""
         return self._submit_whole(withheld_run(letter))
 
-    def take_over(self, received: StoredRun, to_agent: int) -> asyncio.Future[Receipt]:
+    def take_over(self, received: StoredSpan, to_agent: int) -> asyncio.Future[Receipt]:
         """Store jobs from this node's inbox for another agent, in place of their sender. They keep their ids."""
         return self._submit_whole(
             msgspec.structs.replace(
@@ -338,15 +338,15 @@ class DurableOutbox:
             )
         )
 
-    def _submit_whole(self, stored: StoredRun) -> asyncio.Future[Receipt]:
+    def _submit_whole(self, stored: StoredSpan) -> asyncio.Future[Receipt]:
         self.held_bytes += stored.payload_bytes
-        self._submit(run := SubmittedRun(stored, 0))
+        self._submit(run := SubmittedSpan(stored, 0))
         run.futures.append(self._runtime.loop.create_future())
         if stored.second_text:
             self._unstored[stored.to_agent] += len(stored.senders)
         return run.futures[0]
 
-    def _submit(self, run: SubmittedRun) -> None:
+    def _submit(self, run: SubmittedSpan) -> None:
         if not self._submitted:
             self._runtime.loop.call_soon(self._store)
         self._submitted.append(run)
@@ -379,19 +379,19 @@ class DurableOutbox:
             return first
         return next((run.first for run in self.machine.runs_of(to_agent, priority)), 0)
 
-    def _prefix_of(self, stored: StoredRun) -> str:
+    def _prefix_of(self, stored: StoredSpan) -> str:
         """The prefix of the ids of a stream's messages. Earlier versions find a message by its journal's id."""
         begin = self._journal_id[:6].hex() if self._mesh.knows_no_epochs(stored.to_agent) else f"{self._epoch:012x}"
         return f"{begin}:{stored.to_agent:x}:{stored.priority}:"
 
-    def _stored(self, submitted: list[SubmittedRun], error: Exception | None) -> None:
+    def _stored(self, submitted: list[SubmittedSpan], error: Exception | None) -> None:
         shared = self._subtract_stored(submitted)
         if error is not None:
             self._not_stored(submitted, error)
             return
         now, wall_ms = self._runtime.clock(), self._runtime.wall_ms()
         new, accepted = [], []
-        replaced: dict[OutboxRun, list[OutboxRun]] = {}  # runs, and their parts that are stored for other agents now
+        replaced: dict[SentSpan, list[SentSpan]] = {}  # runs, and their parts that are stored for other agents now
         for submitted_run in submitted:
             stored = submitted_run.stored
             run = run_of(stored)
@@ -424,7 +424,7 @@ class DurableOutbox:
         """How many unfinished messages an agent has from this node that other agents could do as well."""
         return self.backlog[agent_id] + self._unstored[agent_id]
 
-    def _subtract_stored(self, submitted: Iterable[SubmittedRun]) -> Iterable[int]:
+    def _subtract_stored(self, submitted: Iterable[SubmittedSpan]) -> Iterable[int]:
         """Take runs that are stored, or have failed, off ``_unstored``. Returns the agents whose work is shared."""
         agents: dict[int, None] = {}
         for run in submitted:
@@ -439,7 +439,7 @@ class DurableOutbox:
         if not self._unstored[agent_id]:
             del self._unstored[agent_id]
 
-    def _not_stored(self, submitted: Iterable[SubmittedRun], error: Exception) -> None:
+    def _not_stored(self, submitted: Iterable[SubmittedSpan], error: Exception) -> None:
         for run in submitted:
             self.held_bytes -= run.stored.payload_bytes
             for future in run.futures:
@@ -486,7 +486,7 @@ class DurableOutbox:
             await read_payloads(self.table, [])  # after all that has numbers already
             first, last = self._taken[stream]
             number = max(last, self._last_numbers[stream])
-            moved: dict[OutboxRun, StoredRun] = {}
+            moved: dict[SentSpan, StoredSpan] = {}
             for run in self.machine.runs_of(*stream):
                 if run.last >= first:
                     begin, number = number + 1, number + 1 + run.last - run.first
@@ -508,7 +508,7 @@ class DurableOutbox:
         del self._taken[stream]
         self._do(self.machine.hold(self._runtime.clock(), *stream, is_held=False))
 
-    def _renumbered(self, stream: tuple[int, int], moved: dict[OutboxRun, StoredRun]) -> None:
+    def _renumbered(self, stream: tuple[int, int], moved: dict[SentSpan, StoredSpan]) -> None:
         now, wall_ms = self._runtime.clock(), self._runtime.wall_ms()
         self._do(self.machine.hold(now, *stream, is_held=True))
         for before, stored in moved.items():
@@ -558,7 +558,7 @@ class DurableOutbox:
         been away for long: it may be cut off, and at work on them. When it is back, it asks what it must still do.
         """
         now = self._runtime.clock()
-        chosen: list[tuple[OutboxRun, int]] = []
+        chosen: list[tuple[SentSpan, int]] = []
         for agent_id, text in among:
             reachability = self._mesh.reachability(agent_id)
             is_lost = self._absence_tracker.must_reassign(now, agent_id, reachability)
@@ -580,12 +580,12 @@ class DurableOutbox:
                     self._runs[run].is_suspect = True  # it may have killed the node before an attempt was reported
         self._begin_to_move(chosen)
 
-    def _workers_for(self, stored: StoredRun) -> list[int]:
+    def _workers_for(self, stored: StoredSpan) -> list[int]:
         """The agents that may have a job now."""
         found = self._mesh.workers(wanted_of(stored.second_text), stored.senders[0])
         return [one for one in found if self._mesh.may_pass_on(stored, one)] if stored.origin else found
 
-    def _stand_in(self, stored: StoredRun) -> int | None:
+    def _stand_in(self, stored: StoredSpan) -> int | None:
         if stored.origin and self._runtime.access.enforced is not None:
             return min(self._workers_for(stored), key=self.work_of, default=None)
         return self._mesh.stand_in(wanted_of(stored.second_text), stored.senders[0])
@@ -602,7 +602,7 @@ class DurableOutbox:
                 recalled = [StreamNote(*stream, last) for stream, last in streams.items()]
                 self._tell(node_id, PostNote(self._journal_id, recalled=recalled))
 
-    def _to_recall(self, agent_id: int, runs: dict[OutboxRun, None]) -> Iterable[OutboxRun]:
+    def _to_recall(self, agent_id: int, runs: dict[SentSpan, None]) -> Iterable[SentSpan]:
         reachability = self._mesh.reachability(agent_id)
         if reachability is Reachability.ABSENT:
             return (run for run in runs if not self._is_fresh(run))
@@ -612,7 +612,7 @@ class DurableOutbox:
             return ()
         return (run for run in runs if any(self._unfinished(run, self._busy.get(run[:2], 0))))
 
-    def _idle_for(self, stored: StoredRun) -> list[int]:
+    def _idle_for(self, stored: StoredSpan) -> list[int]:
         """The agents that could take a run from its present one, and have no work from this node."""
         if not may_overtake(stored.second_text):
             return []
@@ -637,11 +637,11 @@ class DurableOutbox:
                 left -= 1 + run.last - run.first
         self._begin_to_move(chosen, busy)
 
-    def _movable_of(self, agent_id: int, priority: int) -> list[OutboxRun]:
+    def _movable_of(self, agent_id: int, priority: int) -> list[SentSpan]:
         of_agent = (runs for (agent, _), runs in self._movable.items() if agent == agent_id)
         return [run for runs in of_agent for run in runs if run.priority == priority]
 
-    def _unfinished(self, run: OutboxRun, after: int = 0) -> Iterator[OutboxRun]:
+    def _unfinished(self, run: SentSpan, after: int = 0) -> Iterator[SentSpan]:
         """The parts of a run, behind the number ``after``, that have not ended. A message with attempts is one."""
         first = max(self._shared.first_left(run) if run in self._shared else run.first, after + 1)
         for number, attempts in sorted(self._runs[run].attempts.items()):
@@ -656,7 +656,7 @@ class DurableOutbox:
 
     def _rebalance(self) -> None:
         """Move messages that have not left from busy members of queues to idle ones."""
-        chosen: list[tuple[OutboxRun, int]] = []
+        chosen: list[tuple[SentSpan, int]] = []
         for (agent_id, text), runs in self._movable.items():
             if not is_queue(text) or not self._is_fresh(next(reversed(runs))):
                 continue
@@ -677,11 +677,11 @@ class DurableOutbox:
         chosen.reverse()
         self._begin_to_move(chosen)
 
-    def _is_fresh(self, run: OutboxRun) -> bool:
+    def _is_fresh(self, run: SentSpan) -> bool:
         """Whether no other node can have stored the run."""
         return run not in self._shared and self.machine.is_fresh(run)
 
-    def _begin_to_move(self, chosen: list[tuple[OutboxRun, int]], after: int = 0) -> None:
+    def _begin_to_move(self, chosen: list[tuple[SentSpan, int]], after: int = 0) -> None:
         """``chosen`` are runs with their new agents. Their messages up to the number ``after`` stay."""
         if chosen:
             self._moving |= dict.fromkeys(run for run, _ in chosen)
@@ -691,7 +691,7 @@ class DurableOutbox:
         """The streams with messages that are not stored for another agent yet."""
         return {run[:2] for run in self._moving if run in self._runs}
 
-    async def _move(self, chosen: Sequence[tuple[OutboxRun, int]], after: int) -> None:
+    async def _move(self, chosen: Sequence[tuple[SentSpan, int]], after: int) -> None:
         """Store messages again, in the streams of the other agents. The old runs are deleted once that is committed."""
         try:
             for first in range(0, len(chosen), MOVED_AT_ONCE):
@@ -705,7 +705,7 @@ class DurableOutbox:
                         again = stored.part(part.first, part.last, payloads[run])
                         again.to_agent = other
                         self.held_bytes += again.payload_bytes
-                        submitted.append(SubmittedRun(again, 0, replaces=run))
+                        submitted.append(SubmittedSpan(again, 0, replaces=run))
                         submitted[-1].futures.append(self._runtime.loop.create_future())
                         self._submit(submitted[-1])
                 await asyncio.gather(*(run.futures[0] for run in submitted), return_exceptions=True)
@@ -714,7 +714,7 @@ class DurableOutbox:
                 self._moving.pop(run, None)
                 self._subtract_unstored(other, 1 + run.last - run.first)
 
-    def _replace(self, before: OutboxRun, parts: list[OutboxRun]) -> None:
+    def _replace(self, before: SentSpan, parts: list[SentSpan]) -> None:
         """Let go of parts of a run that are stored for another agent now."""
         if (stored := self._runs.get(before)) is None:
             return  # it has just expired
@@ -727,7 +727,7 @@ class DurableOutbox:
             if len(self._moved_away) > MAX_MOVED_AWAY:
                 del self._moved_away[next(iter(self._moved_away))]  # its node asks when the agent is registered again
 
-    def _end_parts(self, run: OutboxRun, parts: Iterable[tuple[int, int]]) -> None:
+    def _end_parts(self, run: SentSpan, parts: Iterable[tuple[int, int]]) -> None:
         """Note that the agent of a run has nothing more to do with these numbers. Deletes the run if that is all."""
         attempts = self._runs[run].attempts
         for first, last in parts:
@@ -743,7 +743,7 @@ class DurableOutbox:
 
     # -- messages that other nodes have stored, and that stay here until they are done ---------------------------------
 
-    def _share(self, run: OutboxRun, stored: StoredRun, node_id: str) -> None:
+    def _share(self, run: SentSpan, stored: StoredSpan, node_id: str) -> None:
         """Note that the node of the chosen agent has stored these messages. They stay here until they are done."""
         self._shared.stored(run, node_id)
         stored.node = node_id
@@ -795,7 +795,7 @@ class DurableOutbox:
             room = max(0, self._ahead.get(agent_id, LEAST_AHEAD) - self._shared.ahead[agent_id])
         self._do(self.machine.limit(now, agent_id, room))
 
-    async def hand_over(self) -> None:
+    async def drain_and_transfer(self) -> None:
         """Before this node leaves, wait until members of queues that are present have the messages that wait here."""
         self._is_leaving = True
         agents = list(self._queued)
@@ -884,7 +884,7 @@ class DurableOutbox:
 
     # -- effects -------------------------------------------------------------------------------------------------------
 
-    def _enter(self, stored: StoredRun) -> OutboxRun:
+    def _enter(self, stored: StoredSpan) -> SentSpan:
         """Keep a run in memory, and its payloads if there is room."""
         run = run_of(stored)
         self._runs[run] = stored
@@ -897,7 +897,7 @@ class DurableOutbox:
                 self._queued[run.to_agent] += 1 + run.last - run.first
         return run
 
-    def _remove(self, run: OutboxRun) -> StoredRun:
+    def _remove(self, run: SentSpan) -> StoredSpan:
         """Drop a run from memory."""
         stored = self._runs.pop(run)
         if stored.payloads is not None:
@@ -918,7 +918,7 @@ class DurableOutbox:
                 del self._movable[run.to_agent, stored.second_text]
         return stored
 
-    def _delete_soon(self, stored: StoredRun) -> None:
+    def _delete_soon(self, stored: StoredSpan) -> None:
         """Delete a run at the end of this turn of the loop."""
         if not self._to_delete:
             self._runtime.loop.call_soon(self._delete)
@@ -928,7 +928,7 @@ class DurableOutbox:
         """``kept_by`` is the node that these effects are about, if it supports messages that their sender keeps too."""
         self._runtime.timers.wake()
         for effect in effects:
-            if isinstance(effect, SendPost):
+            if isinstance(effect, SendDurableBatch):
                 self._posts.add(effect)
             else:
                 self._forget(effect, kept_by)
@@ -936,18 +936,18 @@ class DurableOutbox:
     def _forget(self, effect: ForgetMessages, kept_by: str) -> None:
         """Remove messages that the receiving node keeps now, or that have expired."""
         for run in effect.runs:
-            if kept_by and effect.cause is Cause.KEPT and self._runs[run].second_text:
+            if kept_by and effect.cause is RemovalCause.KEPT and self._runs[run].second_text:
                 self._share(run, self._runs[run], kept_by)
                 continue
             stored = self._remove(run)
-            if effect.cause is Cause.KEPT:
+            if effect.cause is RemovalCause.KEPT:
                 self._delete_kept(stored)
                 self._receipts.kept(run)
             else:
                 self._delete_soon(stored)
                 self._lose(run, stored, LossCause.EXPIRED, "expired", "its ttl ran out before its receiver stored it")
 
-    def _delete_kept(self, stored: StoredRun) -> None:
+    def _delete_kept(self, stored: StoredSpan) -> None:
         if self._kept is not None:
             self._kept.append(stored)
             return
@@ -967,7 +967,7 @@ class DurableOutbox:
             with suppress(JournalError):  # the node has left: these are sent again, and dropped there as duplicates
                 self.table.delete(deleted)
 
-    def _lose(self, run: OutboxRun, stored: StoredRun, cause: LossCause, outcome: str, detail: str) -> None:
+    def _lose(self, run: SentSpan, stored: StoredSpan, cause: LossCause, outcome: str, detail: str) -> None:
         """Record that the messages of a run will not be handled."""
         for message_id, from_agent in zip(stored.ids(), stored.senders, strict=True):
             self._runtime.losses.note_durable(
@@ -977,7 +977,7 @@ class DurableOutbox:
 
     # -- making a Post -------------------------------------------------------------------------------------------------
 
-    def _in_memory(self, wanted: SendPost) -> Payloads | None:
+    def _in_memory(self, wanted: SendDurableBatch) -> Payloads | None:
         """The payloads of a Post, unless some must be read from the journal."""
         found = {}
         for run in wanted.runs:
@@ -987,7 +987,7 @@ class DurableOutbox:
                 found[run] = stored.payloads
         return found
 
-    def _make_post(self, wanted: SendPost, payloads: Payloads) -> Post | None:
+    def _make_post(self, wanted: SendDurableBatch, payloads: Payloads) -> Post | None:
         """Returns None if all messages of the Post are kept by now, or have expired."""
         wall_ms = self._runtime.wall_ms()
         posted: list[PostedMessage] = []
@@ -1033,7 +1033,7 @@ class DurableOutbox:
             )
         return Post(self._journal_id, posted, self._epoch, terms) if posted else None
 
-    async def _read(self, runs: Iterable[OutboxRun], ahead: Iterable[OutboxRun] = ()) -> Payloads:
+    async def _read(self, runs: Iterable[SentSpan], ahead: Iterable[SentSpan] = ()) -> Payloads:
         """The payloads of runs, from memory or the journal. Those of damaged runs are missing."""
         there = {run: self._runs[run] for run in runs if run in self._runs}
         found = {run: stored.payloads for run, stored in there.items() if stored.payloads is not None}
@@ -1047,13 +1047,13 @@ class DurableOutbox:
                     self._cache(self._runs[run], payloads)
         return found
 
-    def _cache(self, stored: StoredRun, payloads: list[bytes]) -> None:
+    def _cache(self, stored: StoredSpan, payloads: list[bytes]) -> None:
         """Keep the payloads in memory if there is room."""
         has_room = self._cached_bytes + stored.payload_bytes <= CACHED_BYTES
         stored.payloads = payloads if has_room else None
         self._cached_bytes += stored.payload_bytes if has_room else 0
 
-    def _give_up(self, run: OutboxRun, after: int, stored: StoredRun) -> None:
+    def _give_up(self, run: SentSpan, after: int, stored: StoredSpan) -> None:
         """Drop a run whose row is damaged. The journal has set the row aside, and the runs behind it continue."""
         self._damaged[run.to_agent, run.priority, run.last] = after
         self._lose(run, stored, LossCause.DAMAGED, "damaged", "its row in the sender's journal fails its checksum")
@@ -1107,7 +1107,7 @@ class DurableOutbox:
         claimable = self.machine.claimable_by(node_id, *kept[:2])
         return claimable is None or kept[2] <= claimable
 
-    def all_stored(self) -> Iterable[StoredRun]:
+    def all_stored(self) -> Iterable[StoredSpan]:
         return self._runs.values()
 
     def unreached(self) -> list[int]:
@@ -1149,26 +1149,26 @@ class DurableOutbox:
         return earliest(self.machine.next_deadline(), self._look_at if self._movable or self._moved_away else None)
 
 
-def _joined(notes: Iterable[HandledNote], epochs: tuple[int, ...]) -> Iterator[tuple[OutboxRun, str, str]]:
+def _joined(notes: Iterable[HandledNote], epochs: tuple[int, ...]) -> Iterator[tuple[SentSpan, str, str]]:
     """The outcomes of the messages of these epochs, with successive messages joined."""
     for (to_agent, priority, outcome, error, epoch), same in groupby(notes, _ALL_BUT_NUMBER):
         if epoch in epochs:
             numbers = list(map(_NUMBER, same))
             breaks = [at for at, step in enumerate(map(sub, numbers[1:], numbers), 1) if step != 1]
             for begin, end in pairwise((0, *breaks, len(numbers))):
-                yield OutboxRun(to_agent, priority, numbers[begin], numbers[end - 1]), outcome, error
+                yield SentSpan(to_agent, priority, numbers[begin], numbers[end - 1]), outcome, error
 
 
 _ALL_BUT_NUMBER: Final = attrgetter("to_agent", "priority", "outcome", "error", "epoch")
 _NUMBER: Final = attrgetter("number")
 
 
-def resent_run(letter: StoredRun, to_agent: int, wall_ms: int, to: str = "") -> StoredRun:
+def resent_run(letter: StoredSpan, to_agent: int, wall_ms: int, to: str = "") -> StoredSpan:
     """A dead letter as it is sent to another agent. Raises ``UsageError`` for one that is sealed."""
     if letter.message_type >= SEALED:
         raise UsageError(f"message {letter.message_id} is sealed: agent {letter.to_agent} alone can read it")
     sender = letter.to_agent  # other nodes accept messages from this one only if they are from its own agents
-    return StoredRun(
+    return StoredSpan(
         to_agent,
         letter.priority,
         0,
@@ -1185,19 +1185,19 @@ def resent_run(letter: StoredRun, to_agent: int, wall_ms: int, to: str = "") -> 
     )
 
 
-def withheld_run(letter: StoredRun) -> StoredRun:
+def withheld_run(letter: StoredSpan) -> StoredSpan:
     """A dead letter of ``InboxTable.withhold`` as it is sent."""
     return msgspec.structs.replace(letter, second_text=letter.wanted, wanted="", node="")
 
 
-def run_of(stored: StoredRun) -> OutboxRun:
-    return OutboxRun(stored.to_agent, stored.priority, stored.first, stored.last)
+def run_of(stored: StoredSpan) -> SentSpan:
+    return SentSpan(stored.to_agent, stored.priority, stored.first, stored.last)
 
 
 # -- payloads and times, for ``inbox.py`` too --------------------------------------------------------------------------
 
 
-async def read_payloads(table: RunTable, rows: list[int]) -> dict[int, list[bytes]]:
+async def read_payloads(table: SpanTable, rows: list[int]) -> dict[int, list[bytes]]:
     """The payloads of rows, without those that were deleted or are damaged. Waits while the disk fails."""
     while True:
         try:

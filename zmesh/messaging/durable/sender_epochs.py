@@ -17,7 +17,7 @@ SPARE_EPOCHS: Final = 32  # remembered beyond those that the sender has messages
 _AFTER: Final = itemgetter(1)
 
 
-class Epochs:
+class ProducerHistory:
     """The epochs of one stream. ``begun`` has each with the number after which it begins, in ascending order."""
 
     __slots__ = ("begun",)

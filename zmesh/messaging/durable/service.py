@@ -23,20 +23,20 @@ from zmesh.base.sqlite.files import JournalLoss, holds_messages
 from zmesh.base.sqlite.journal import Done, Journal, wait_for
 from zmesh.errors import JournalError, NetworkError, NotJoined, UnknownAgent, UsageError
 from zmesh.messaging.durable.receiver import DurableInbox, size_of
-from zmesh.messaging.durable.sender import DurableOutbox, MeshView, new_epoch, resent_run, text_of, withheld_run
-from zmesh.messaging.durable.shipping import PostNotes
+from zmesh.messaging.durable.sender import AgentLocator, DurableOutbox, new_epoch, resent_run, text_of, withheld_run
+from zmesh.messaging.durable.shipping import DurableBatchAcks
 from zmesh.messaging.durable.tables import (
     MESSAGES_FILE,
     DeadLetter,
     InboxTable,
-    Membership,
     MemberTable,
     MessageJournal,
     MessageStorage,
     OutboxTable,
-    StoredRun,
+    StoredGroupMember,
+    StoredSpan,
 )
-from zmesh.messaging.durable.takeover import JobTakeover, WaitingMessages
+from zmesh.messaging.durable.takeover import OrphanedWork, WaitingMessages
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.links.status_reports import is_durable_id, report_with
@@ -63,7 +63,7 @@ RETRY_S: Final = 5.0  # between two attempts to open the journal
 FULL_S: Final = 5.0  # an inbox counts as full for so long after a Post had to wait: a busy one fills again at once
 
 
-class Copy(NamedTuple):
+class MemberCopy(NamedTuple):
     """The receiver of one copy of a message to a group."""
 
     to_agent: int
@@ -74,7 +74,7 @@ class Copy(NamedTuple):
 class DurableMessages:
     """The durable messages of a running node. The journal is made on first use: a node without any has no file."""
 
-    locator: MeshView  # set by the owner of the agents, which is created after this object and before ``start``
+    locator: AgentLocator  # set by the owner of the agents, which is created after this object and before ``start``
 
     def __init__(
         self,
@@ -107,15 +107,15 @@ class DurableMessages:
         self._journal: MessageJournal | None = None
         self.outbox: DurableOutbox | None = None
         self.inbox: DurableInbox | None = None
-        self._reviews: tuple[JobTakeover, WaitingMessages] | tuple[()] = ()
-        self._notes = PostNotes(runtime, link_to, self._receive_own_note)
+        self._reviews: tuple[OrphanedWork, WaitingMessages] | tuple[()] = ()
+        self._notes = DurableBatchAcks(runtime, link_to, self._receive_own_note)
         self._obstacle = ""  # why the journal cannot be opened for what has come
         self._opening = asyncio.Lock()
         self._is_closed = False
         # the arguments of the last ``send``, then its type and priority as plain numbers
         self._checked: tuple[Any, ...] = (object(),)
         self._agents: dict[int, None] = {}  # of this node
-        self._pending = PendingPosts()
+        self._pending = PendingBatches()
         self._full_at = 0.0  # when a Post last found the inbox full
         self._is_taking_pending = False  # in the next turn of the loop
         plane.dispatcher.register(self.receive, Kind.POST, Kind.POST_NOTE)
@@ -157,13 +157,13 @@ class DurableMessages:
             self._journal, outbox, inbox = await in_thread(self._read, self._storage)
             self.outbox, self.inbox = outbox, inbox
         self._reviews = (
-            JobTakeover(self._runtime, self.locator, inbox, outbox),
+            OrphanedWork(self._runtime, self.locator, inbox, outbox),
             WaitingMessages(self._runtime, inbox, outbox),
         )
         self._incidents.end(IncidentKind.JOURNAL_FAILED, source=str(self._storage))
         inbox.start()
         for agent_id in self._agents:
-            inbox.serve(agent_id, is_there=True)
+            inbox.serve(agent_id, is_present=True)
         outbox.start()
         self._take_pending()
         return outbox, inbox
@@ -202,12 +202,12 @@ class DurableMessages:
             self._runtime.statistics.dead_letter_dropped += loss.count
         self._incidents.report(kind, source=str(self._storage), reason=loss.detail)
 
-    async def hand_over(self, timeout_s: float) -> None:
+    async def drain_and_transfer(self, timeout_s: float) -> None:
         """Before this node leaves, give the messages that it has published to queues to members that are present."""
         if self.outbox is not None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):
-                    await self.outbox.hand_over()
+                    await self.outbox.drain_and_transfer()
 
     def stop_delivering(self) -> None:
         """Handlers are about to be stopped, which is no fault of their messages."""
@@ -293,7 +293,7 @@ class DurableMessages:
         self.outbox.check_room(size)
 
     def publish(
-        self, from_agent: int, group: str, copy: Copy, payload: bytes, *, is_sealed: bool, priority: int
+        self, from_agent: int, group: str, copy: MemberCopy, payload: bytes, *, is_sealed: bool, priority: int
     ) -> Awaitable[Receipt]:
         """Store one copy of a message to a group. Call this in the same turn of the loop as ``check_room``."""
         if self.outbox is None:
@@ -302,7 +302,7 @@ class DurableMessages:
         return self.outbox.submit(from_agent, copy.to_agent, priority, kind, copy.ttl_ms, payload, copy.to, group)
 
     def withhold(
-        self, from_agent: int, group: str, copy: Copy, payload: bytes, *, is_sealed: bool, priority: int
+        self, from_agent: int, group: str, copy: MemberCopy, payload: bytes, *, is_sealed: bool, priority: int
     ) -> Awaitable[None]:
         """Like ``publish``, for a member that the policy no longer lets hear the group: its copy is a dead letter."""
         if self.inbox is None:
@@ -311,30 +311,30 @@ class DurableMessages:
         kind = MessageType.BROADCAST + SEALED * is_sealed
         message_id = f"{new_epoch():012x}:{copy.to_agent:x}:{priority}:1"
         head = copy.to_agent, priority, 1, 1, [from_agent], kind, message_id, runtime.wall_ms(), 0
-        message = StoredRun(*head, [payload], len(payload), runtime.node_id, group=group, wanted=copy.to, node=node_id)
+        message = StoredSpan(*head, [payload], len(payload), runtime.node_id, group=group, wanted=copy.to, node=node_id)
         return self.inbox.withhold(message, runtime.access.explain(node_id, Act.SUBSCRIBE, group))
 
     def work_of(self, agent_id: int) -> int:
         """How many unfinished messages an agent has from this node that other agents could do as well."""
         return self.outbox.work_of(agent_id) if self.outbox is not None else 0
 
-    async def stored_members(self) -> dict[tuple[str, str], dict[int, Membership]]:
+    async def stored_members(self) -> dict[tuple[str, str], dict[int, StoredGroupMember]]:
         """Open the journal, and read the members of the groups that this node publishes to. Raises ``JournalError``."""
         await self._open()
         return {} if self._journal is None else await in_thread(MemberTable(self._journal).load_now)
 
-    def store_members(self, key: tuple[str, str], members: Iterable[Membership]) -> None:
+    def store_members(self, key: tuple[str, str], members: Iterable[StoredGroupMember]) -> None:
         """Replace the stored members of a group, or of one of its queues."""
         if self._journal is not None and not self._is_closed:
             MemberTable(self._journal).store(*key, members)
 
-    def serve(self, agent_id: int, *, is_there: bool) -> None:
-        if is_there:
+    def serve(self, agent_id: int, *, is_present: bool) -> None:
+        if is_present:
             self._agents[agent_id] = None
         else:
             self._agents.pop(agent_id, None)
         if self.inbox is not None:
-            self.inbox.serve(agent_id, is_there=is_there)
+            self.inbox.serve(agent_id, is_present=is_present)
 
     def mesh_changed(self) -> None:
         """Find agents that are on other nodes now."""
@@ -363,7 +363,7 @@ class DurableMessages:
             return 0
         posts = [decode_post(payload) for payload in run.payloads]
         for post in posts:
-            self._receive_post(PendingPost(node_id, post, lambda: creditor.release(share), creditor))
+            self._receive_post(PendingBatch(node_id, post, lambda: creditor.release(share), creditor))
         return len(posts)
 
     def _receive_note(self, node_id: str, note: PostNote) -> None:
@@ -389,9 +389,9 @@ class DurableMessages:
             (self.inbox if note.shares or note.recalled else self.outbox).receive_note(self._runtime.node_id, note)
 
     def _receive_own_post(self, post: Post) -> None:
-        self._receive_post(PendingPost(self._runtime.node_id, post, lambda: None, None))  # it holds no credit
+        self._receive_post(PendingBatch(self._runtime.node_id, post, lambda: None, None))  # it holds no credit
 
-    def _receive_post(self, arrived: PendingPost) -> None:
+    def _receive_post(self, arrived: PendingBatch) -> None:
         if self.inbox is not None and not self._pending and self.has_room(arrived.post):
             self.inbox.receive(arrived.node_id, arrived.post, arrived.release)
             return
@@ -472,7 +472,7 @@ class DurableMessages:
         return await inbox.purge(list(allowed)) if allowed else 0
 
     def _resend_dead_letters(
-        self, outbox: DurableOutbox, letter: StoredRun, to: int | Capability
+        self, outbox: DurableOutbox, letter: StoredSpan, to: int | Capability
     ) -> Awaitable[Receipt]:
         if not isinstance(to, Capability):
             return outbox.resend_dead_letter(letter, to, "")
@@ -549,7 +549,7 @@ class DurableMessages:
 # -- Posts that cannot be stored yet -----------------------------------------------------------------------------------
 
 
-class PendingPost(NamedTuple):
+class PendingBatch(NamedTuple):
     """A Post that has arrived."""
 
     node_id: str
@@ -558,7 +558,7 @@ class PendingPost(NamedTuple):
     session: object  # the one that it arrived over
 
 
-class PendingPosts:
+class PendingBatches:
     """Posts that wait because the journal is not open yet, or the inbox is full.
 
     They hold their credit, so that a sender has at most a window of them here, and the rest on its own disk. They have
@@ -566,15 +566,15 @@ class PendingPosts:
     """
 
     def __init__(self) -> None:
-        self._waiting: deque[PendingPost] = deque()
+        self._waiting: deque[PendingBatch] = deque()
 
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def add(self, arrived: PendingPost) -> None:
+    def add(self, arrived: PendingBatch) -> None:
         """Add a Post. Posts that the same journal sent over an earlier session are dropped, as they are sent again."""
 
-        def is_superseded(waiting: PendingPost) -> bool:
+        def is_superseded(waiting: PendingBatch) -> bool:
             return waiting.post.journal_id == arrived.post.journal_id and waiting.session is not arrived.session
 
         if any(is_superseded(each) for each in self._waiting):
@@ -586,7 +586,7 @@ class PendingPosts:
                     self._waiting.append(each)
         self._waiting.append(arrived)
 
-    def next(self, has_room: Callable[[Post], bool]) -> PendingPost | None:
+    def next(self, has_room: Callable[[Post], bool]) -> PendingBatch | None:
         """Take the first Post, if there is room for it."""
         return self._waiting.popleft() if self._waiting and has_room(self._waiting[0].post) else None
 
@@ -668,8 +668,8 @@ class StoredDeadLetters:
         wanted = checked_letters(letters)
         if to is not None:
             return self._resend_dead_letters(wanted, to)
-        found: list[StoredRun] = wait_for(lambda done: self.inbox.replay(wanted, done))
-        withheld: list[StoredRun] = wait_for(lambda done: self.inbox.letters(wanted, done))  # only these are left
+        found: list[StoredSpan] = wait_for(lambda done: self.inbox.replay(wanted, done))
+        withheld: list[StoredSpan] = wait_for(lambda done: self.inbox.letters(wanted, done))  # only these are left
         if withheld:
             self._send(list(map(withheld_run, withheld)), wanted)
         record_file_change(self._journal.path, AuditEvent.DEAD_LETTERS_REPLAYED, count=len(found) + len(withheld))
@@ -677,13 +677,13 @@ class StoredDeadLetters:
 
     def _resend_dead_letters(self, wanted: list[int], to: int) -> int:
         check_agent_id(to)
-        found: list[StoredRun] = wait_for(lambda done: self.inbox.letters(wanted, done))
+        found: list[StoredSpan] = wait_for(lambda done: self.inbox.letters(wanted, done))
         wall_ms, _ = message_sources.get()
         self._send([resent_run(letter, to, wall_ms()) for letter in found], wanted)
         record_file_change(self._journal.path, AuditEvent.DEAD_LETTERS_REPLAYED, count=len(found))
         return len(found)
 
-    def _send(self, runs: list[StoredRun], letters: list[int]) -> None:
+    def _send(self, runs: list[StoredSpan], letters: list[int]) -> None:
         """Store messages in the outbox, and delete the dead letters that they were."""
         wall_ms, _ = message_sources.get()
         outbox, epoch = OutboxTable(self._journal, wall_ms()), new_epoch()

@@ -1,4 +1,4 @@
-"""Carries durable messages over the links: ``PostQueues`` the Posts, ``PostNotes`` the answers to them."""
+"""Carries durable messages over the links: ``DurableBatchQueues`` the Posts, ``DurableBatchAcks`` the answers to them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from zmesh.base.limits import INLINE_BYTES
 from zmesh.errors import NetworkError, PeerLost
 from zmesh.messaging.context import NodeRuntime
 from zmesh.messaging.outbox import Outbox, Route
-from zmesh.messaging.protocol.durable import Gap, InboxRun, Kept, OutboxRun, SendPost, StreamKey
+from zmesh.messaging.protocol.durable import AckStored, Gap, ReceivedSpan, SendDurableBatch, SentSpan, SequenceKey
 from zmesh.messaging.protocol.frames import (
     MAX_ERROR_CHARS,
     MAX_POSTED,
@@ -32,7 +32,7 @@ from zmesh.messaging.protocol.frames import (
 TELLING_S: Final = 1.0  # for a sender to hear of an attempt, before a handler begins that may kill this process
 OUTCOMES_S: Final = 0.002  # for more outcomes to share a note, while further messages wait for the same handler
 
-Payloads = dict[OutboxRun, list[bytes]]
+Payloads = dict[SentSpan, list[bytes]]
 
 
 # -- Posts on their way over the links ---------------------------------------------------------------------------------
@@ -42,7 +42,7 @@ class _PostQueue:
     """The Posts for one node that have not left yet."""
 
     def __init__(self) -> None:
-        self.waiting: deque[SendPost] = deque()
+        self.waiting: deque[SendDurableBatch] = deque()
         self.unsent: tuple[Route, bytes] | None = None  # the one before them, which is encoded already
         self.link: Outbox | None = None  # the one that the last Post was sent over
         self.times_forgotten = 0  # of that link, at that time
@@ -55,7 +55,7 @@ class _PostQueue:
         return link is not None and (link.closed is not None or link.times_forgotten != self.times_forgotten)
 
 
-class PostQueues:
+class DurableBatchQueues:
     """Sends Posts to each node in order, and detects when the connection that carried them is lost."""
 
     def __init__(
@@ -63,9 +63,9 @@ class PostQueues:
         runtime: NodeRuntime,
         link_to: Callable[[str], Outbox],
         deliver_here: Callable[[Post], None],
-        in_memory: Callable[[SendPost], Payloads | None],
-        read: Callable[[Iterable[OutboxRun], Iterable[OutboxRun]], Awaitable[Payloads]],
-        make: Callable[[SendPost, Payloads], Post | None],
+        in_memory: Callable[[SendDurableBatch], Payloads | None],
+        read: Callable[[Iterable[SentSpan], Iterable[SentSpan]], Awaitable[Payloads]],
+        make: Callable[[SendDurableBatch, Payloads], Post | None],
         connection_lost: Callable[[str], None],
     ) -> None:
         """``read`` gets the runs of a Post whose payloads are not all ``in_memory``, and those of the next ones.
@@ -79,7 +79,7 @@ class PostQueues:
         self._connection_lost = connection_lost
         self._queues: dict[str, _PostQueue] = {}
 
-    def add(self, post: SendPost) -> None:
+    def add(self, post: SendDurableBatch) -> None:
         """Send a Post, after the earlier ones."""
         queue = self._queues.get(post.node_id) or self._queues.setdefault(post.node_id, _PostQueue())
         queue.waiting.append(post)
@@ -160,7 +160,7 @@ class PostQueues:
 # -- answers to senders ------------------------------------------------------------------------------------------------
 
 
-class PostNotes:
+class DurableBatchAcks:
     """Tells senders which messages are kept, missing or handled, with one note to each in a turn of the loop.
 
     A note that is lost with its connection is repeated when its Post arrives again.
@@ -175,10 +175,10 @@ class PostNotes:
         self._note_here = note_here
         self.senders: dict[bytes, str] = {}  # by journal: the node that has used it last
         self._open: dict[bytes, PostNote] = {}
-        self._ended: dict[StreamKey, int] = {}
+        self._ended: dict[SequenceKey, int] = {}
         self._is_scheduled = False  # for the next turn of the loop
 
-    def kept(self, effect: Kept) -> None:
+    def kept(self, effect: AckStored) -> None:
         key = effect.stream
         self._note(key.journal_id).kept.append(StreamNote(key.to_agent, key.priority, effect.last))
 
@@ -186,28 +186,28 @@ class PostNotes:
         key = effect.stream
         self._note(key.journal_id).gaps.append(StreamNote(key.to_agent, key.priority, effect.last))
 
-    def ended(self, stream: StreamKey, last: int) -> None:
+    def ended(self, stream: SequenceKey, last: int) -> None:
         """Report that all messages of the stream up to ``last`` have ended."""
         self._note(stream.journal_id)
         self._ended[stream] = last
 
-    def had(self, stream: StreamKey, last: int) -> None:
+    def had(self, stream: SequenceKey, last: int) -> None:
         self._note(stream.journal_id).had.append(StreamNote(stream.to_agent, stream.priority, last))
 
-    def released(self, stream: StreamKey, last: int) -> None:
+    def released(self, stream: SequenceKey, last: int) -> None:
         self._note(stream.journal_id).released.append(StreamNote(stream.to_agent, stream.priority, last))
 
-    def taken(self, stream: StreamKey, epoch: int, first: int, last: int) -> None:
+    def taken(self, stream: SequenceKey, epoch: int, first: int, last: int) -> None:
         self._note(stream.journal_id).taken.append(SpanNote(stream.to_agent, stream.priority, epoch, first, last))
 
-    def gone(self, stream: StreamKey, epoch: int, first: int, last: int) -> None:
+    def gone(self, stream: SequenceKey, epoch: int, first: int, last: int) -> None:
         self._note(stream.journal_id).gone.append(SpanNote(stream.to_agent, stream.priority, epoch, first, last))
 
-    def tried(self, stream: StreamKey, epoch: int, first: int, last: int, attempts: int) -> None:
+    def tried(self, stream: SequenceKey, epoch: int, first: int, last: int, attempts: int) -> None:
         span = SpanNote(stream.to_agent, stream.priority, epoch, first, last, attempts)
         self._note(stream.journal_id).tried.append(span)
 
-    def handled(self, run: InboxRun, outcome: str, error: str, epoch: int, *, may_wait: bool) -> None:
+    def handled(self, run: ReceivedSpan, outcome: str, error: str, epoch: int, *, may_wait: bool) -> None:
         """Report the outcome of messages."""
         key, handled = run.stream, self._note(run.stream.journal_id, may_wait=may_wait).handled
         numbers, rest = range(run.first, run.last + 1), map(repeat, (outcome, error[:MAX_ERROR_CHARS], epoch))

@@ -21,7 +21,7 @@ from zmesh.base.model import MessagePriority, MessageType
 from zmesh.base.sqlite.files import JOURNAL_ID_BYTES, META_TABLE, JournalLoss, Schema, Unreadable, keep_damaged
 from zmesh.base.sqlite.journal import BulkStatement, Done, Journal, Row, Sink
 from zmesh.errors import JournalError, check
-from zmesh.messaging.durable.sender_epochs import UNKNOWN, Epochs
+from zmesh.messaging.durable.sender_epochs import UNKNOWN, ProducerHistory
 
 T = TypeVar("T")
 NUMBER_BITS: Final = 43  # of a message in its stream: 300,000 messages a second in one stream for 339 days
@@ -65,7 +65,7 @@ class MessageJournal(Protocol):
 # -- the contents of a row ---------------------------------------------------------------------------------------------
 
 
-class StoredRun(Struct):
+class StoredSpan(Struct):
     """Successive messages of one stream that were sent or received together. They share one row.
 
     ``message_id`` is that of the first message; the other ids count upwards from it. ``expires_ms`` is by this
@@ -110,7 +110,7 @@ class StoredRun(Struct):
         """In the inbox: the node that the handler is told of, and that the policy judges."""
         return self.origin or self.second_text
 
-    def part(self, first: int, last: int, payloads: list[bytes]) -> StoredRun:
+    def part(self, first: int, last: int, payloads: list[bytes]) -> StoredSpan:
         """Some messages as a run of their own, with the attempts that the first has had. ``payloads`` are of all."""
         begin, end = first - self.first, 1 + last - self.first
         return replace(
@@ -168,7 +168,7 @@ class StoredRun(Struct):
                 del self.payloads[:gone]
 
 
-class RunTable:
+class SpanTable:
     """The common part of both tables."""
 
     def __init__(self, journal: MessageJournal, table: str) -> None:
@@ -187,7 +187,7 @@ class RunTable:
 _OUTBOX_KEY: Final = struct.Struct("<QB")
 
 
-class OutboxTable(RunTable):
+class OutboxTable(SpanTable):
     """The tables of outgoing messages, for one thread. Creating this blocks, as it reads the streams' numbers.
 
     ``last_numbers`` has the number after which each stream (to_agent, priority) continues. Methods with ``done`` return
@@ -208,12 +208,12 @@ class OutboxTable(RunTable):
         self.last_numbers: defaultdict[tuple[int, int], int] = defaultdict(lambda: begin)
         self.last_numbers.update((_OUTBOX_KEY.unpack(key), max(last, begin)) for key, last in lasts.items())
 
-    def append(self, runs: Sequence[StoredRun], done: Done[None] | None = None) -> None:
+    def append(self, runs: Sequence[StoredSpan], done: Done[None] | None = None) -> None:
         """Store messages, all or none. In each stream numbers must ascend, also between calls."""
         rows = [seal(self._number(run), run) for run in runs]
         self._epochs.store(self._table.insert, rows, done)
 
-    def renumber(self, runs: Mapping[int, StoredRun], done: Done[None]) -> None:
+    def renumber(self, runs: Mapping[int, StoredSpan], done: Done[None]) -> None:
         """Move the messages of rows to the numbers that these runs have, all or none. They need no payloads."""
         for run in runs.values():
             run.row = self._number(run) << NUMBER_BITS | run.last
@@ -227,7 +227,7 @@ class OutboxTable(RunTable):
 
         self._epochs.store(move, (), done)
 
-    def _number(self, run: StoredRun) -> int:
+    def _number(self, run: StoredSpan) -> int:
         """Note that a run's numbers are used. Returns the number of its stream."""
         key = _OUTBOX_KEY.pack(run.to_agent, run.priority)
         stream = self._table.streams.stream_of(key)
@@ -240,11 +240,11 @@ class OutboxTable(RunTable):
         key = _OUTBOX_KEY.pack(to_agent, priority)
         return [(epoch, last) for epoch, _, last in self._epochs.of(key).spans(self._used.get(key, 0))]
 
-    def delete(self, runs: Iterable[StoredRun], done: Done[int] | None = None) -> None:
+    def delete(self, runs: Iterable[StoredSpan], done: Done[int] | None = None) -> None:
         """Delete runs with the next transaction. ``done`` gets the number of deleted ones."""
         self.journal.remove(self._table.delete, [run.row for run in runs], done, may_wait=True)
 
-    def load_now(self) -> list[StoredRun]:
+    def load_now(self) -> list[StoredSpan]:
         """Load all messages without payloads, each stream in the order of its numbers. Blocks."""
         return self.journal.run(self._table.load)
 
@@ -321,7 +321,7 @@ class DeadLetter(NamedTuple):
         return self.message.attempts
 
 
-class InboxTable(RunTable):
+class InboxTable(SpanTable):
     """The tables of received messages, for one thread. Creating this blocks, as it reads the streams' numbers.
 
     ``last_numbers`` has the last number of each stream (journal_id, to_agent, priority) when the file was opened.
@@ -337,7 +337,7 @@ class InboxTable(RunTable):
             _INBOX_KEY.unpack(key): last for key, last in lasts.items()
         }
 
-    def store(self, runs: Sequence[StoredRun], done: Done[None] | None = None) -> None:
+    def store(self, runs: Sequence[StoredSpan], done: Done[None] | None = None) -> None:
         """Store messages and the last numbers of their streams, all or none.
 
         In each stream the numbers must ascend, also between calls. If the message before one could not be stored,
@@ -351,7 +351,7 @@ class InboxTable(RunTable):
             self._epochs.note(key, run, run.follows)
         self._epochs.store(self._table.insert_next, rows, done)
 
-    def epochs_of(self, journal_id: bytes, to_agent: int, priority: int) -> Epochs:
+    def epochs_of(self, journal_id: bytes, to_agent: int, priority: int) -> ProducerHistory:
         """The epochs of a stream's messages that are stored, or being stored."""
         return self._epochs.of(_INBOX_KEY.pack(journal_id, to_agent, priority))
 
@@ -366,9 +366,9 @@ class InboxTable(RunTable):
 
     def delete(
         self,
-        runs: Iterable[StoredRun],
+        runs: Iterable[StoredSpan],
         *,
-        begun: Iterable[StoredRun] = (),
+        begun: Iterable[StoredSpan] = (),
         counted: Iterable[int] = (),
         new_dead_letters: Iterable[NewDeadLetter] = (),
         done: Done[int] | None = None,
@@ -393,7 +393,7 @@ class InboxTable(RunTable):
 
         self.journal.remove(write, doomed, done, may_wait=True)
 
-    def withhold(self, run: StoredRun, failure: FailedAttempts, done: Done[int] | None = None) -> None:
+    def withhold(self, run: StoredSpan, failure: FailedAttempts, done: Done[int] | None = None) -> None:
         """Store one message of this node as a dead letter, in place of sending it. ``run.node`` must be set."""
         row = seal(0, run)
         self.journal.submit(lambda connection: self._letters.add(connection, *row, failure), done)
@@ -402,12 +402,12 @@ class InboxTable(RunTable):
         """Read all dead letters, oldest first, without payloads."""
         self.journal.submit(self._list, done)
 
-    def letters(self, letters: Iterable[int], done: Done[list[StoredRun]]) -> None:
+    def letters(self, letters: Iterable[int], done: Done[list[StoredSpan]]) -> None:
         """Read these dead letters with their payloads, to send them to another agent. They are not removed."""
         wanted = list(letters)
         self.journal.submit(lambda connection: self._letters.read(connection, wanted), done)
 
-    def replay(self, letters: Iterable[int], done: Done[list[StoredRun]] | None = None) -> None:
+    def replay(self, letters: Iterable[int], done: Done[list[StoredSpan]] | None = None) -> None:
         """Return dead letters to the inbox, with no attempts counted. ``done`` gets the restored messages.
 
         Those of ``withhold`` stay, since they belong into the outbox.
@@ -422,11 +422,11 @@ class InboxTable(RunTable):
         else:
             self.journal.remove(self._letters.purge, list(letters), done)
 
-    def load_now(self) -> list[StoredRun]:
+    def load_now(self) -> list[StoredSpan]:
         """Load all messages without payloads, each stream in the order of its numbers. Blocks."""
         return self.journal.run(self._load)
 
-    def _load(self, connection: sqlite3.Connection) -> list[StoredRun]:
+    def _load(self, connection: sqlite3.Connection) -> list[StoredSpan]:
         attempts = self._attempts(connection)
         runs = self._table.load(connection)
         for run in runs:
@@ -484,7 +484,7 @@ class InboxTable(RunTable):
             for letter, run, failure in self._letters.all(connection)
         ]
 
-    def _replay(self, connection: sqlite3.Connection, letters: list[int]) -> list[StoredRun]:
+    def _replay(self, connection: sqlite3.Connection, letters: list[int]) -> list[StoredSpan]:
         letters = [letter for letter in letters if not self._letters.is_withheld(connection, letter)]
         rows = [row for row in (self._letters.take(connection, letter) for letter in letters) if row is not None]
         runs = [self._table.put_back(connection, row) for row in rows]
@@ -492,7 +492,7 @@ class InboxTable(RunTable):
             run.journal_id = self._journal_id_of(run.row)
         return runs
 
-    def _entry(self, run: StoredRun, attempts: int) -> InboxEntry:
+    def _entry(self, run: StoredSpan, attempts: int) -> InboxEntry:
         return InboxEntry(
             run.row,
             self._journal_id_of(run.row),
@@ -521,7 +521,7 @@ def _attempts_checksum(row: int, attempts: int) -> int:
 
 
 class EpochTable:
-    """The ``Epochs`` of a table's streams: a row of ``meta`` for each. Creating this blocks, as it reads them."""
+    """The ``ProducerHistory`` of a table's streams: a row of ``meta`` for each. Creating this blocks, as it reads them."""
 
     def __init__(self, journal: MessageJournal, table: str) -> None:
         self._journal = journal
@@ -530,22 +530,24 @@ class EpochTable:
         self._unsaved: dict[bytes, None] = {}
         self._to_write: dict[bytes, None] = {}  # those of them whose streams are in the next call of ``store``
 
-    def _load(self, connection: sqlite3.Connection) -> dict[bytes, Epochs]:
+    def _load(self, connection: sqlite3.Connection) -> dict[bytes, ProducerHistory]:
         found = {}
         query = "SELECT name, value, checksum FROM meta WHERE name GLOB ?"
         for name, value, checksum in connection.execute(query, (f"{self._prefix}*",)).fetchall():
             if isinstance(name, bytes) and isinstance(value, bytes) and crc32(name + value) == checksum:
-                found[bytes.fromhex(name.decode().removeprefix(self._prefix))] = Epochs(_epochs_decoder.decode(value))
+                found[bytes.fromhex(name.decode().removeprefix(self._prefix))] = ProducerHistory(
+                    _epochs_decoder.decode(value)
+                )
             else:
                 connection.execute("DELETE FROM meta WHERE name = CAST(? AS TEXT)", (name,))  # it was read as bytes
                 detail = "the epochs of a stream were damaged, and begin again"
                 self._journal.report_loss(JournalLoss("repaired_stream", detail))
         return found
 
-    def of(self, key: bytes) -> Epochs:
-        return self._epochs.get(key) or Epochs()
+    def of(self, key: bytes) -> ProducerHistory:
+        return self._epochs.get(key) or ProducerHistory()
 
-    def note(self, key: bytes, run: StoredRun, after: int) -> None:
+    def note(self, key: bytes, run: StoredSpan, after: int) -> None:
         """Note the epoch of a run that follows the number ``after``. Call ``store`` for the run next."""
         epochs = self.of(key)
         if epochs.note(run.epoch, after, run.oldest):
@@ -584,7 +586,7 @@ _epochs_decoder: Final = msgpack.Decoder(list[tuple[int, int]])
 # -- members of groups, who get missed messages when they return -------------------------------------------------------
 
 
-class Membership(Struct, array_like=True, frozen=True):
+class StoredGroupMember(Struct, array_like=True, frozen=True):
     """An agent's membership in a group."""
 
     agent_id: int
@@ -598,11 +600,11 @@ class MemberTable:
     def __init__(self, journal: MessageJournal) -> None:
         self._journal = journal
 
-    def load_now(self) -> dict[tuple[str, str], dict[int, Membership]]:
+    def load_now(self) -> dict[tuple[str, str], dict[int, StoredGroupMember]]:
         """Load all members, by group or pattern, and queue or "". Blocks. A damaged row is reported and deleted."""
         return self._journal.run(self._load)
 
-    def _load(self, connection: sqlite3.Connection) -> dict[tuple[str, str], dict[int, Membership]]:
+    def _load(self, connection: sqlite3.Connection) -> dict[tuple[str, str], dict[int, StoredGroupMember]]:
         found = {}
         query = "SELECT name, value, checksum FROM meta WHERE name GLOB ?"
         for name, value, checksum in connection.execute(query, (f"{_MEMBERS}*",)).fetchall():
@@ -615,7 +617,7 @@ class MemberTable:
                 self._journal.report_loss(JournalLoss("corrupt_members", detail))
         return found
 
-    def store(self, group: str, queue: str, members: Iterable[Membership]) -> None:
+    def store(self, group: str, queue: str, members: Iterable[StoredGroupMember]) -> None:
         """Replace the stored members of a group and queue."""
         name, value = f"{_MEMBERS}{group}{_MARKS}{queue}", msgpack.encode(list(members))
         row = name, value, crc32(name.encode() + value)
@@ -623,7 +625,7 @@ class MemberTable:
 
 
 _MEMBERS: Final = "members:"
-_members_decoder: Final = msgpack.Decoder(list[Membership])
+_members_decoder: Final = msgpack.Decoder(list[StoredGroupMember])
 
 
 # -- dead letters: messages that no handler could handle, kept with the reason for later inspection --------------------
@@ -704,7 +706,7 @@ class DeadLetterTable:
         found = connection.execute("SELECT row, head FROM dead_letters WHERE letter = ?", (letter,)).fetchone()
         return found is not None and (run := open_head(*found)) is not None and bool(run.node)
 
-    def all(self, connection: sqlite3.Connection) -> list[tuple[int, StoredRun, FailedAttempts]]:
+    def all(self, connection: sqlite3.Connection) -> list[tuple[int, StoredSpan, FailedAttempts]]:
         """(letter, message, failure) of each, oldest first, without payloads. Damaged ones are set aside."""
         found = []
         query = "SELECT letter, row, head, failure FROM dead_letters ORDER BY letter"
@@ -716,7 +718,7 @@ class DeadLetterTable:
                 found.append((letter, opened, why))
         return found
 
-    def read(self, connection: sqlite3.Connection, letters: Iterable[int]) -> list[StoredRun]:
+    def read(self, connection: sqlite3.Connection, letters: Iterable[int]) -> list[StoredSpan]:
         """The messages of these letters with their payloads. Missing and damaged ones are left out."""
         query = "SELECT row, head, payload FROM dead_letters WHERE letter = ?"
         found = [connection.execute(query, (letter,)).fetchone() for letter in letters]
@@ -805,7 +807,7 @@ class MessageTable:
             lasts[stream] = row & MAX_NUMBER
         self.insert(connection, rows)
 
-    def load(self, connection: sqlite3.Connection) -> list[StoredRun]:
+    def load(self, connection: sqlite3.Connection) -> list[StoredSpan]:
         """Load all rows without payloads, by stream and number. Damaged rows are set aside."""
         found = [(row, open_head(row, head)) for row, head in connection.execute(self._heads)]
         for row, run in found:
@@ -818,7 +820,7 @@ class MessageTable:
         found = [self.undamaged_run(connection, row) for row in rows]
         return {run.row: run.payloads for run in found if run is not None and run.payloads is not None}
 
-    def undamaged_run(self, connection: sqlite3.Connection, row: int) -> StoredRun | None:
+    def undamaged_run(self, connection: sqlite3.Connection, row: int) -> StoredSpan | None:
         """Read a row. Returns None if it is missing, or was damaged and is now set aside."""
         for head, payload in connection.execute(self._one, (row,)).fetchall():
             if (run := open_row(row, head, payload)) is not None:
@@ -826,17 +828,17 @@ class MessageTable:
             self.set_aside(connection, row)
         return None
 
-    def replace(self, connection: sqlite3.Connection, run: StoredRun) -> None:
+    def replace(self, connection: sqlite3.Connection, run: StoredSpan) -> None:
         """Store a run again that has become shorter."""
         row, head, payload = seal(run.row >> NUMBER_BITS, run)
         connection.execute(self._update, (head, payload, row))
 
-    def put_back(self, connection: sqlite3.Connection, sealed: Row) -> StoredRun:
+    def put_back(self, connection: sqlite3.Connection, sealed: Row) -> StoredSpan:
         """Store a row that was taken from this table before."""
         connection.execute(self._insert, sealed)
         run = open_head(sealed[0], sealed[1])
         check(run is not None, "a row that was checked when it was taken")
-        return cast("StoredRun", run)
+        return cast("StoredSpan", run)
 
     def delete(self, connection: sqlite3.Connection, rows: Iterable[int]) -> int:
         """Delete rows. Returns the number of deleted ones."""
@@ -993,7 +995,7 @@ def number_of(row: int) -> int:
     return row & MAX_NUMBER
 
 
-def part_of(run: StoredRun, number: int, message_id: str = "") -> StoredRun:
+def part_of(run: StoredSpan, number: int, message_id: str = "") -> StoredSpan:
     """One message of a run as a run by itself. The run must have its payloads."""
     at = number - run.first
     payload = (run.payloads or [])[at]
@@ -1009,7 +1011,7 @@ def part_of(run: StoredRun, number: int, message_id: str = "") -> StoredRun:
     )
 
 
-def seal(stream: int, run: StoredRun) -> Row:
+def seal(stream: int, run: StoredSpan) -> Row:
     """Build a row with its checksums, and set ``run.row`` to its number.
 
     Raises ``struct.error`` if a number is out of range.
@@ -1053,7 +1055,7 @@ def seal(stream: int, run: StoredRun) -> Row:
     return row, body + crc32(body).to_bytes(_CHECKSUM_BYTES, "little"), payload
 
 
-def open_head(row: int, head: object) -> StoredRun | None:
+def open_head(row: int, head: object) -> StoredSpan | None:
     """The run of a head, without payloads; None if its checksum is wrong. ``head`` may be any value from the file."""
     if not isinstance(head, bytes) or len(head) < _FIELDS.size + _CHECKSUM_BYTES:
         return None
@@ -1083,7 +1085,7 @@ def open_head(row: int, head: object) -> StoredRun | None:
     epoch, wanted, node, origin, earlier_attempts, is_suspect = extension
     last = number_of(row)
     second_text, _, marks = body[at + length :].decode().partition(_MARKS)
-    return StoredRun(
+    return StoredSpan(
         to_agent,
         priority,
         last - count + 1,
@@ -1118,7 +1120,7 @@ def _split_tail(body: bytes) -> tuple[bytes, bytes]:
     return body[:begin], body[begin:end]
 
 
-def open_row(row: int, head: object, payload: object) -> StoredRun | None:
+def open_row(row: int, head: object, payload: object) -> StoredSpan | None:
     """Like ``open_head``, but with the payloads, which are checked too."""
     run = open_head(row, head)
     if run is None or not isinstance(payload, bytes):

@@ -1,7 +1,7 @@
 """Stored messages that nobody attends to.
 
 The sender of a job gives it to another agent if the first one is gone or stuck. If the sender is gone too,
-``JobTakeover`` does that in its place: it moves the job from this node's inbox to its outbox. ``WaitingMessages`` names
+``OrphanedWork`` does that in its place: it moves the job from this node's inbox to its outbox. ``WaitingMessages`` names
 the messages that still wait for an agent after that.
 """
 
@@ -21,14 +21,14 @@ from zmesh.messaging.durable.receiver import SUSPENSION_S, DurableInbox
 from zmesh.messaging.durable.sender import (
     LOOK_S,
     MOVED_AT_ONCE,
+    AgentLocator,
     DurableOutbox,
     GroupQueue,
-    MeshView,
     may_overtake,
     wanted_of,
 )
-from zmesh.messaging.durable.tables import StoredRun
-from zmesh.messaging.protocol.durable import InboxRun, StreamKey
+from zmesh.messaging.durable.tables import StoredSpan
+from zmesh.messaging.protocol.durable import ReceivedSpan, SequenceKey
 
 UNATTENDED_S: Final = (
     5.0  # for a sender to move its jobs itself, or to be found by a node that has started or was cut off
@@ -40,16 +40,16 @@ REVIEW_S: Final = 2.0
 NAMED: Final = 3  # messages in the text of a problem
 
 
-class JobTakeover:
+class OrphanedWork:
     """Sends the jobs in the inbox to other agents, if their own agent is gone or stuck and their sender does not."""
 
-    def __init__(self, runtime: NodeRuntime, mesh: MeshView, inbox: DurableInbox, outbox: DurableOutbox) -> None:
+    def __init__(self, runtime: NodeRuntime, mesh: AgentLocator, inbox: DurableInbox, outbox: DurableOutbox) -> None:
         self._runtime = runtime
         self._mesh = mesh
         self._inbox = inbox
         self._outbox = outbox
-        self._since: dict[StreamKey, float] = {}  # streams whose agent or sender is away, and that others could do
-        self._moving: dict[StreamKey, None] = {}
+        self._since: dict[SequenceKey, float] = {}  # streams whose agent or sender is away, and that others could do
+        self._moving: dict[SequenceKey, None] = {}
         self._look_at = 0.0
         self._at_once = MOVED_AT_ONCE  # runs; fewer while the disk has little room
 
@@ -75,14 +75,14 @@ class JobTakeover:
                 self._runtime.tasks.spawn(self._take_over(stream, is_served=is_served))
         return self._look_at if streams else inf
 
-    def _is_attended(self, now: float, stream: StreamKey) -> bool:
+    def _is_attended(self, now: float, stream: SequenceKey) -> bool:
         """Whether a sender that is there cares for a stream. It does not if it has lost the jobs with its disk."""
         recalled_at = self._inbox.recalled_at.get(stream)
         return self._mesh.home_of(stream.to_agent) is not None or (
             recalled_at is not None and now - recalled_at < RECALL_S
         )
 
-    def _stop(self, now: float, stream: StreamKey) -> bool:
+    def _stop(self, now: float, stream: SequenceKey) -> bool:
         """Suspend a stream, unless its agent makes progress."""
         machine = self._inbox.machine
         if self._inbox.release(now, stream) is not None:  # the handler of an agent that was closed may still run
@@ -90,8 +90,8 @@ class JobTakeover:
         return not machine.is_served(stream.to_agent) and machine.suspend(now, stream, SUSPENSION_S)
 
     def _jobs(
-        self, stream: StreamKey, *, is_served: bool, with_first: bool = False
-    ) -> Iterable[tuple[InboxRun, list[int]]]:
+        self, stream: SequenceKey, *, is_served: bool, with_first: bool = False
+    ) -> Iterable[tuple[ReceivedSpan, list[int]]]:
         """The waiting runs of a stream that other agents could do, each with these agents.
 
         ``with_first``: also the run that is handed out, of which some messages may not have begun.
@@ -106,7 +106,7 @@ class JobTakeover:
             if found[key]:
                 yield run, found[key]
 
-    def _workers(self, stored: StoredRun, *, is_served: bool) -> list[int]:
+    def _workers(self, stored: StoredSpan, *, is_served: bool) -> list[int]:
         try:
             if is_served and not may_overtake(stored.wanted):
                 return []
@@ -119,7 +119,7 @@ class JobTakeover:
             return [one for one in others if one == chosen] or others[:1]
         return [one for one in others if self._mesh.home_of(one) == self._runtime.node_id and not is_served] or others
 
-    async def _take_over(self, stream: StreamKey, *, is_served: bool) -> None:
+    async def _take_over(self, stream: SequenceKey, *, is_served: bool) -> None:
         """Store some jobs in the outbox, then delete them from the inbox. After a crash between, both have them."""
         machine, stored, at_once = self._inbox.machine, [], self._at_once
         try:
@@ -194,9 +194,9 @@ class WaitingMessages:
         for source, reason in stuck.items():
             self._incidents.begin(IncidentKind.HANDLERS_STUCK, source=source, reason=reason)
 
-    def _find(self, received: set[int], unsent: set[int]) -> dict[int, list[tuple[StoredRun, str]]]:
+    def _find(self, received: set[int], unsent: set[int]) -> dict[int, list[tuple[StoredSpan, str]]]:
         """The runs for these agents in the inbox and in the outbox, each with what it was sent to."""
-        waiting: dict[int, list[tuple[StoredRun, str]]] = {}
+        waiting: dict[int, list[tuple[StoredSpan, str]]] = {}
         # Members of groups may be away, and their copies expire.
         for run in self._inbox.all_stored() if received else ():
             if run.to_agent in received and (run.wanted or not (run.group and run.expires_ms)):
@@ -207,7 +207,7 @@ class WaitingMessages:
         return waiting
 
 
-def _explain(agent: int, runs: list[tuple[StoredRun, str]]) -> str:
+def _explain(agent: int, runs: list[tuple[StoredSpan, str]]) -> str:
     """``runs`` have what they were sent to, or "" for the agent itself."""
     count = sum(len(run.senders) - run.ended_behind for run, _ in runs)
     ids = list(islice((each for run, _ in runs for each in run.ids()), NAMED))

@@ -28,27 +28,27 @@ if TYPE_CHECKING:
 
 __all__ = [
     "ENDED",
-    "Cause",
+    "AckStored",
     "DeleteMessages",
-    "DeliverRun",
+    "DeliverSpan",
     "DurableReceiver",
     "DurableSender",
     "ForgetMessages",
     "Gap",
-    "InboxRun",
-    "Kept",
     "MakeDeadLetter",
-    "OutboxRun",
+    "ReceivedSpan",
     "ReceiverEffect",
-    "SendPost",
+    "RemovalCause",
+    "SendDurableBatch",
     "SenderEffect",
-    "StreamKey",
+    "SentSpan",
+    "SequenceKey",
     "parts_by_attempts",
     "parts_in",
 ]
 
 
-class Cause(enum.Enum):
+class RemovalCause(enum.Enum):
     """Why a message leaves a journal."""
 
     KEPT = "kept"  # stored in the receiver's journal
@@ -64,7 +64,7 @@ SPARE: Final = 64  # finished entries allowed in a queue or heap before it is cl
 # -- messages and effects of the sender --------------------------------------------------------------------------------
 
 
-class OutboxRun(NamedTuple):
+class SentSpan(NamedTuple):
     """Successive messages in their sender's journal. Each stream (agent and priority) numbers its messages from 1."""
 
     to_agent: int
@@ -73,28 +73,28 @@ class OutboxRun(NamedTuple):
     last: int
 
 
-class SendPost(Struct, frozen=True):
+class SendDurableBatch(Struct, frozen=True):
     """Post these runs to the node, in order. ``afters`` has for each run the number before it that is still stored."""
 
     node_id: str
-    runs: tuple[OutboxRun, ...]
+    runs: tuple[SentSpan, ...]
     afters: tuple[int, ...]
 
 
 class ForgetMessages(Struct, frozen=True):
     """Delete these messages from the journal, and update their receipts. No later effect names them again."""
 
-    runs: tuple[OutboxRun, ...]
-    cause: Cause  # KEPT or EXPIRED
+    runs: tuple[SentSpan, ...]
+    cause: RemovalCause  # KEPT or EXPIRED
 
 
-SenderEffect = SendPost | ForgetMessages
+SenderEffect = SendDurableBatch | ForgetMessages
 
 
 # -- messages and effects of the receiver ------------------------------------------------------------------------------
 
 
-class StreamKey(NamedTuple):
+class SequenceKey(NamedTuple):
     """Identifies a stream: messages that are delivered in order."""
 
     journal_id: bytes  # of the sender
@@ -102,10 +102,10 @@ class StreamKey(NamedTuple):
     priority: int
 
 
-class InboxRun(NamedTuple):
+class ReceivedSpan(NamedTuple):
     """Successive messages in their receiver's journal."""
 
-    stream: StreamKey
+    stream: SequenceKey
     first: int
     last: int
     row: int = 0  # its row in the journal
@@ -118,7 +118,7 @@ class InboxRun(NamedTuple):
 ENDED: Final = -1  # in place of its attempts: the message has ended, although an earlier one of its run has not
 
 
-def parts_by_attempts(run: InboxRun, attempts: Mapping[int, int]) -> list[InboxRun]:
+def parts_by_attempts(run: ReceivedSpan, attempts: Mapping[int, int]) -> list[ReceivedSpan]:
     """Split a run for ``restore``: each message with attempts is a run by itself. ``attempts`` are by number."""
     parts, first = [], run.first
     for number in range(run.first, run.last + 1):
@@ -145,21 +145,21 @@ def parts_in(first: int, last: int, ranges: Iterable[tuple[int, int]]) -> Iterat
         yield first, last, False
 
 
-class Kept(Struct, frozen=True):
+class AckStored(Struct, frozen=True):
     """Tell the sender that all messages of the stream up to ``last`` are stored here."""
 
-    stream: StreamKey
+    stream: SequenceKey
     last: int
 
 
 class Gap(Struct, frozen=True):
     """Tell the sender that messages of the stream are missing after ``last``, so that it sends again from there."""
 
-    stream: StreamKey
+    stream: SequenceKey
     last: int
 
 
-class DeliverRun(Struct, frozen=True):
+class DeliverSpan(Struct, frozen=True):
     """Give these messages to their agent's handler, each as soon as the handler has returned from the previous one.
 
     If the handler waits instead, call ``handled``, and give it no more messages of this run. Attempts are counted in
@@ -171,7 +171,7 @@ class DeliverRun(Struct, frozen=True):
     restart, the next process counts the attempts for that many messages before it hands them out.
     """
 
-    run: InboxRun
+    run: ReceivedSpan
     attempt: int  # from 1
     must_count_first: bool
 
@@ -179,19 +179,19 @@ class DeliverRun(Struct, frozen=True):
 class DeleteMessages(Struct, frozen=True):
     """Delete these messages from the journal, and tell their senders the cause."""
 
-    runs: tuple[InboxRun, ...]
-    cause: Cause  # HANDLED, EXPIRED, REFUSED or MOVED
+    runs: tuple[ReceivedSpan, ...]
+    cause: RemovalCause  # HANDLED, EXPIRED, REFUSED or MOVED
 
 
 class MakeDeadLetter(Struct, frozen=True):
     """Move this one message to the dead letters, with the error of its last attempt."""
 
-    run: InboxRun
+    run: ReceivedSpan
     error: str
     attempts: int
 
 
-ReceiverEffect = Kept | Gap | DeliverRun | DeleteMessages | MakeDeadLetter
+ReceiverEffect = AckStored | Gap | DeliverSpan | DeleteMessages | MakeDeadLetter
 
 
 # -- the sender --------------------------------------------------------------------------------------------------------
@@ -222,14 +222,14 @@ class OutboxEntry:
 
     __slots__ = ("cost", "expires_at", "run", "state")
 
-    def __init__(self, run: OutboxRun, cost: int, expires_at: float | None) -> None:
+    def __init__(self, run: SentSpan, cost: int, expires_at: float | None) -> None:
         self.run = run
         self.cost = cost
         self.expires_at = expires_at
         self.state = WAITING
 
 
-class OutboundStream:
+class OutboundSequence:
     """The messages to one agent with one priority. Those in ``out`` have lower numbers than those in ``waiting``."""
 
     __slots__ = (
@@ -285,28 +285,28 @@ class ReceivingNode:
         self._last_shared = last_shared
         self.node_id = node_id
         self._room = room
-        self.out: dict[OutboundStream, None] = {}
+        self.out: dict[OutboundSequence, None] = {}
         self.out_bytes = 0
-        self._queues: dict[int, OrderedDict[OutboundStream, None]] = {}  # by priority
+        self._queues: dict[int, OrderedDict[OutboundSequence, None]] = {}  # by priority
         self._posts = 0
 
-    def enqueue(self, stream: OutboundStream) -> None:
+    def enqueue(self, stream: OutboundSequence) -> None:
         """Note that the stream has messages for this node."""
         queue = self._queues.get(stream.priority)
         if queue is None:
             queue = self._queues[stream.priority] = OrderedDict()
         queue[stream] = None
 
-    def posts(self) -> Iterator[SendPost]:
+    def posts(self) -> Iterator[SendDurableBatch]:
         """The Posts that can leave now."""
         while True:
-            runs: list[OutboxRun] = []
+            runs: list[SentSpan] = []
             afters: list[int] = []
             self._fill(runs, afters)
             if not runs:
                 return
             self._posts += 1
-            yield SendPost(self.node_id, tuple(runs), tuple(afters))
+            yield SendDurableBatch(self.node_id, tuple(runs), tuple(afters))
 
     def _order(self) -> list[int]:
         """The priorities that have messages, highest first; but every eighth Post begins with a lower one."""
@@ -316,7 +316,7 @@ class ReceivingNode:
             order.insert(0, lower)
         return order
 
-    def _fill(self, runs: list[OutboxRun], afters: list[int]) -> None:
+    def _fill(self, runs: list[SentSpan], afters: list[int]) -> None:
         left = min(POST_BYTES, WINDOW_BYTES - self.out_bytes)
         for priority in self._order():
             queue = self._queues[priority]
@@ -340,10 +340,10 @@ class ReceivingNode:
                 if left < RECORD_BYTES:
                     return
 
-    def _has_room(self, stream: OutboundStream) -> bool:
+    def _has_room(self, stream: OutboundSequence) -> bool:
         return stream.out_count < self._room.get(stream.to_agent, ANY_NUMBER)
 
-    def _take(self, stream: OutboundStream, budget: int, runs: list[OutboxRun], afters: list[int]) -> int:
+    def _take(self, stream: OutboundSequence, budget: int, runs: list[SentSpan], afters: list[int]) -> int:
         """Move waiting runs of a stream into the Post, as far as they fit. Returns their size in bytes."""
         waiting, out, used = stream.waiting, stream.out, 0
         after = out[-1].run.last if out else self._last_shared(stream.to_agent, stream.priority)
@@ -385,8 +385,8 @@ class DurableSender:
         """``last_shared`` returns the last number of a stream that was acknowledged and is still stored, or 0."""
         self._last_shared = last_shared
         self.unplaced = 0  # answers about streams that were not posted to the answering node
-        self.streams: dict[tuple[int, int], OutboundStream] = {}
-        self._of_agent: dict[int, list[OutboundStream]] = {}
+        self.streams: dict[tuple[int, int], OutboundSequence] = {}
+        self._of_agent: dict[int, list[OutboundSequence]] = {}
         self._places: dict[int, str] = {}
         self._room: dict[int, int] = {}  # by agent: how many messages of a stream may be out; no entry means no limit
         self._nodes: dict[str, ReceivingNode] = {}
@@ -399,7 +399,7 @@ class DurableSender:
     def restore(
         self,
         now: float,
-        runs: Iterable[tuple[OutboxRun, int, float | None]],
+        runs: Iterable[tuple[SentSpan, int, float | None]],
         newest: Mapping[tuple[int, int], int],
     ) -> tuple[SenderEffect, ...]:
         """Load the journal's contents at the start. ``newest`` has the last number of each stream."""
@@ -408,9 +408,9 @@ class DurableSender:
             stream.newest = stream.claimable = max(stream.newest, newest.get(key, 0))
         return effects
 
-    def append(self, now: float, runs: Iterable[tuple[OutboxRun, int, float | None]]) -> tuple[SenderEffect, ...]:
+    def append(self, now: float, runs: Iterable[tuple[SentSpan, int, float | None]]) -> tuple[SenderEffect, ...]:
         """Add runs committed to the journal, each with the size of its payloads and its expiry. Numbers must ascend."""
-        touched: dict[OutboundStream, None] = {}
+        touched: dict[OutboundSequence, None] = {}
         for run, size, expires_at in runs:
             stream = self._stream(run.to_agent, run.priority)
             if run.first <= stream.newest:
@@ -460,14 +460,14 @@ class DurableSender:
 
         Raises ``ProtocolViolation``.
         """
-        runs: list[OutboxRun] = []
-        touched: list[OutboundStream] = []
+        runs: list[SentSpan] = []
+        touched: list[OutboundSequence] = []
         for to_agent, priority, last in notes:
             stream = self._answered(node_id, to_agent, priority, last)
             if stream is not None:
                 self._end_acknowledged(stream, last, runs)
                 touched.append(stream)
-        return (*_forget(runs, Cause.KEPT), *self.go_on(now, touched))
+        return (*_forget(runs, RemovalCause.KEPT), *self.go_on(now, touched))
 
     def gap(self, now: float, node_id: str, to_agent: int, priority: int, last: int) -> tuple[SenderEffect, ...]:
         """Post a stream again after ``last``: the node has it up to there, and misses messages after that.
@@ -477,22 +477,22 @@ class DurableSender:
         stream = self._answered(node_id, to_agent, priority, last)
         if stream is None:
             return ()
-        runs: list[OutboxRun] = []
+        runs: list[SentSpan] = []
         self._end_acknowledged(stream, last, runs)
         expired = self._take_back(stream, now)
-        return (*_forget(runs, Cause.KEPT), *_forget(expired, Cause.EXPIRED), *self.go_on(now, (stream,)))
+        return (*_forget(runs, RemovalCause.KEPT), *_forget(expired, RemovalCause.EXPIRED), *self.go_on(now, (stream,)))
 
     def lost(self, now: float, node_id: str) -> tuple[SenderEffect, ...]:
         """Post again what was out to this node: the session with it has ended, so the messages may not have arrived."""
         node = self._nodes.get(node_id)
         if node is None:
             return ()
-        streams, expired = list(node.out), list[OutboxRun]()
+        streams, expired = list(node.out), list[SentSpan]()
         for stream in streams:
             expired += self._take_back(stream, now)
-        return (*_forget(expired, Cause.EXPIRED), *self.go_on(now, streams))
+        return (*_forget(expired, RemovalCause.EXPIRED), *self.go_on(now, streams))
 
-    def put_back(self, now: float, runs: Sequence[tuple[OutboxRun, int, float | None]]) -> tuple[SenderEffect, ...]:
+    def put_back(self, now: float, runs: Sequence[tuple[SentSpan, int, float | None]]) -> tuple[SenderEffect, ...]:
         """Post runs of one stream again, before all others: their node has acknowledged them, and then lost them."""
         stream = self._stream(runs[0][0].to_agent, runs[0][0].priority)
         expired = self._take_back(stream, now)
@@ -502,15 +502,15 @@ class DurableSender:
             stream.newest, stream.claimable = max(stream.newest, run.last), max(stream.claimable, run.last)
             if expires_at is not None:
                 self._watch(entry, expires_at)
-        return (*_forget(expired, Cause.EXPIRED), *self.go_on(now, (stream,)))
+        return (*_forget(expired, RemovalCause.EXPIRED), *self.go_on(now, (stream,)))
 
     def hold(self, now: float, to_agent: int, priority: int, *, is_held: bool) -> tuple[SenderEffect, ...]:
         """Stop a stream while its messages get new numbers, or post it again from its beginning."""
         stream = self._stream(to_agent, priority)
         stream.is_held = is_held
-        return (*_forget(self._take_back(stream, now), Cause.EXPIRED), *self.go_on(now, (stream,)))
+        return (*_forget(self._take_back(stream, now), RemovalCause.EXPIRED), *self.go_on(now, (stream,)))
 
-    def runs_of(self, to_agent: int, priority: int) -> Iterator[OutboxRun]:
+    def runs_of(self, to_agent: int, priority: int) -> Iterator[SentSpan]:
         """The runs of a stream that no node has acknowledged, in order."""
         if (stream := self.streams.get((to_agent, priority))) is not None:
             yield from (entry.run for entry in chain(stream.out, stream.waiting) if entry.state is not GONE)
@@ -522,7 +522,7 @@ class DurableSender:
             return None
         return stream.claimable
 
-    def withdraw(self, now: float, run: OutboxRun) -> tuple[SenderEffect, ...]:
+    def withdraw(self, now: float, run: SentSpan) -> tuple[SenderEffect, ...]:
         """Drop a run that is damaged, or was given to another agent. No ``ForgetMessages`` follows."""
         stream = self.streams[run.to_agent, run.priority]
         for queue in (stream.out, stream.waiting):
@@ -552,7 +552,7 @@ class DurableSender:
         """Whether the agent's node has acknowledged all messages for the agent."""
         return not any(stream.out or stream.has_waiting() for stream in self._of_agent.get(agent, ()))
 
-    def is_fresh(self, run: OutboxRun) -> bool:
+    def is_fresh(self, run: SentSpan) -> bool:
         """Whether the run was never posted, so that no node can have stored it."""
         stream = self.streams.get((run.to_agent, run.priority))
         return stream is not None and run.first > stream.claimable
@@ -569,14 +569,14 @@ class DurableSender:
 
     # -- steps ---------------------------------------------------------------------------------------------------------
 
-    def _stream(self, to_agent: int, priority: int) -> OutboundStream:
+    def _stream(self, to_agent: int, priority: int) -> OutboundSequence:
         stream = self.streams.get((to_agent, priority))
         if stream is None:
-            stream = self.streams[to_agent, priority] = OutboundStream(to_agent, priority)
+            stream = self.streams[to_agent, priority] = OutboundSequence(to_agent, priority)
             self._of_agent.setdefault(to_agent, []).append(stream)
         return stream
 
-    def _answered(self, node_id: str, to_agent: int, priority: int, last: int) -> OutboundStream | None:
+    def _answered(self, node_id: str, to_agent: int, priority: int, last: int) -> OutboundSequence | None:
         """Find the stream that a node answers about; None if it was not last posted to that node."""
         stream = self.streams.get((to_agent, priority))
         if stream is None or stream.is_held or stream.node is None or stream.node.node_id != node_id:
@@ -586,7 +586,7 @@ class DurableSender:
             raise ProtocolViolation("impossible_kept", f"keeps {last}, posted up to {stream.claimable}")
         return stream
 
-    def _end_acknowledged(self, stream: OutboundStream, last: int, runs: list[OutboxRun]) -> None:
+    def _end_acknowledged(self, stream: OutboundSequence, last: int, runs: list[SentSpan]) -> None:
         """End the runs that the node has acknowledged, and append them to ``runs``."""
         out, node = stream.out, stream.node
         while out and out[0].run.last <= last:
@@ -607,7 +607,7 @@ class DurableSender:
                 self._end(entry)
                 runs.append(entry.run)
 
-    def _take_back(self, stream: OutboundStream, now: float) -> list[OutboxRun]:
+    def _take_back(self, stream: OutboundSequence, now: float) -> list[SentSpan]:
         """Let the stream's posted runs wait again. Returns those that have expired meanwhile."""
         expired = []
         node = stream.node
@@ -627,7 +627,7 @@ class DurableSender:
         expired.reverse()
         return expired
 
-    def go_on(self, now: float, streams: Iterable[OutboundStream]) -> tuple[SenderEffect, ...]:
+    def go_on(self, now: float, streams: Iterable[OutboundSequence]) -> tuple[SenderEffect, ...]:
         """Continue after a change of these streams: drop expired runs, and post as much as possible."""
         effects = list(self._expire(now))
         nodes: dict[ReceivingNode, None] = {}
@@ -666,29 +666,29 @@ class DurableSender:
 
     def _expire(self, now: float) -> tuple[SenderEffect, ...]:
         """Drop waiting runs that have expired. A run that is out may be stored already: ``_take_back`` checks it."""
-        expiries, runs = self.expiries, list[OutboxRun]()
+        expiries, runs = self.expiries, list[SentSpan]()
         while expiries and expiries[0][0] <= now:
             entry = heappop(expiries)[2]
             if entry.state is WAITING:
                 self._end(entry)
                 self.streams[entry.run.to_agent, entry.run.priority].drop(SPARE)
                 runs.append(entry.run)
-        return _forget(runs, Cause.EXPIRED)
+        return _forget(runs, RemovalCause.EXPIRED)
 
 
-def _forget(runs: list[OutboxRun], cause: Cause) -> tuple[SenderEffect, ...]:
+def _forget(runs: list[SentSpan], cause: RemovalCause) -> tuple[SenderEffect, ...]:
     return (ForgetMessages(tuple(runs), cause),) if runs else ()
 
 
 # -- the receiver ------------------------------------------------------------------------------------------------------
 
 
-class PendingRun:
+class PendingSpan:
     """Messages in the receiver's journal that have not ended yet."""
 
     __slots__ = ("attempts", "is_gone", "is_out", "is_suspect", "may_begin", "run")
 
-    def __init__(self, run: InboxRun, *, may_begin: bool) -> None:
+    def __init__(self, run: ReceivedSpan, *, may_begin: bool) -> None:
         self.run = run
         self.attempts = run.attempts
         self.may_begin = may_begin  # the first attempt may begin before it is counted in the journal
@@ -697,7 +697,7 @@ class PendingRun:
         self.is_gone = False
 
 
-class InboundStream:
+class InboundSequence:
     """The receiver's state of one stream."""
 
     __slots__ = (
@@ -718,7 +718,7 @@ class InboundStream:
         "waiting",
     )
 
-    def __init__(self, key: StreamKey, last: int, agent: ReceivingAgent) -> None:
+    def __init__(self, key: SequenceKey, last: int, agent: ReceivingAgent) -> None:
         self.key = key
         self.agent = agent
         self.queue = agent.queue_of(key.priority)  # the stream is in this queue while its first run may be handed out
@@ -728,23 +728,23 @@ class InboundStream:
         self.is_gap_reported = False  # of the present gap; once is enough, as the sender then sends all after it again
         self.gap_at = 0  # the last message that came behind the present gap
         self.undone_at = -1  # ``last`` when a commit failed
-        self.waiting: deque[PendingRun] = deque()
+        self.waiting: deque[PendingSpan] = deque()
         self.gone = 0  # runs in ``waiting`` that have expired and are not removed yet
-        self.out: PendingRun | None = None  # handed out
+        self.out: PendingSpan | None = None  # handed out
         self.retry_at: float | None = None  # the first message is not handed out again before this time
         # the arguments of a ``share`` that must be applied to ``out`` when it comes back
-        self.cut: tuple[int, Sequence[tuple[int, int]], Callable[[InboxRun], bool]] | None = None
+        self.cut: tuple[int, Sequence[tuple[int, int]], Callable[[ReceivedSpan], bool]] | None = None
         # the sender may have given waiting messages to another agent, and is being asked until then
         self.suspended_until: float | None = None
 
-    def head(self) -> PendingRun | None:
+    def head(self) -> PendingSpan | None:
         waiting = self.waiting
         while waiting and waiting[0].is_gone:
             waiting.popleft()
             self.gone -= 1
         return waiting[0] if waiting else None
 
-    def drop(self, held: PendingRun) -> None:
+    def drop(self, held: PendingSpan) -> None:
         """Count a waiting run as expired. Cleans up the queue when half of it has expired."""
         self.gone += 1
         if self.waiting and self.waiting[0] is held:
@@ -762,10 +762,10 @@ class ReceivingAgent:
     def __init__(self) -> None:
         self.slots = 0
         self.in_hand = 0
-        self._by_priority: dict[int, OrderedDict[InboundStream, None]] = {}
-        self._queues: list[OrderedDict[InboundStream, None]] = []  # the same queues, highest priority first
+        self._by_priority: dict[int, OrderedDict[InboundSequence, None]] = {}
+        self._queues: list[OrderedDict[InboundSequence, None]] = []  # the same queues, highest priority first
 
-    def queue_of(self, priority: int) -> OrderedDict[InboundStream, None]:
+    def queue_of(self, priority: int) -> OrderedDict[InboundSequence, None]:
         """The queue in which streams of this priority wait for their turn."""
         queue = self._by_priority.get(priority)
         if queue is None:
@@ -776,7 +776,7 @@ class ReceivingAgent:
     def has_messages(self) -> bool:
         return self.in_hand > 0 or any(stream.head() is not None for queue in self._queues for stream in queue)
 
-    def next(self) -> InboundStream | None:
+    def next(self) -> InboundSequence | None:
         """Take the next stream of the highest priority that has one; None if there is none or the agent is busy."""
         if self.in_hand >= self.slots:
             return None
@@ -822,20 +822,20 @@ class DurableReceiver:
         self.gaps = 0
         self._random = random
         self._attempts = attempts
-        self.streams: dict[StreamKey, InboundStream] = {}
+        self.streams: dict[SequenceKey, InboundSequence] = {}
         self._agents: dict[int, ReceivingAgent] = {}
         self.timers: list[tuple[float, int, Callable[[float, Any], Iterable[ReceiverEffect]], Any]] = []
         self._touched: dict[ReceivingAgent, None] = {}  # agents that may be able to take a run now
         self._serial = 0
         self._expiring = 0  # live runs that have an expiry
-        self._suspects: dict[InboundStream, bool] = {}  # those handed out, and whether for their last attempt
-        self._parked: dict[InboundStream, None] = {}  # streams that wait for them
+        self._suspects: dict[InboundSequence, bool] = {}  # those handed out, and whether for their last attempt
+        self._parked: dict[InboundSequence, None] = {}  # streams that wait for them
         self._alone_until = 0.0
 
     # -- arriving messages ---------------------------------------------------------------------------------------------
 
     def restore(
-        self, now: float, lasts: Mapping[StreamKey, int], runs: Iterable[InboxRun]
+        self, now: float, lasts: Mapping[SequenceKey, int], runs: Iterable[ReceivedSpan]
     ) -> tuple[ReceiverEffect, ...]:
         """Load the journal's contents at the start: the last number of each stream, and the messages in order.
 
@@ -843,9 +843,9 @@ class DurableReceiver:
         next attempt is counted before it begins.
         """
         for key, last in lasts.items():
-            self.streams[key] = InboundStream(key, last, self._agent(key.to_agent))
+            self.streams[key] = InboundSequence(key, last, self._agent(key.to_agent))
         effects: list[ReceiverEffect] = []
-        before: dict[StreamKey, int] = {}  # messages of each stream restored so far
+        before: dict[SequenceKey, int] = {}  # messages of each stream restored so far
         for run in runs:
             stream = self.streams.get(run.stream)
             if stream is None or run.last > stream.last:
@@ -857,30 +857,30 @@ class DurableReceiver:
                 self._retry_later(now, stream, run.attempts)
             count = before.get(run.stream, 0)
             before[run.stream] = count + 1 + run.last - run.first
-            self._keep(stream, PendingRun(run, may_begin=count >= COUNTED_AT_START and not run.attempts))
+            self._keep(stream, PendingSpan(run, may_begin=count >= COUNTED_AT_START and not run.attempts))
         return self.settle(now, effects)
 
-    def readmit(self, now: float, runs: Iterable[InboxRun]) -> tuple[ReceiverEffect, ...]:
+    def readmit(self, now: float, runs: Iterable[ReceivedSpan]) -> tuple[ReceiverEffect, ...]:
         """Add dead letters that are back in the journal. They come after the messages that their streams have now."""
         for run in runs:
-            self._keep(self.streams[run.stream], PendingRun(run, may_begin=False))
+            self._keep(self.streams[run.stream], PendingSpan(run, may_begin=False))
         return self.settle(now, [])
 
-    def upcoming(self, stream: StreamKey, most: int) -> list[InboxRun]:
+    def upcoming(self, stream: SequenceKey, most: int) -> list[ReceivedSpan]:
         """The next runs of a stream, at most ``most``."""
         return [held.run for held in islice(self.streams[stream].waiting, most) if not held.is_gone]
 
-    def accepted(self, stream: StreamKey) -> int:
+    def accepted(self, stream: SequenceKey) -> int:
         """The last number of the stream that is stored or being stored."""
         state = self.streams.get(stream)
         return state.accepted if state is not None else 0
 
-    def last(self, stream: StreamKey) -> int:
+    def last(self, stream: SequenceKey) -> int:
         """The last number of the stream that is stored."""
         state = self.streams.get(stream)
         return state.last if state is not None else 0
 
-    def first_new(self, stream: StreamKey, first: int, last: int, after: int) -> int | None:
+    def first_new(self, stream: SequenceKey, first: int, last: int, after: int) -> int | None:
         """Return the first new number among these successive messages, or ``last + 1`` if all are duplicates.
 
         None means that there is a gap before them, so none of them may be stored. After the commit of the new messages,
@@ -899,20 +899,20 @@ class DurableReceiver:
         self.duplicates += new - first
         if new <= last:
             if state is None:
-                state = self.streams[stream] = InboundStream(stream, 0, self._agent(stream.to_agent))
+                state = self.streams[stream] = InboundSequence(stream, 0, self._agent(stream.to_agent))
             state.accepted = last
             state.in_flight.append(last)
         if state is not None:
             state.is_gap_reported, state.gap_at = False, 0
         return new
 
-    def answers(self, judged: Iterable[tuple[StreamKey, int | None]]) -> tuple[Kept | Gap, ...]:
+    def answers(self, judged: Iterable[tuple[SequenceKey, int | None]]) -> tuple[AckStored | Gap, ...]:
         """The answers to a Post, from the results of ``first_new``. Call it after the new messages are committed."""
-        kept: dict[StreamKey, None] = {}
-        gaps: dict[StreamKey, None] = {}
+        kept: dict[SequenceKey, None] = {}
+        gaps: dict[SequenceKey, None] = {}
         for key, new in judged:
             (gaps if new is None else kept)[key] = None
-        said: list[Kept | Gap] = [Kept(key, self.streams[key].last) for key in kept]
+        said: list[AckStored | Gap] = [AckStored(key, self.streams[key].last) for key in kept]
         for key in gaps:
             state = self.streams.get(key)
             if state is None:
@@ -922,7 +922,7 @@ class DurableReceiver:
                 state.is_gap_reported = True
         return tuple(said)
 
-    def stored(self, now: float, runs: Iterable[InboxRun]) -> tuple[ReceiverEffect, ...]:
+    def stored(self, now: float, runs: Iterable[ReceivedSpan]) -> tuple[ReceiverEffect, ...]:
         """Accept messages that were judged to be new and are now committed."""
         for run in runs:
             state = self.streams[run.stream]
@@ -930,10 +930,10 @@ class DurableReceiver:
                 check(False, f"{run} was committed, and what was judged before it in its stream was not")
             state.in_flight.popleft()
             state.last = run.last
-            self._keep(state, PendingRun(run, may_begin=not (run.attempts or run.is_suspect)))
+            self._keep(state, PendingSpan(run, may_begin=not (run.attempts or run.is_suspect)))
         return self.settle(now, [])
 
-    def undo(self, now: float, runs: Iterable[InboxRun]) -> None:
+    def undo(self, now: float, runs: Iterable[ReceivedSpan]) -> None:
         """Take back messages whose commit has failed. Those judged after them must not be stored either.
 
         After ``UNDO_WAIT_S``, ``handle_timeout`` asks their senders to send them again.
@@ -958,7 +958,13 @@ class DurableReceiver:
         return self.settle(now, [])
 
     def handled(
-        self, now: float, run: InboxRun, last: int, *, goes_on: bool = False, cause: Cause = Cause.HANDLED
+        self,
+        now: float,
+        run: ReceivedSpan,
+        last: int,
+        *,
+        goes_on: bool = False,
+        cause: RemovalCause = RemovalCause.HANDLED,
     ) -> tuple[ReceiverEffect, ...]:
         """End a run's messages up to number ``last``: the handler has returned from them, or ``cause`` says why.
 
@@ -980,19 +986,19 @@ class DurableReceiver:
             effects += self._cut_rest(stream)
         return self.settle(now, effects)
 
-    def lost(self, now: float, run: InboxRun) -> tuple[ReceiverEffect, ...]:
+    def lost(self, now: float, run: ReceivedSpan) -> tuple[ReceiverEffect, ...]:
         """Drop a run that was to be handed out but is damaged, and no longer in the journal. Its stream continues."""
         stream, held = self._delivered(run)
         self._end(held)
         self._take_back(stream)
         return self.settle(now, [])
 
-    def failed(self, now: float, run: InboxRun, error: str) -> tuple[ReceiverEffect, ...]:
+    def failed(self, now: float, run: ReceivedSpan, error: str) -> tuple[ReceiverEffect, ...]:
         """Process a handler's error: it was raised at the run's first message that is not ``handled``."""
         stream, held = self._delivered(run)
         first, last, expires_at = held.run.first, held.run.last, held.run.expires_at
         if first < last:
-            rest = PendingRun(held.run._replace(first=first + 1), may_begin=True)
+            rest = PendingSpan(held.run._replace(first=first + 1), may_begin=True)
             held.run = held.run._replace(last=first)
             stream.waiting.appendleft(rest)
             self._watch(stream, rest)
@@ -1000,7 +1006,7 @@ class DurableReceiver:
         if held.attempts >= self._attempts:
             effects.append(MakeDeadLetter(held.run, error, held.attempts))
         elif expires_at is not None and expires_at <= now:
-            effects.append(DeleteMessages((held.run,), Cause.EXPIRED))
+            effects.append(DeleteMessages((held.run,), RemovalCause.EXPIRED))
         if effects:
             self._end(held)
             self._take_back(stream)
@@ -1013,7 +1019,7 @@ class DurableReceiver:
 
     # -- messages that their sender may have given to another agent ----------------------------------------------------
 
-    def suspend(self, now: float, stream: StreamKey, wait_s: float) -> bool:
+    def suspend(self, now: float, stream: SequenceKey, wait_s: float) -> bool:
         """Hand out no more messages of a stream until ``share`` is called, or ``wait_s`` have passed.
 
         Returns False if the stream has no messages.
@@ -1028,10 +1034,10 @@ class DurableReceiver:
     def share(
         self,
         now: float,
-        stream: StreamKey,
+        stream: SequenceKey,
         last: int,
         left: Sequence[tuple[int, int]],
-        is_shared: Callable[[InboxRun], bool],
+        is_shared: Callable[[ReceivedSpan], bool],
     ) -> tuple[ReceiverEffect, ...]:
         """Keep, of the shared messages up to ``last``, only those in the ranges ``left``: other agents handle the rest.
 
@@ -1047,17 +1053,17 @@ class DurableReceiver:
         self.wake(state)
         return self.settle(now, effects)
 
-    def waiting_runs(self, stream: StreamKey) -> Iterator[InboxRun]:
+    def waiting_runs(self, stream: SequenceKey) -> Iterator[ReceivedSpan]:
         """The runs of a stream that are not handed out, in order."""
         if (state := self.streams.get(stream)) is not None:
             yield from (held.run for held in state.waiting if not held.is_gone)
 
-    def unended_runs(self, stream: StreamKey) -> list[InboxRun]:
+    def unended_runs(self, stream: SequenceKey) -> list[ReceivedSpan]:
         """All runs of a stream that have not ended, in order."""
         state = self.streams.get(stream)
         return [*([state.out.run] if state is not None and state.out is not None else []), *self.waiting_runs(stream)]
 
-    def blocked_after(self, now: float, stream: StreamKey, for_s: float) -> int | None:
+    def blocked_after(self, now: float, stream: SequenceKey, for_s: float) -> int | None:
         """The number behind which a stream waits for a suspect, or ``for_s`` for its next attempt; else None."""
         state = self.streams.get(stream)
         if state is None or state.out is not None or (head := state.head()) is None:
@@ -1066,7 +1072,7 @@ class DurableReceiver:
             return head.run.first - 1
         return head.run.last if state.retry_at is not None and state.retry_at >= now + for_s else None
 
-    def shorten(self, run: InboxRun, last: int) -> None:
+    def shorten(self, run: ReceivedSpan, last: int) -> None:
         """Let the messages after ``last`` of a run that is handed out wait again. Suspend its stream first."""
         stream, held = self._delivered(run)
         if last < held.run.first:
@@ -1074,12 +1080,12 @@ class DurableReceiver:
             held.may_begin = not (held.attempts or held.is_suspect)
             self._take_back(stream, held)
         elif last < held.run.last:
-            rest = PendingRun(held.run._replace(first=last + 1), may_begin=True)
+            rest = PendingSpan(held.run._replace(first=last + 1), may_begin=True)
             held.run = held.run._replace(last=last)
             stream.waiting.appendleft(rest)
             self._watch(stream, rest)
 
-    def give_away(self, now: float, stream: StreamKey, runs: Container[InboxRun]) -> tuple[ReceiverEffect, ...]:
+    def give_away(self, now: float, stream: SequenceKey, runs: Container[ReceivedSpan]) -> tuple[ReceiverEffect, ...]:
         """End waiting runs that this node has stored for other agents, and continue their suspended stream."""
         state = self.streams[stream]
         effects = self._cut(state, ANY_NUMBER, (), runs.__contains__)
@@ -1094,13 +1100,17 @@ class DurableReceiver:
     def is_served(self, agent_id: int) -> bool:
         return agent_id in self._agents and self._agents[agent_id].slots > 0
 
-    def _cut_rest(self, stream: InboundStream) -> list[ReceiverEffect]:
+    def _cut_rest(self, stream: InboundSequence) -> list[ReceiverEffect]:
         """Apply a ``share`` that was called while the stream's run was handed out."""
         cut, stream.cut = stream.cut, None
         return self._cut(stream, *cut) if cut is not None else []
 
     def _cut(
-        self, state: InboundStream, last: int, left: Sequence[tuple[int, int]], is_shared: Callable[[InboxRun], bool]
+        self,
+        state: InboundSequence,
+        last: int,
+        left: Sequence[tuple[int, int]],
+        is_shared: Callable[[ReceivedSpan], bool],
     ) -> list[ReceiverEffect]:
         effects: list[ReceiverEffect] = []
         head = state.head()
@@ -1119,15 +1129,15 @@ class DurableReceiver:
             for begin, end, is_left in parts:
                 part = held.run._replace(first=begin, last=end)
                 if is_left:
-                    state.waiting.append(PendingRun(part, may_begin=held.may_begin))
+                    state.waiting.append(PendingSpan(part, may_begin=held.may_begin))
                     self._watch(state, state.waiting[-1])
                 else:
-                    effects.append(DeleteMessages((part,), Cause.MOVED))
+                    effects.append(DeleteMessages((part,), RemovalCause.MOVED))
         if head is not None and head.is_gone:
             state.retry_at = None
         return effects
 
-    def last_ended(self, stream: StreamKey) -> int:
+    def last_ended(self, stream: SequenceKey) -> int:
         """The number up to which all stored messages of a stream have ended."""
         state = self.streams.get(stream)
         if state is None:
@@ -1135,7 +1145,7 @@ class DurableReceiver:
         first = state.out if state.out is not None else state.head()
         return state.last if first is None else min(state.last, first.run.first - 1)
 
-    def _end_suspension(self, now: float, stream: InboundStream) -> Iterable[ReceiverEffect]:
+    def _end_suspension(self, now: float, stream: InboundSequence) -> Iterable[ReceiverEffect]:
         if stream.suspended_until is not None and stream.suspended_until <= now:
             stream.suspended_until = None
             self.wake(stream)
@@ -1157,25 +1167,25 @@ class DurableReceiver:
             self.timers[:] = [timer for timer in self.timers if not _is_over(timer[3])]
             heapify(self.timers)
 
-    def _expire(self, now: float, expired: tuple[InboundStream, PendingRun]) -> Iterable[ReceiverEffect]:
+    def _expire(self, now: float, expired: tuple[InboundSequence, PendingSpan]) -> Iterable[ReceiverEffect]:
         stream, held = expired
         if held.is_gone or held.is_out:
             return ()  # a run that is out is checked when it comes back
         self._end(held)
         stream.drop(held)
         self.wake(stream)
-        return (DeleteMessages((held.run,), Cause.EXPIRED),)
+        return (DeleteMessages((held.run,), RemovalCause.EXPIRED),)
 
-    def _retry(self, now: float, stream: InboundStream) -> Iterable[ReceiverEffect]:
+    def _retry(self, now: float, stream: InboundSequence) -> Iterable[ReceiverEffect]:
         if stream.retry_at is not None and stream.retry_at <= now:
             stream.retry_at = None
             self.wake(stream)
         return ()
 
-    def ask_again(self, now: float, stream: InboundStream) -> Iterable[ReceiverEffect]:
+    def ask_again(self, now: float, stream: InboundSequence) -> Iterable[ReceiverEffect]:
         return (Gap(stream.key, stream.last),) if stream.undone_at == stream.last == stream.accepted else ()
 
-    def _retry_later(self, now: float, stream: InboundStream, attempts: int) -> None:
+    def _retry_later(self, now: float, stream: InboundSequence, attempts: int) -> None:
         stream.retry_at = now + RETRY.pause_s(attempts + 1) * (1.0 + self._random.random()) / 2
         self._at(stream.retry_at, self._retry, stream)
 
@@ -1192,7 +1202,7 @@ class DurableReceiver:
         self._touched.clear()
         return tuple(effects)
 
-    def _deliver(self, now: float, agent: ReceivingAgent) -> Iterator[DeliverRun | MakeDeadLetter]:
+    def _deliver(self, now: float, agent: ReceivingAgent) -> Iterator[DeliverSpan | MakeDeadLetter]:
         while (stream := agent.next()) is not None:
             held = stream.head()
             if held is None or not self.can_deliver(stream):
@@ -1210,9 +1220,9 @@ class DurableReceiver:
             held.is_out = True
             held.attempts += 1
             may_begin, held.may_begin = held.may_begin, True  # its next attempts are counted from now on
-            yield DeliverRun(held.run, held.attempts, must_count_first=not may_begin)
+            yield DeliverSpan(held.run, held.attempts, must_count_first=not may_begin)
 
-    def _admit_suspect(self, now: float, stream: InboundStream, held: PendingRun) -> bool:
+    def _admit_suspect(self, now: float, stream: InboundSequence, held: PendingSpan) -> bool:
         is_last = 0 < held.attempts == self._attempts - 1
         has_last = next(iter(self._suspects.values()), False)  # such a one began alone, so it is the first
         if (is_last and self._suspects) or (has_last and (held.attempts or now < self._alone_until)):
@@ -1230,7 +1240,7 @@ class DurableReceiver:
             self.wake(stream)
         return ()
 
-    def can_deliver(self, stream: InboundStream) -> bool:
+    def can_deliver(self, stream: InboundSequence) -> bool:
         return stream.out is None and stream.retry_at is None and stream.suspended_until is None
 
     def _agent(self, agent: int) -> ReceivingAgent:
@@ -1239,28 +1249,28 @@ class DurableReceiver:
             found = self._agents[agent] = ReceivingAgent()
         return found
 
-    def wake(self, stream: InboundStream) -> None:
+    def wake(self, stream: InboundSequence) -> None:
         """Note that the stream may have a message for its agent."""
         if stream.waiting:
             stream.queue[stream] = None
         self._touched[stream.agent] = None
 
-    def _keep(self, stream: InboundStream, held: PendingRun) -> None:
+    def _keep(self, stream: InboundSequence, held: PendingSpan) -> None:
         stream.waiting.append(held)
         self._watch(stream, held)
         self.wake(stream)
 
-    def _watch(self, stream: InboundStream, held: PendingRun) -> None:
+    def _watch(self, stream: InboundSequence, held: PendingSpan) -> None:
         if held.run.expires_at is not None:
             self._expiring += 1
             self._at(held.run.expires_at, self._expire, (stream, held))
 
-    def _end(self, held: PendingRun) -> None:
+    def _end(self, held: PendingSpan) -> None:
         held.is_gone = True
         if held.run.expires_at is not None:
             self._expiring -= 1
 
-    def _delivered(self, run: InboxRun) -> tuple[InboundStream, PendingRun]:
+    def _delivered(self, run: ReceivedSpan) -> tuple[InboundSequence, PendingSpan]:
         """Find the stream of a run that was handed out, and the rest of the run."""
         stream = self.streams.get(run.stream)
         held = stream.out if stream is not None else None
@@ -1268,7 +1278,7 @@ class DurableReceiver:
             raise InternalError(f"{run} has ended, and was not handed out")
         return stream, held
 
-    def _take_back(self, stream: InboundStream, held: PendingRun | None = None) -> None:
+    def _take_back(self, stream: InboundSequence, held: PendingSpan | None = None) -> None:
         """Mark the stream's run as no longer handed out. ``held``: the rest of the run, which waits again."""
         if stream.out is not None:
             stream.out.is_out = False

@@ -1,7 +1,7 @@
 """Durable messages that any of several agents may handle: where they are stored, and which are unfinished.
 
 The sender keeps such a message in its journal until it is handled, although the chosen agent's node has stored it too.
-So the message survives the loss of either node. ``SharedWork`` tracks what other nodes have stored. ``AbsenceTracker``
+So the message survives the loss of either node. ``AssignedWork`` tracks what other nodes have stored. ``AbsenceTracker``
 decides when an agent has been away for so long that its work goes to another one.
 """
 
@@ -13,30 +13,30 @@ from collections.abc import Iterable, Iterator
 from itertools import takewhile
 from typing import Final
 
-from zmesh.messaging.protocol.durable import OutboxRun
+from zmesh.messaging.protocol.durable import SentSpan
 
 
-class SharedWork:
+class AssignedWork:
     """The runs that receiving nodes have stored and not finished, by stream and in the order of their numbers."""
 
     def __init__(self) -> None:
-        self._stored: dict[tuple[int, int], OrderedDict[OutboxRun, str]] = {}  # each run with the node that stores it
+        self._stored: dict[tuple[int, int], OrderedDict[SentSpan, str]] = {}  # each run with the node that stores it
         self._ended: dict[tuple[int, int], int] = {}  # all messages up to this number have ended
         self.ahead: Counter[int] = Counter()  # unfinished messages by agent
 
-    def __contains__(self, run: OutboxRun) -> bool:
+    def __contains__(self, run: SentSpan) -> bool:
         return run in self._stored.get(run[:2], ())
 
     def streams(self) -> list[tuple[int, int, int]]:
         """Each stream (agent, priority) with unfinished runs, and its last stored number."""
         return [(*key, next(reversed(runs)).last) for key, runs in self._stored.items()]
 
-    def stored(self, run: OutboxRun, node_id: str) -> None:
+    def stored(self, run: SentSpan, node_id: str) -> None:
         """Note that the agent's node has stored the run."""
         self._stored.setdefault(run[:2], OrderedDict())[run] = node_id
         self.ahead[run.to_agent] += 1 + run.last - run.first
 
-    def ended(self, to_agent: int, priority: int, last: int) -> list[OutboxRun]:
+    def ended(self, to_agent: int, priority: int, last: int) -> list[SentSpan]:
         """Note that all messages of a stream up to ``last`` have ended. Returns the runs that are now finished."""
         key = to_agent, priority
         runs = self._stored.get(key)
@@ -50,11 +50,11 @@ class SharedWork:
         self._tidy(key)
         return over
 
-    def beyond(self, to_agent: int, priority: int, last: int) -> list[OutboxRun]:
+    def beyond(self, to_agent: int, priority: int, last: int) -> list[SentSpan]:
         """The stream's runs after ``last``, which the node had reported as stored, and now reports as missing."""
         return [run for run in self._stored.get((to_agent, priority), ()) if run.last > last]
 
-    def within(self, to_agent: int, priority: int, first: int, last: int) -> Iterator[OutboxRun]:
+    def within(self, to_agent: int, priority: int, first: int, last: int) -> Iterator[SentSpan]:
         """The stream's runs that have one of these numbers."""
         runs = takewhile(lambda run: run.first <= last, self._stored.get((to_agent, priority), ()))
         return (run for run in runs if run.last >= first)
@@ -69,18 +69,18 @@ class SharedWork:
         runs = self._stored.get((to_agent, priority))
         return next(reversed(runs)).last if runs else 0
 
-    def first_left(self, run: OutboxRun) -> int:
+    def first_left(self, run: SentSpan) -> int:
         """The number of the run's first message that is not known to have ended."""
         return max(run.first, self._ended.get(run[:2], 0) + 1)
 
-    def remove(self, run: OutboxRun) -> str:
+    def remove(self, run: SentSpan) -> str:
         """Remove a run that another agent has taken over. Returns the node that still stores it."""
         node_id = self._stored[run[:2]].pop(run)
         self._count_out(run)
         self._tidy(run[:2])
         return node_id
 
-    def _count_out(self, run: OutboxRun) -> None:
+    def _count_out(self, run: SentSpan) -> None:
         self.ahead[run.to_agent] -= 1 + run.last - run.first
         if not self.ahead[run.to_agent]:
             del self.ahead[run.to_agent]
@@ -127,7 +127,7 @@ class AbsenceTracker:
         self._since = {agent: self._since[agent] for agent in agents if agent in self._since}
 
 
-def ranges_of(runs: Iterable[OutboxRun]) -> list[tuple[int, int]]:
+def ranges_of(runs: Iterable[SentSpan]) -> list[tuple[int, int]]:
     """The numbers of one stream's runs as ranges; adjacent ranges are joined."""
     found: list[tuple[int, int]] = []
     for run in sorted(runs):

@@ -13,37 +13,37 @@ from zmesh.messaging.protocol.durable import (
     COUNTED_AT_START,
     RETRY,
     UNDO_WAIT_S,
-    Cause,
+    AckStored,
     DeleteMessages,
-    DeliverRun,
+    DeliverSpan,
     DurableReceiver,
     Gap,
-    InboxRun,
-    Kept,
     MakeDeadLetter,
+    ReceivedSpan,
     ReceiverEffect,
-    StreamKey,
+    RemovalCause,
+    SequenceKey,
     parts_by_attempts,
 )
 
 AGENT = 7
-STREAM = StreamKey(b"j" * 16, AGENT, 1)
+STREAM = SequenceKey(b"j" * 16, AGENT, 1)
 
 
-def judge(machine: DurableReceiver, number: int, after: int, stream: StreamKey = STREAM) -> str:
+def judge(machine: DurableReceiver, number: int, after: int, stream: SequenceKey = STREAM) -> str:
     """What the machine says of one message."""
     new = machine.first_new(stream, number, number, after)
     return "gap" if new is None else "new" if new == number else "duplicate"
 
 
 def posted(
-    machine: DurableReceiver, number: int, after: int, stream: StreamKey = STREAM
-) -> tuple[StreamKey, int | None]:
+    machine: DurableReceiver, number: int, after: int, stream: SequenceKey = STREAM
+) -> tuple[SequenceKey, int | None]:
     """The same, as ``answers`` wants it."""
     return stream, machine.first_new(stream, number, number, after)
 
 
-def handled(machine: DurableReceiver, now: float, run: InboxRun) -> tuple[ReceiverEffect, ...]:
+def handled(machine: DurableReceiver, now: float, run: ReceivedSpan) -> tuple[ReceiverEffect, ...]:
     return machine.handled(now, run, run.last)
 
 
@@ -63,18 +63,18 @@ def machine() -> DurableReceiver:
     return new_machine()
 
 
-def row(number: int, stream: StreamKey = STREAM, expires_at: float | None = None, attempts: int = 0) -> InboxRun:
-    return InboxRun(stream, number, number, number, expires_at, attempts)
+def row(number: int, stream: SequenceKey = STREAM, expires_at: float | None = None, attempts: int = 0) -> ReceivedSpan:
+    return ReceivedSpan(stream, number, number, number, expires_at, attempts)
 
 
-def keep(machine: DurableReceiver, *rows: InboxRun, now: float = 0.0) -> tuple[ReceiverEffect, ...]:
+def keep(machine: DurableReceiver, *rows: ReceivedSpan, now: float = 0.0) -> tuple[ReceiverEffect, ...]:
     for each in rows:
         assert judge(machine, each.first, 0, each.stream) == "new"
     return machine.stored(now, rows)
 
 
 def handed_out(effects: Iterable[ReceiverEffect]) -> list[int]:
-    return [effect.run.first for effect in effects if isinstance(effect, DeliverRun)]
+    return [effect.run.first for effect in effects if isinstance(effect, DeliverSpan)]
 
 
 def run_until_it_does(machine: DurableReceiver, most: int = 100) -> tuple[float, tuple[ReceiverEffect, ...]]:
@@ -128,17 +128,17 @@ def test_each_stream_of_a_post_is_answered_once_with_what_is_committed(machine: 
     other = STREAM._replace(priority=2)
     judged = [posted(machine, n, n - 1, stream) for n in (1, 2) for stream in (STREAM, other)]
     machine.stored(0.0, [row(1), row(1, other), row(2), row(2, other)])
-    assert machine.answers(judged) == (Kept(STREAM, 2), Kept(other, 2))
+    assert machine.answers(judged) == (AckStored(STREAM, 2), AckStored(other, 2))
 
 
 def test_a_duplicate_is_acknowledged_again(machine: DurableReceiver) -> None:
     keep(machine, row(1), row(2))
-    assert machine.answers([posted(machine, 1, 0)]) == (Kept(STREAM, 2),)
+    assert machine.answers([posted(machine, 1, 0)]) == (AckStored(STREAM, 2),)
 
 
 def test_a_duplicate_of_what_is_not_committed_acknowledges_nothing(machine: DurableReceiver) -> None:
     judge(machine, 1, 0)
-    assert machine.answers([posted(machine, 1, 0)]) == (Kept(STREAM, 0),)
+    assert machine.answers([posted(machine, 1, 0)]) == (AckStored(STREAM, 0),)
 
 
 def test_a_hole_is_told_once(machine: DurableReceiver) -> None:
@@ -208,9 +208,12 @@ def test_a_message_that_was_never_judged_cannot_be_stored(machine: DurableReceiv
 
 def test_the_head_of_a_stream_is_handed_out_and_the_next_when_it_succeeded(machine: DurableReceiver) -> None:
     machine.serve(0.0, AGENT, 5)
-    assert keep(machine, row(1), row(2)) == (DeliverRun(row(1), 1, must_count_first=False),)
-    assert handled(machine, 1.0, row(1)) == (DeleteMessages((row(1),), Cause.HANDLED), DeliverRun(row(2), 1, False))
-    assert handled(machine, 2.0, row(2)) == (DeleteMessages((row(2),), Cause.HANDLED),)
+    assert keep(machine, row(1), row(2)) == (DeliverSpan(row(1), 1, must_count_first=False),)
+    assert handled(machine, 1.0, row(1)) == (
+        DeleteMessages((row(1),), RemovalCause.HANDLED),
+        DeliverSpan(row(2), 1, False),
+    )
+    assert handled(machine, 2.0, row(2)) == (DeleteMessages((row(2),), RemovalCause.HANDLED),)
 
 
 def test_a_message_waits_for_its_agent(machine: DurableReceiver) -> None:
@@ -222,7 +225,7 @@ def test_an_agent_takes_as_many_at_once_as_it_has_slots(machine: DurableReceiver
     machine.serve(0.0, AGENT, 2)
     streams = [STREAM._replace(journal_id=bytes([n]) * 16) for n in range(3)]
     assert len(keep(machine, *(row(1, stream) for stream in streams))) == 2
-    assert handled(machine, 0.0, row(1, streams[0]))[1:] == (DeliverRun(row(1, streams[2]), 1, False),)
+    assert handled(machine, 0.0, row(1, streams[0]))[1:] == (DeliverSpan(row(1, streams[2]), 1, False),)
 
 
 def test_higher_priorities_are_handed_out_first_and_streams_in_turn(machine: DurableReceiver) -> None:
@@ -230,7 +233,7 @@ def test_higher_priorities_are_handed_out_first_and_streams_in_turn(machine: Dur
     keep(machine, row(1), row(2), row(1, other), row(1, high), row(2, high))
     order, effects = [], machine.serve(0.0, AGENT, 1)
     while effects:
-        (given,) = [effect.run for effect in effects if isinstance(effect, DeliverRun)] or [None]
+        (given,) = [effect.run for effect in effects if isinstance(effect, DeliverSpan)] or [None]
         if given is None:
             break
         order.append((given.stream, given.first))
@@ -259,15 +262,15 @@ def test_a_message_that_was_not_handed_out_cannot_end(machine: DurableReceiver) 
 # -- runs of several messages ------------------------------------------------------------------------------------------
 
 
-def run(first: int, last: int, expires_at: float | None = None) -> InboxRun:
-    return InboxRun(STREAM, first, last, last, expires_at)
+def run(first: int, last: int, expires_at: float | None = None) -> ReceivedSpan:
+    return ReceivedSpan(STREAM, first, last, last, expires_at)
 
 
-def part(of: InboxRun, first: int, last: int) -> InboxRun:
+def part(of: ReceivedSpan, first: int, last: int) -> ReceivedSpan:
     return of._replace(first=first, last=last)
 
 
-def keep_run(machine: DurableReceiver, run: InboxRun) -> tuple[ReceiverEffect, ...]:
+def keep_run(machine: DurableReceiver, run: ReceivedSpan) -> tuple[ReceiverEffect, ...]:
     assert machine.first_new(run.stream, run.first, run.last, 0) == run.first
     return machine.stored(0.0, [run])
 
@@ -287,19 +290,19 @@ def test_of_successive_messages_the_last_ones_may_be_new(
 def test_a_run_is_handed_out_and_ends_as_one(machine: DurableReceiver) -> None:
     five = run(1, 5)
     machine.serve(0.0, AGENT, 1)
-    assert keep_run(machine, five) == (DeliverRun(five, 1, must_count_first=False),)
-    assert machine.handled(0.0, five, 5) == (DeleteMessages((five,), Cause.HANDLED),)
+    assert keep_run(machine, five) == (DeliverSpan(five, 1, must_count_first=False),)
+    assert machine.handled(0.0, five, 5) == (DeleteMessages((five,), RemovalCause.HANDLED),)
 
 
 def test_where_the_handler_waits_the_rest_takes_its_turn_behind_higher_priorities(machine: DurableReceiver) -> None:
     five, urgent = run(1, 5), row(1, STREAM._replace(priority=3))
     machine.serve(0.0, AGENT, 1)
     keep_run(machine, five)
-    assert machine.handled(0.0, five, 1, goes_on=True) == (DeleteMessages((part(five, 1, 1),), Cause.HANDLED),)
+    assert machine.handled(0.0, five, 1, goes_on=True) == (DeleteMessages((part(five, 1, 1),), RemovalCause.HANDLED),)
     assert keep(machine, urgent) == ()
     effects = machine.handled(1.0, five, 2)
-    assert effects == (DeleteMessages((part(five, 2, 2),), Cause.HANDLED), DeliverRun(urgent, 1, False))
-    assert handled(machine, 1.0, urgent)[1:] == (DeliverRun(part(five, 3, 5), 1, must_count_first=False),)
+    assert effects == (DeleteMessages((part(five, 2, 2),), RemovalCause.HANDLED), DeliverSpan(urgent, 1, False))
+    assert handled(machine, 1.0, urgent)[1:] == (DeliverSpan(part(five, 3, 5), 1, must_count_first=False),)
 
 
 def test_a_message_that_fails_is_tried_again_by_itself_before_the_rest(machine: DurableReceiver) -> None:
@@ -310,9 +313,9 @@ def test_a_message_that_fails_is_tried_again_by_itself_before_the_rest(machine: 
     assert machine.failed(0.0, five, "boom") == ()
     third, rest = part(five, 3, 3), part(five, 4, 5)
     for attempt in range(2, ATTEMPTS + 1):
-        assert run_until_it_does(machine)[1] == (DeliverRun(third, attempt, must_count_first=True),)
+        assert run_until_it_does(machine)[1] == (DeliverSpan(third, attempt, must_count_first=True),)
         effects = machine.failed(0.0, third, "boom")
-    assert effects == (MakeDeadLetter(third, "boom", ATTEMPTS), DeliverRun(rest, 1, must_count_first=False))
+    assert effects == (MakeDeadLetter(third, "boom", ATTEMPTS), DeliverSpan(rest, 1, must_count_first=False))
 
 
 def test_the_rest_of_a_run_expires_while_its_handler_waits(machine: DurableReceiver) -> None:
@@ -321,8 +324,8 @@ def test_the_rest_of_a_run_expires_while_its_handler_waits(machine: DurableRecei
     keep_run(machine, brief)
     assert machine.handle_timeout(6.0) == ()
     assert machine.handled(7.0, brief, 1) == (
-        DeleteMessages((part(brief, 1, 1),), Cause.HANDLED),
-        DeleteMessages((part(brief, 2, 5),), Cause.EXPIRED),
+        DeleteMessages((part(brief, 1, 1),), RemovalCause.HANDLED),
+        DeleteMessages((part(brief, 2, 5),), RemovalCause.EXPIRED),
     )
 
 
@@ -332,8 +335,8 @@ def test_of_a_run_that_fails_after_its_expiry_all_expires(machine: DurableReceiv
     keep_run(machine, brief)
     machine.handle_timeout(6.0)
     assert machine.failed(7.0, brief, "boom") == (
-        DeleteMessages((part(brief, 1, 1),), Cause.EXPIRED),
-        DeleteMessages((part(brief, 2, 5),), Cause.EXPIRED),
+        DeleteMessages((part(brief, 1, 1),), RemovalCause.EXPIRED),
+        DeleteMessages((part(brief, 2, 5),), RemovalCause.EXPIRED),
     )
 
 
@@ -347,7 +350,7 @@ def test_attempts_wait_twice_as_long_each_time_half_of_it_random(machine: Durabl
     for attempt in range(1, ATTEMPTS):
         assert machine.failed(now, row(1), "boom") == ()
         then, effects = run_until_it_does(machine)
-        assert effects == (DeliverRun(row(1), attempt + 1, must_count_first=True),)
+        assert effects == (DeliverSpan(row(1), attempt + 1, must_count_first=True),)
         waits.append(then - now)
         now = then
     assert waits == pytest.approx([0.75 * min(0.1 * 2**n, RETRY.longest_s) for n in range(1, ATTEMPTS)])
@@ -369,7 +372,7 @@ def test_nothing_of_a_stream_overtakes_its_head_that_waits_for_the_next_attempt(
     other = STREAM._replace(priority=0)
     machine.serve(0.0, AGENT, 1)
     keep(machine, row(1), row(2), row(1, other))
-    assert machine.failed(0.0, row(1), "boom") == (DeliverRun(row(1, other), 1, False),)
+    assert machine.failed(0.0, row(1), "boom") == (DeliverSpan(row(1, other), 1, False),)
 
 
 def test_after_ten_attempts_it_is_a_dead_letter_and_the_stream_goes_on(machine: DurableReceiver) -> None:
@@ -380,7 +383,7 @@ def test_after_ten_attempts_it_is_a_dead_letter_and_the_stream_goes_on(machine: 
         run_until_it_does(machine)
     assert machine.failed(0.0, row(1), "the last") == (
         MakeDeadLetter(row(1), "the last", ATTEMPTS),
-        DeliverRun(row(2), 1, False),
+        DeliverSpan(row(2), 1, False),
     )
 
 
@@ -390,7 +393,7 @@ def test_after_ten_attempts_it_is_a_dead_letter_and_the_stream_goes_on(machine: 
 def test_a_waiting_message_expires(machine: DurableReceiver) -> None:
     keep(machine, row(1), row(2, expires_at=5.0), row(3))
     assert machine.handle_timeout(4.9) == ()
-    assert machine.handle_timeout(5.0) == (DeleteMessages((row(2, expires_at=5.0),), Cause.EXPIRED),)
+    assert machine.handle_timeout(5.0) == (DeleteMessages((row(2, expires_at=5.0),), RemovalCause.EXPIRED),)
     machine.serve(5.0, AGENT, 1)
     assert handed_out(handled(machine, 5.0, row(1))) == [3]
 
@@ -398,7 +401,7 @@ def test_a_waiting_message_expires(machine: DurableReceiver) -> None:
 def test_an_expired_message_is_not_handed_out_though_the_timeout_is_late(machine: DurableReceiver) -> None:
     keep(machine, row(1, expires_at=5.0), row(2))
     effects = machine.serve(5.0, AGENT, 1)
-    assert effects == (DeleteMessages((row(1, expires_at=5.0),), Cause.EXPIRED), DeliverRun(row(2), 1, False))
+    assert effects == (DeleteMessages((row(1, expires_at=5.0),), RemovalCause.EXPIRED), DeliverSpan(row(2), 1, False))
 
 
 def test_a_message_that_is_being_handled_does_not_expire(machine: DurableReceiver) -> None:
@@ -406,14 +409,17 @@ def test_a_message_that_is_being_handled_does_not_expire(machine: DurableReceive
     machine.serve(0.0, AGENT, 1)
     keep(machine, brief)
     assert machine.handle_timeout(6.0) == ()
-    assert handled(machine, 7.0, brief) == (DeleteMessages((brief,), Cause.HANDLED),)
+    assert handled(machine, 7.0, brief) == (DeleteMessages((brief,), RemovalCause.HANDLED),)
 
 
 def test_a_message_that_fails_after_its_expiry_is_not_tried_again(machine: DurableReceiver) -> None:
     brief = row(1, expires_at=5.0)
     machine.serve(0.0, AGENT, 1)
     keep(machine, brief, row(2))
-    assert machine.failed(6.0, brief, "boom") == (DeleteMessages((brief,), Cause.EXPIRED), DeliverRun(row(2), 1, False))
+    assert machine.failed(6.0, brief, "boom") == (
+        DeleteMessages((brief,), RemovalCause.EXPIRED),
+        DeliverSpan(row(2), 1, False),
+    )
 
 
 def test_a_head_that_expires_between_attempts_lets_the_stream_go_on(machine: DurableReceiver) -> None:
@@ -421,7 +427,10 @@ def test_a_head_that_expires_between_attempts_lets_the_stream_go_on(machine: Dur
     machine.serve(0.0, AGENT, 1)
     keep(machine, brief, row(2))
     machine.failed(0.0, brief, "boom")
-    assert machine.handle_timeout(0.1) == (DeleteMessages((brief,), Cause.EXPIRED), DeliverRun(row(2), 1, False))
+    assert machine.handle_timeout(0.1) == (
+        DeleteMessages((brief,), RemovalCause.EXPIRED),
+        DeliverSpan(row(2), 1, False),
+    )
     assert machine.handle_timeout(1.0) == ()
 
 
@@ -447,7 +456,7 @@ def test_what_has_expired_takes_no_memory_behind_what_has_not(machine: DurableRe
 def test_the_journal_is_gone_on_with_and_each_attempt_counted_first(machine: DurableReceiver) -> None:
     machine.restore(0.0, {STREAM: 9}, [row(8), row(9)])
     assert judge(machine, 9, 0) == "duplicate"
-    assert machine.serve(0.0, AGENT, 1) == (DeliverRun(row(8), 1, must_count_first=True),)
+    assert machine.serve(0.0, AGENT, 1) == (DeliverSpan(row(8), 1, must_count_first=True),)
 
 
 def test_a_message_that_was_being_handled_when_the_process_died_waits_for_its_next_attempt(
@@ -458,7 +467,7 @@ def test_a_message_that_was_being_handled_when_the_process_died_waits_for_its_ne
     assert machine.restore(0.0, {STREAM: 9}, [tried, row(9)]) == ()
     then, effects = run_until_it_does(machine)
     assert then == pytest.approx(0.3)
-    assert effects == (DeliverRun(tried, 3, must_count_first=True),)
+    assert effects == (DeliverSpan(tried, 3, must_count_first=True),)
 
 
 def test_what_is_far_behind_at_the_start_was_never_handed_out_and_is_not_counted_first(
@@ -469,7 +478,7 @@ def test_what_is_far_behind_at_the_start_was_never_handed_out_and_is_not_counted
     effects = machine.serve(0.0, AGENT, 1)
     counted = []
     for _ in rows:
-        (handed,) = (effect for effect in effects if isinstance(effect, DeliverRun))
+        (handed,) = (effect for effect in effects if isinstance(effect, DeliverSpan))
         counted.append(handed.must_count_first)
         effects = handled(machine, 0.0, handed.run)
     assert counted == [True] * COUNTED_AT_START + [False] * 2
@@ -487,12 +496,12 @@ def test_a_message_that_has_killed_its_process_ten_times_is_a_dead_letter(machin
     deadly = row(8, attempts=ATTEMPTS)
     machine.serve(0.0, AGENT, 1)
     effects = machine.restore(0.0, {STREAM: 9}, [deadly, row(9)])
-    assert effects == (MakeDeadLetter(deadly, "the process ended during attempt 10", 10), DeliverRun(row(9), 1, True))
+    assert effects == (MakeDeadLetter(deadly, "the process ended during attempt 10", 10), DeliverSpan(row(9), 1, True))
 
 
 def test_a_message_that_expired_while_the_process_was_down_is_dropped(machine: DurableReceiver) -> None:
     brief = row(8, expires_at=-1.0)
-    assert machine.restore(0.0, {STREAM: 9}, [brief]) == (DeleteMessages((brief,), Cause.EXPIRED),)
+    assert machine.restore(0.0, {STREAM: 9}, [brief]) == (DeleteMessages((brief,), RemovalCause.EXPIRED),)
 
 
 def test_a_row_beyond_the_last_of_its_stream_is_our_bug(machine: DurableReceiver) -> None:
@@ -504,7 +513,7 @@ def test_a_row_beyond_the_last_of_its_stream_is_our_bug(machine: DurableReceiver
 
 
 def test_each_message_with_attempts_is_restored_as_a_run_by_itself() -> None:
-    parts = parts_by_attempts(InboxRun(STREAM, 1, 6), {2: 3, 3: 1, 5: 2})
+    parts = parts_by_attempts(ReceivedSpan(STREAM, 1, 6), {2: 3, 3: 1, 5: 2})
     expected = [(1, 1, 0), (2, 2, 3), (3, 3, 1), (4, 4, 0), (5, 5, 2), (6, 6, 0)]
     assert [(part.first, part.last, part.attempts) for part in parts] == expected
 
@@ -528,11 +537,11 @@ def test_a_replayed_letter_comes_last_and_is_counted_first(machine: DurableRecei
     keep(machine, row(2))
     machine.readmit(0.0, [row(1)])
     assert handed_out(machine.serve(0.0, AGENT, 1)) == [2]
-    assert handled(machine, 0.0, row(2))[-1] == DeliverRun(row(1), 1, must_count_first=True)
+    assert handled(machine, 0.0, row(2))[-1] == DeliverSpan(row(1), 1, must_count_first=True)
 
 
 def test_the_rest_of_a_run_is_handed_out_until_its_expiry(machine: DurableReceiver) -> None:
-    run = InboxRun(STREAM, 1, 2, 2, expires_at=5.0)
+    run = ReceivedSpan(STREAM, 1, 2, 2, expires_at=5.0)
     machine.restore(0.0, {STREAM: 2}, [run])
     machine.serve(0.0, AGENT, 1)
     assert handed_out(machine.handled(4.9, run, 1)) == [2]
@@ -542,7 +551,7 @@ def test_a_head_waits_for_its_next_attempt_although_a_message_behind_it_expires(
     keep(machine, row(1), row(2, expires_at=0.01))
     machine.serve(0.0, AGENT, 1)
     machine.failed(0.0, row(1), "not now")
-    assert machine.handle_timeout(0.01) == (DeleteMessages((row(2, expires_at=0.01),), Cause.EXPIRED),)
+    assert machine.handle_timeout(0.01) == (DeleteMessages((row(2, expires_at=0.01),), RemovalCause.EXPIRED),)
 
 
 def test_a_head_without_attempts_does_not_wait_for_those_of_a_later_message(machine: DurableReceiver) -> None:
@@ -557,4 +566,4 @@ def test_tidying_the_timers_drops_none_that_is_still_needed(machine: DurableRece
     for number in range(1, 200):
         keep(machine, row(number, expires_at=9.0))
         handled(machine, 0.0, row(number))
-    assert run_until_it_does(machine) == (7.0, (DeleteMessages((row(1, other, 7.0),), Cause.EXPIRED),))
+    assert run_until_it_does(machine) == (7.0, (DeleteMessages((row(1, other, 7.0),), RemovalCause.EXPIRED),))

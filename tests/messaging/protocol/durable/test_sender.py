@@ -14,36 +14,36 @@ from zmesh.messaging.protocol.durable import (
     RECORD_BYTES,
     SHARE,
     WINDOW_BYTES,
-    Cause,
     DurableSender,
     ForgetMessages,
-    OutboxRun,
+    RemovalCause,
+    SendDurableBatch,
     SenderEffect,
-    SendPost,
+    SentSpan,
 )
 
 AGENT, PRIORITY = 7, 1
 HALF = POST_BYTES // 2 - RECORD_BYTES  # two of these fill a Post
 
 
-def run(number: int, agent: int = AGENT, priority: int = PRIORITY) -> OutboxRun:
-    return OutboxRun(agent, priority, number, number)
+def run(number: int, agent: int = AGENT, priority: int = PRIORITY) -> SentSpan:
+    return SentSpan(agent, priority, number, number)
 
 
 def numbers(effects: Iterable[SenderEffect]) -> list[int]:
-    return [number for effect in effects if isinstance(effect, SendPost) for number in _numbers_of(effect.runs)]
+    return [number for effect in effects if isinstance(effect, SendDurableBatch) for number in _numbers_of(effect.runs)]
 
 
-def _numbers_of(runs: Iterable[OutboxRun]) -> Iterator[int]:
+def _numbers_of(runs: Iterable[SentSpan]) -> Iterator[int]:
     for each in runs:
         yield from range(each.first, each.last + 1)
 
 
 def afters(effects: Iterable[SenderEffect]) -> list[int]:
-    return [after for effect in effects if isinstance(effect, SendPost) for after in effect.afters]
+    return [after for effect in effects if isinstance(effect, SendDurableBatch) for after in effect.afters]
 
 
-def forgotten(effects: Iterable[SenderEffect], cause: Cause) -> list[int]:
+def forgotten(effects: Iterable[SenderEffect], cause: RemovalCause) -> list[int]:
     return [n for e in effects if isinstance(e, ForgetMessages) and e.cause is cause for n in _numbers_of(e.runs)]
 
 
@@ -63,7 +63,7 @@ def machine() -> DurableSender:
 
 def test_messages_are_posted_in_order_to_the_node_of_their_agent(machine: DurableSender) -> None:
     (post,) = append(machine, 1, 2, 3)
-    assert post == SendPost("b", (run(1), run(2), run(3)), (0, 1, 2))
+    assert post == SendDurableBatch("b", (run(1), run(2), run(3)), (0, 1, 2))
 
 
 def test_messages_wait_for_an_agent_that_is_nowhere() -> None:
@@ -87,8 +87,8 @@ def test_nothing_goes_to_another_node_while_something_is_out_to_one(machine: Dur
     assert machine.place(0.0, AGENT, "c") == ()
     assert append(machine, 2) == []
     assert machine.kept(0.0, "b", [(AGENT, PRIORITY, 1)]) == (
-        ForgetMessages((run(1),), Cause.KEPT),
-        SendPost("c", (run(2),), (0,)),
+        ForgetMessages((run(1),), RemovalCause.KEPT),
+        SendDurableBatch("c", (run(2),), (0,)),
     )
 
 
@@ -104,13 +104,13 @@ def test_agents_for_which_nothing_is_left_are_forgotten(machine: DurableSender) 
     assert machine.unplaced == 1
     machine.place(0.0, AGENT, "c")
     assert numbers(append(machine, 2)) == [2], "its stream goes on"
-    assert forgotten(machine.kept(0.0, "c", [(AGENT, PRIORITY, 2)]), Cause.KEPT) == [2]
+    assert forgotten(machine.kept(0.0, "c", [(AGENT, PRIORITY, 2)]), RemovalCause.KEPT) == [2]
 
 
 def test_messages_out_to_a_lost_node_go_where_the_agent_is_now(machine: DurableSender) -> None:
     append(machine, 1, 2)
     machine.place(0.0, AGENT, "c")
-    assert machine.lost(0.0, "b") == (SendPost("c", (run(1), run(2)), (0, 1)),)
+    assert machine.lost(0.0, "b") == (SendDurableBatch("c", (run(1), run(2)), (0, 1)),)
 
 
 def test_an_agent_that_comes_and_goes_leaves_nothing_queued_twice(machine: DurableSender) -> None:
@@ -124,18 +124,18 @@ def test_an_agent_that_comes_and_goes_leaves_nothing_queued_twice(machine: Durab
 
 def test_a_post_has_at_most_64_kib(machine: DurableSender) -> None:
     effects = machine.append(0.0, [(run(number), HALF, None) for number in range(1, 6)])
-    assert [len(effect.runs) for effect in effects if isinstance(effect, SendPost)] == [2, 2, 1]
+    assert [len(effect.runs) for effect in effects if isinstance(effect, SendDurableBatch)] == [2, 2, 1]
 
 
 def test_small_messages_count_too(machine: DurableSender) -> None:
     effects = machine.append(0.0, [(run(number), 0, None) for number in range(1, 2000)])
-    sizes = [len(effect.runs) for effect in effects if isinstance(effect, SendPost)]
+    sizes = [len(effect.runs) for effect in effects if isinstance(effect, SendDurableBatch)]
     assert sizes == [POST_BYTES // RECORD_BYTES, 1999 - POST_BYTES // RECORD_BYTES]
 
 
 def test_a_large_message_goes_in_a_post_of_its_own(machine: DurableSender) -> None:
     effects = machine.append(0.0, [(run(1), 10, None), (run(2), 200_000, None), (run(3), 10, None)])
-    assert [len(effect.runs) for effect in effects if isinstance(effect, SendPost)] == [1, 1, 1]
+    assert [len(effect.runs) for effect in effects if isinstance(effect, SendDurableBatch)] == [1, 1, 1]
     assert afters(effects) == [0, 1, 2]
 
 
@@ -162,16 +162,16 @@ def waiting_for_b(streams: Iterable[tuple[int, int]], count: int, size: int) -> 
     return machine
 
 
-def post_all(machine: DurableSender, agents: Iterable[int], posts: int) -> list[SendPost]:
+def post_all(machine: DurableSender, agents: Iterable[int], posts: int) -> list[SendDurableBatch]:
     """Place the agents; then answer Post after Post."""
-    waiting = [e for agent in agents for e in machine.place(0.0, agent, "b") if isinstance(e, SendPost)]
+    waiting = [e for agent in agents for e in machine.place(0.0, agent, "b") if isinstance(e, SendDurableBatch)]
     done = []
     while waiting and len(done) < posts:
         post = waiting.pop(0)
         done.append(post)
         lasts = {(k.to_agent, k.priority): k.last for k in post.runs}
         notes = [(agent, priority, last) for (agent, priority), last in lasts.items()]
-        waiting += [e for e in machine.kept(0.0, "b", notes) if isinstance(e, SendPost)]
+        waiting += [e for e in machine.kept(0.0, "b", notes) if isinstance(e, SendDurableBatch)]
     return done
 
 
@@ -203,7 +203,7 @@ def test_without_a_share_the_lower_ones_starve(monkeypatch: pytest.MonkeyPatch) 
 
 def test_kept_messages_are_forgotten_once(machine: DurableSender) -> None:
     append(machine, 1, 2, 3)
-    assert machine.kept(0.0, "b", [(AGENT, PRIORITY, 2)]) == (ForgetMessages((run(1), run(2)), Cause.KEPT),)
+    assert machine.kept(0.0, "b", [(AGENT, PRIORITY, 2)]) == (ForgetMessages((run(1), run(2)), RemovalCause.KEPT),)
     assert machine.kept(0.0, "b", [(AGENT, PRIORITY, 2)]) == ()
     assert machine.kept(0.0, "b", [(AGENT, PRIORITY, 1)]) == ()
 
@@ -226,14 +226,14 @@ def test_an_answer_that_comes_after_the_loss_counts(machine: DurableSender) -> N
     append(machine, 1, 2)
     machine.place(0.0, AGENT, None)
     machine.lost(0.0, "b")
-    assert forgotten(machine.kept(0.0, "b", [(AGENT, PRIORITY, 2)]), Cause.KEPT) == [1, 2]
+    assert forgotten(machine.kept(0.0, "b", [(AGENT, PRIORITY, 2)]), RemovalCause.KEPT) == [1, 2]
     assert machine.waiting == 0
 
 
 def test_after_a_gap_it_goes_on_behind_what_the_node_has(machine: DurableSender) -> None:
     append(machine, 1, 2, 3, 4)
     effects = machine.gap(0.0, "b", AGENT, PRIORITY, 2)
-    assert forgotten(effects, Cause.KEPT) == [1, 2]
+    assert forgotten(effects, RemovalCause.KEPT) == [1, 2]
     assert (numbers(effects), afters(effects)) == ([3, 4], [0, 3])
 
 
@@ -272,7 +272,7 @@ def test_a_node_cannot_keep_what_was_never_posted(
     append(machine, 2)
     with pytest.raises(ProtocolViolation, match="impossible_kept"):
         answer(machine)
-    assert forgotten(machine.kept(0.0, "b", [(AGENT, PRIORITY, 1)]), Cause.KEPT) == [1]
+    assert forgotten(machine.kept(0.0, "b", [(AGENT, PRIORITY, 1)]), RemovalCause.KEPT) == [1]
 
 
 def test_numbers_go_up(machine: DurableSender) -> None:
@@ -291,20 +291,20 @@ def test_a_waiting_message_expires_and_does_not_stop_the_next() -> None:
     append(machine, 3)
     assert machine.next_deadline() == 5.0
     assert machine.handle_timeout(4.9) == ()
-    assert machine.handle_timeout(5.0) == (ForgetMessages((run(2),), Cause.EXPIRED),)
-    assert machine.place(6.0, AGENT, "b") == (SendPost("b", (run(1), run(3)), (0, 1)),)
+    assert machine.handle_timeout(5.0) == (ForgetMessages((run(2),), RemovalCause.EXPIRED),)
+    assert machine.place(6.0, AGENT, "b") == (SendDurableBatch("b", (run(1), run(3)), (0, 1)),)
 
 
 def test_nothing_is_posted_after_its_expiry_though_the_timeout_is_late() -> None:
     machine = DurableSender()
     append(machine, 1, expires_at=5.0)
-    assert machine.place(5.0, AGENT, "b") == (ForgetMessages((run(1),), Cause.EXPIRED),)
+    assert machine.place(5.0, AGENT, "b") == (ForgetMessages((run(1),), RemovalCause.EXPIRED),)
 
 
 def test_a_message_that_is_out_does_not_expire(machine: DurableSender) -> None:
     append(machine, 1, expires_at=5.0)
     assert machine.handle_timeout(6.0) == ()
-    assert forgotten(machine.kept(7.0, "b", [(AGENT, PRIORITY, 1)]), Cause.KEPT) == [1]
+    assert forgotten(machine.kept(7.0, "b", [(AGENT, PRIORITY, 1)]), RemovalCause.KEPT) == [1]
 
 
 @pytest.mark.parametrize("answer", ["lost", "gap"])
@@ -313,7 +313,7 @@ def test_a_message_that_comes_back_after_its_expiry_expires(machine: DurableSend
     append(machine, 2)
     machine.handle_timeout(6.0)
     effects = machine.lost(7.0, "b") if answer == "lost" else machine.gap(7.0, "b", AGENT, PRIORITY, 0)
-    assert effects == (ForgetMessages((run(1),), Cause.EXPIRED), SendPost("b", (run(2),), (0,)))
+    assert effects == (ForgetMessages((run(1),), RemovalCause.EXPIRED), SendDurableBatch("b", (run(2),), (0,)))
 
 
 def test_what_has_expired_takes_no_memory_behind_what_has_not() -> None:
@@ -341,7 +341,7 @@ def test_messages_in_the_journal_are_posted_after_a_restart() -> None:
     machine = DurableSender()
     machine.place(0.0, AGENT, "b")
     effects = machine.restore(0.0, [(run(4), 10, None), (run(6), 10, 1.0)], {(AGENT, PRIORITY): 7})
-    assert effects == (SendPost("b", (run(4), run(6)), (0, 4)),)
+    assert effects == (SendDurableBatch("b", (run(4), run(6)), (0, 4)),)
 
 
 def test_a_node_may_keep_more_than_was_posted_again_after_a_restart() -> None:
@@ -349,7 +349,7 @@ def test_a_node_may_keep_more_than_was_posted_again_after_a_restart() -> None:
     machine = DurableSender()
     machine.place(0.0, AGENT, "b")
     machine.restore(0.0, [(run(4), 10, None)], {(AGENT, PRIORITY): 7})
-    assert forgotten(machine.kept(0.0, "b", [(AGENT, PRIORITY, 7)]), Cause.KEPT) == [4]
+    assert forgotten(machine.kept(0.0, "b", [(AGENT, PRIORITY, 7)]), RemovalCause.KEPT) == [4]
     append(machine, 8)
     with pytest.raises(ProtocolViolation):
         machine.kept(0.0, "b", [(AGENT, PRIORITY, 9)])
@@ -362,7 +362,7 @@ def test_a_damaged_message_takes_no_room_at_the_end_of_its_stream(machine: Durab
     append(machine, 1, 2, 3)
     assert machine.withdraw(0.0, run(3)) == ()
     assert machine.out_bytes("b") == 2 * (10 + RECORD_BYTES)
-    assert forgotten(machine.kept(0.0, "b", [(AGENT, PRIORITY, 2)]), Cause.KEPT) == [1, 2]
+    assert forgotten(machine.kept(0.0, "b", [(AGENT, PRIORITY, 2)]), RemovalCause.KEPT) == [1, 2]
     assert machine.out_bytes("b") == 0
     assert numbers(machine.place(0.0, AGENT, "c")) == []
     assert numbers(append(machine, 4)) == [4], "nothing is out to the node before"
@@ -417,7 +417,7 @@ class TwoNodes:
 
     def _append(self, amount: int, expires_at: float | None) -> None:
         """One message, or up to four that stay together."""
-        run = OutboxRun(AGENT, PRIORITY, self.number + 1, self.number + 1 + amount % 4)
+        run = SentSpan(AGENT, PRIORITY, self.number + 1, self.number + 1 + amount % 4)
         self.number = run.last
         self.take(self.machine.append(self.now, [(run, 10, expires_at)]))
 
@@ -472,7 +472,7 @@ def test_an_agent_is_kept_while_any_of_its_streams_has_messages_out(machine: Dur
     machine.kept(0.0, "b", [(AGENT, 2, 1)])
     machine.forget_idle()
     assert (list(machine.agents), machine.has_left(AGENT)) == ([AGENT], False)
-    assert forgotten(machine.kept(0.0, "b", [(AGENT, PRIORITY, 1)]), Cause.KEPT) == [1]
+    assert forgotten(machine.kept(0.0, "b", [(AGENT, PRIORITY, 1)]), RemovalCause.KEPT) == [1]
     machine.forget_idle()
     assert append(machine, 2) == [], "its node is forgotten with it"
 
@@ -481,7 +481,7 @@ def test_a_message_that_comes_back_before_its_expiry_waits_until_then(machine: D
     append(machine, 1, expires_at=5.0)
     machine.place(0.0, AGENT, None)
     assert machine.lost(1.0, "b") == ()
-    assert forgotten(machine.handle_timeout(5.0), Cause.EXPIRED) == [1]
+    assert forgotten(machine.handle_timeout(5.0), RemovalCause.EXPIRED) == [1]
 
 
 def test_a_late_answer_ends_what_waits_again_and_has_not_expired(machine: DurableSender) -> None:
@@ -490,8 +490,8 @@ def test_a_late_answer_ends_what_waits_again_and_has_not_expired(machine: Durabl
     append(machine, 3, expires_at=5.0)
     machine.place(0.0, AGENT, None)
     machine.lost(1.0, "b")
-    assert forgotten(machine.handle_timeout(2.0), Cause.EXPIRED) == [2]
-    assert forgotten(machine.kept(3.0, "b", [(AGENT, PRIORITY, 3)]), Cause.KEPT) == [1, 3]
+    assert forgotten(machine.handle_timeout(2.0), RemovalCause.EXPIRED) == [2]
+    assert forgotten(machine.kept(3.0, "b", [(AGENT, PRIORITY, 3)]), RemovalCause.KEPT) == [1, 3]
     assert (machine.handle_timeout(5.0), machine.waiting) == ((), 0)
 
 
@@ -500,7 +500,7 @@ def test_a_waiting_message_that_is_withdrawn_neither_expires_nor_makes_room(mach
     append(machine, 1, 2, 3, expires_at=5.0)
     before = machine.out_bytes("b")
     assert (machine.withdraw(0.0, run(2)), machine.out_bytes("b")) == ((), before)
-    assert forgotten(machine.handle_timeout(5.0), Cause.EXPIRED) == [3]
+    assert forgotten(machine.handle_timeout(5.0), RemovalCause.EXPIRED) == [3]
 
 
 def test_what_waits_for_the_window_is_not_posted_to_a_node_that_its_agent_has_left(machine: DurableSender) -> None:

@@ -9,33 +9,33 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zmesh.messaging.protocol.durable import (
-    Cause,
     DeleteMessages,
-    DeliverRun,
+    DeliverSpan,
     DurableReceiver,
     DurableSender,
-    InboxRun,
-    OutboxRun,
+    ReceivedSpan,
     ReceiverEffect,
-    SendPost,
-    StreamKey,
+    RemovalCause,
+    SendDurableBatch,
+    SentSpan,
+    SequenceKey,
     parts_in,
 )
-from zmesh.messaging.protocol.work_queue import ABSENT_S, AbsenceTracker, Reachability, SharedWork, ranges_of
+from zmesh.messaging.protocol.work_queue import ABSENT_S, AbsenceTracker, AssignedWork, Reachability, ranges_of
 
 AGENT = 7
-STREAM = StreamKey(b"j" * 16, AGENT, 1)
+STREAM = SequenceKey(b"j" * 16, AGENT, 1)
 
 
-def run(first: int, last: int, agent: int = AGENT) -> OutboxRun:
-    return OutboxRun(agent, 1, first, last)
+def run(first: int, last: int, agent: int = AGENT) -> SentSpan:
+    return SentSpan(agent, 1, first, last)
 
 
 # -- the sender --------------------------------------------------------------------------------------------------------
 
 
 def test_runs_are_kept_until_all_of_them_has_ended() -> None:
-    work = SharedWork()
+    work = AssignedWork()
     for each in (run(1, 4), run(5, 8), run(9, 12)):
         work.stored(each, "b")
     assert work.ended(AGENT, 1, 6) == [run(1, 4)]
@@ -65,15 +65,15 @@ def test_an_agent_gets_no_more_than_its_limit_in_advance() -> None:
     machine.place(0.0, AGENT, "b")
     machine.limit(0.0, AGENT, 3)
     posts = machine.append(0.0, [(run(number, number), 10, None) for number in range(1, 10)])
-    assert [each for post in posts if isinstance(post, SendPost) for each in post.runs] == [
+    assert [each for post in posts if isinstance(post, SendDurableBatch) for each in post.runs] == [
         run(n, n) for n in (1, 2, 3)
     ]
     assert (machine.is_fresh(run(3, 3)), machine.is_fresh(run(4, 4))) == (False, True)
     (_, post) = machine.kept(0.0, "b", [(AGENT, 1, 2)])
-    assert isinstance(post, SendPost)
+    assert isinstance(post, SendDurableBatch)
     assert post.runs == (run(4, 4), run(5, 5))
     (post,) = machine.limit(0.0, AGENT, None)
-    assert isinstance(post, SendPost)
+    assert isinstance(post, SendDurableBatch)
     assert post.runs == tuple(run(number, number) for number in range(6, 10))
 
 
@@ -84,20 +84,20 @@ def test_an_agent_gets_no_more_than_its_limit_in_advance() -> None:
 def machine() -> DurableReceiver:
     """It has the messages 1 to 5, and 6 to 10."""
     machine = DurableReceiver(random.Random(1))
-    machine.restore(0.0, {STREAM: 10}, [InboxRun(STREAM, 1, 5, 5), InboxRun(STREAM, 6, 10, 10)])
+    machine.restore(0.0, {STREAM: 10}, [ReceivedSpan(STREAM, 1, 5, 5), ReceivedSpan(STREAM, 6, 10, 10)])
     return machine
 
 
 def handed_out(effects: tuple[ReceiverEffect, ...]) -> list[tuple[int, int]]:
-    return [(effect.run.first, effect.run.last) for effect in effects if isinstance(effect, DeliverRun)]
+    return [(effect.run.first, effect.run.last) for effect in effects if isinstance(effect, DeliverSpan)]
 
 
 def moved(effects: tuple[ReceiverEffect, ...]) -> list[tuple[int, int]]:
-    deleted = [each for each in effects if isinstance(each, DeleteMessages) and each.cause is Cause.MOVED]
+    deleted = [each for each in effects if isinstance(each, DeleteMessages) and each.cause is RemovalCause.MOVED]
     return [(run.first, run.last) for each in deleted for run in each.runs]
 
 
-def always(_: InboxRun) -> bool:
+def always(_: ReceivedSpan) -> bool:
     return True
 
 
@@ -118,7 +118,7 @@ def test_a_sender_that_does_not_answer_is_not_waited_for(machine: DurableReceive
 
 def test_a_handler_finishes_what_it_has_and_gets_nothing_more_of_that_run(machine: DurableReceiver) -> None:
     (handing_out,) = machine.serve(0.0, AGENT, 1)
-    assert isinstance(handing_out, DeliverRun)
+    assert isinstance(handing_out, DeliverSpan)
     assert moved(machine.share(1.0, STREAM, 10, [], always)) == [(6, 10)]
     effects = machine.handled(2.0, handing_out.run, 1)
     assert (moved(effects), handed_out(effects)) == ([(2, 5)], [])
@@ -138,7 +138,7 @@ RUNS = st.lists(st.tuples(NUMBERS, st.integers(0, 5)), max_size=6).map(
 
 
 @given(NUMBERS, st.integers(0, 20), RUNS)
-def test_numbers_are_cut_where_the_ranges_begin_and_end(first: int, more: int, runs: list[OutboxRun]) -> None:
+def test_numbers_are_cut_where_the_ranges_begin_and_end(first: int, more: int, runs: list[SentSpan]) -> None:
     ranges = ranges_of(runs)
     wanted = {number for each in runs for number in range(each.first, each.last + 1)}
     parts = list(parts_in(first, first + more, ranges))
@@ -150,7 +150,7 @@ def test_numbers_are_cut_where_the_ranges_begin_and_end(first: int, more: int, r
 
 
 def test_a_late_note_takes_back_nothing_that_has_ended() -> None:
-    work = SharedWork()
+    work = AssignedWork()
     work.stored(run(1, 8), "b")
     assert work.ended(AGENT, 1, 6) == work.ended(AGENT, 1, 3) == []
     assert (work.first_left(run(1, 8)), work.beyond(AGENT, 1, 7)) == (7, [run(1, 8)])
@@ -177,7 +177,7 @@ def test_what_is_no_longer_out_does_not_count_against_the_limit_of_its_agent(end
     machine.limit(0.0, AGENT, 2)
     machine.append(0.0, [(run(1, 2), 10, None), (run(3, 4), 10, None)])
     effects = machine.lost(0.0, "b") if end == "lost" else machine.withdraw(0.0, run(1, 2))
-    assert effects == (SendPost("b", (run(1, 2) if end == "lost" else run(3, 4),), (0,)),)
+    assert effects == (SendDurableBatch("b", (run(1, 2) if end == "lost" else run(3, 4),), (0,)),)
 
 
 def test_a_sender_knows_what_is_out_and_whether_all_has_left() -> None:
@@ -200,7 +200,7 @@ def test_nothing_that_was_stored_before_a_restart_is_fresh() -> None:
 
 def test_a_sender_speaks_of_messages_up_to_its_last_one_and_of_no_later_ones() -> None:
     machine = DurableReceiver(random.Random(1))
-    machine.restore(0.0, {STREAM: 2}, [InboxRun(STREAM, number, number, number) for number in (1, 2)])
+    machine.restore(0.0, {STREAM: 2}, [ReceivedSpan(STREAM, number, number, number) for number in (1, 2)])
     assert moved(machine.share(0.0, STREAM, 1, [], always)) == [(1, 1)]
 
 
@@ -213,11 +213,11 @@ def test_the_rest_of_a_run_whose_handler_fails_is_cut_too(machine: DurableReceiv
 
 def test_what_is_left_of_a_run_keeps_its_expiry_and_is_counted_first() -> None:
     machine = DurableReceiver(random.Random(1))
-    machine.restore(0.0, {STREAM: 5}, [InboxRun(STREAM, 1, 5, 5, expires_at=9.0)])
+    machine.restore(0.0, {STREAM: 5}, [ReceivedSpan(STREAM, 1, 5, 5, expires_at=9.0)])
     machine.share(0.0, STREAM, 5, [(2, 2), (4, 4)], always)
     (handing_out,) = machine.serve(0.0, AGENT, 1)
     assert (handing_out.run.first, handing_out.must_count_first) == (2, True)
-    assert machine.handle_timeout(9.0) == (DeleteMessages((InboxRun(STREAM, 4, 4, 5, 9.0),), Cause.EXPIRED),)
+    assert machine.handle_timeout(9.0) == (DeleteMessages((ReceivedSpan(STREAM, 4, 4, 5, 9.0),), RemovalCause.EXPIRED),)
 
 
 def test_a_second_suspension_lasts_its_whole_time(machine: DurableReceiver) -> None:
@@ -229,7 +229,7 @@ def test_a_second_suspension_lasts_its_whole_time(machine: DurableReceiver) -> N
 
 def test_a_stream_is_suspended_while_a_handler_has_its_last_run_and_not_when_it_is_empty() -> None:
     machine = DurableReceiver(random.Random(1))
-    machine.restore(0.0, {STREAM: 5}, [InboxRun(STREAM, 1, 5, 5)])
+    machine.restore(0.0, {STREAM: 5}, [ReceivedSpan(STREAM, 1, 5, 5)])
     (handing_out,) = machine.serve(0.0, AGENT, 1)
     assert machine.suspend(0.0, STREAM, 10.0)
     machine.handled(0.0, handing_out.run, 5)
@@ -238,7 +238,7 @@ def test_a_stream_is_suspended_while_a_handler_has_its_last_run_and_not_when_it_
 
 def test_a_run_that_is_left_whole_stays_and_one_that_has_expired_does_not_return() -> None:
     machine = DurableReceiver(random.Random(1))
-    runs = [InboxRun(STREAM, 1, 1, 1), InboxRun(STREAM, 2, 3, 3, expires_at=1.0)]
+    runs = [ReceivedSpan(STREAM, 1, 1, 1), ReceivedSpan(STREAM, 2, 3, 3, expires_at=1.0)]
     machine.restore(0.0, {STREAM: 3}, runs)
     machine.handle_timeout(1.0)
     assert machine.share(2.0, STREAM, 3, [(1, 2)], always) == ()

@@ -10,14 +10,14 @@ from msgspec.structs import replace
 
 from tests.subjects.durable import DurableSubject, ReceiverProcess, SenderProcess
 from zmesh.messaging.protocol.durable import (
-    DeliverRun,
+    DeliverSpan,
     DurableReceiver,
     DurableSender,
-    InboundStream,
+    InboundSequence,
     ReceiverEffect,
+    SendDurableBatch,
     SenderEffect,
-    SendPost,
-    StreamKey,
+    SequenceKey,
 )
 from zmesh.testing import assert_holds
 from zmesh.testing.scenario import Draw, draw_scenario, run_trial
@@ -42,7 +42,7 @@ def test_everything_accepted_is_handled_or_given_up(seed: int) -> None:
 
 
 class StoresDuplicates(DurableReceiver):
-    def first_new(self, stream: StreamKey, first: int, last: int, after: int) -> int | None:
+    def first_new(self, stream: SequenceKey, first: int, last: int, after: int) -> int | None:
         new = super().first_new(stream, first, last, after)
         if new == last + 1:
             self.streams[stream].in_flight.append(last)
@@ -51,14 +51,14 @@ class StoresDuplicates(DurableReceiver):
 
 
 class StoresBehindGaps(DurableReceiver):
-    def first_new(self, stream: StreamKey, first: int, last: int, after: int) -> int | None:
+    def first_new(self, stream: SequenceKey, first: int, last: int, after: int) -> int | None:
         return super().first_new(stream, first, last, 0)
 
 
 class JudgesByCommits(DurableReceiver):
     """Judges by what is committed alone."""
 
-    def first_new(self, stream: StreamKey, first: int, last: int, after: int) -> int | None:
+    def first_new(self, stream: SequenceKey, first: int, last: int, after: int) -> int | None:
         state = self.streams.get(stream)
         if state is not None:
             state.accepted = state.last
@@ -71,7 +71,9 @@ class CountsOnTheOneBeforeIt(DurableSender):
     def go_on(self, now: float, streams: Iterable[object]) -> tuple[SenderEffect, ...]:
         effects = super().go_on(now, streams)
         return tuple(
-            SendPost(e.node_id, e.runs, tuple(run.first - 1 for run in e.runs)) if isinstance(e, SendPost) else e
+            SendDurableBatch(e.node_id, e.runs, tuple(run.first - 1 for run in e.runs))
+            if isinstance(e, SendDurableBatch)
+            else e
             for e in effects
         )
 
@@ -89,12 +91,12 @@ class IgnoresGaps(DurableSender):
 class NeverAsksAgain(DurableReceiver):
     """Tells nobody that a commit failed."""
 
-    def ask_again(self, now: float, stream: InboundStream) -> Iterable[ReceiverEffect]:
+    def ask_again(self, now: float, stream: InboundSequence) -> Iterable[ReceiverEffect]:
         return ()
 
 
 class HandsOutTwoAtOnce(DurableReceiver):
-    def can_deliver(self, stream: InboundStream) -> bool:
+    def can_deliver(self, stream: InboundSequence) -> bool:
         return True
 
     def settle(self, now: float, effects: list[ReceiverEffect]) -> tuple[ReceiverEffect, ...]:
@@ -106,7 +108,7 @@ class HandsOutTwoAtOnce(DurableReceiver):
 class HandsOutTheNextMeanwhile(DurableReceiver):
     """Lets a stream go on while its head waits for its next attempt."""
 
-    def can_deliver(self, stream: InboundStream) -> bool:
+    def can_deliver(self, stream: InboundSequence) -> bool:
         if stream.retry_at is not None and len(stream.waiting) > 1:
             stream.waiting.rotate(-1)
             return stream.out is None
@@ -116,7 +118,7 @@ class HandsOutTheNextMeanwhile(DurableReceiver):
 class CountsAfterwards(DurableReceiver):
     def settle(self, now: float, effects: list[ReceiverEffect]) -> tuple[ReceiverEffect, ...]:
         return tuple(
-            DeliverRun(e.run, e.attempt, must_count_first=False) if isinstance(e, DeliverRun) else e
+            DeliverSpan(e.run, e.attempt, must_count_first=False) if isinstance(e, DeliverSpan) else e
             for e in super().settle(now, effects)
         )
 
