@@ -171,9 +171,9 @@ def _functions_of_module(module: ModuleType, spec: str) -> list[Offer]:
 
 
 def _is_marked(value: object) -> bool:
-    from zmesh.functions.decorator import is_marked  # 'zmesh-node --help' does not import the library
+    from zmesh.functions.decorator import is_decorated  # 'zmesh-node --help' does not import the library
 
-    return is_marked(value)
+    return is_decorated(value)
 
 
 def _marked_methods(target: object) -> list[tuple[str, Any]]:

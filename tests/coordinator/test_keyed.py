@@ -8,7 +8,7 @@ import zmesh
 from tests.coordinator.test_singletons import TRUSTING, hub_of
 from tests.support.directed import directed
 from zmesh.coordinator.keyed.table import SLOTS
-from zmesh.coordinator.singletons import TRUST_S
+from zmesh.coordinator.singletons import VALIDITY_S
 
 pytestmark = pytest.mark.computes
 
@@ -71,7 +71,7 @@ async def test_a_plain_handler_runs_only_while_its_node_relies_on_its_lease(mesh
     agents = await clerks.offer(first)
     await ask(first, agents)
     with mesh.paused("hub"):
-        await asyncio.sleep(TRUST_S)
+        await asyncio.sleep(VALIDITY_S)
         asking = first.call(agents.request, "key")
         await asyncio.sleep(0.5)
         assert clerks.events.count(("begun", "first")) == 1
@@ -119,7 +119,7 @@ async def test_a_request_that_no_agent_has_begun_outlasts_the_lease(mesh, key):
     agents = await clerks.offer(first, ttl_s=3.0)
     await ask(first, agents)
     with mesh.partition("first"):
-        await asyncio.sleep(TRUST_S)
+        await asyncio.sleep(VALIDITY_S)
         asking = first.call(agents.request, key, timeout_s=20.0)
         await asyncio.sleep(3.5)
         assert clerks.events.count(("begun", "first")) == 1
@@ -312,4 +312,4 @@ async def test_a_node_that_leaves_stops_its_agents_and_hands_them_over(mesh):
     first, _, hub, ours, key = await first_has_the_key(mesh, clerks)
     await first.leave()
     assert clerks.events[-1] == ("stopped", "first")
-    assert await ask(hub, ours, key=key, timeout_s=TRUST_S / 2) == b"hub"
+    assert await ask(hub, ours, key=key, timeout_s=VALIDITY_S / 2) == b"hub"

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.support.directed import directed
-from zmesh.coordinator.leases import TrustNotes
+from zmesh.coordinator.leases import LeaseValidityTable
 from zmesh.state.protocol.kv_store import GRACE, KeyValue
 
 pytestmark = pytest.mark.computes
@@ -37,6 +37,6 @@ class DistantStore:
 @directed
 async def test_a_take_over_waits_for_the_longest_note_and_not_for_their_number(mesh):
     store, began = DistantStore(), mesh.now
-    await TrustNotes("account", store).outwait(0.6)
+    await LeaseValidityTable("account", store).wait_for_expiry(0.6)
     assert mesh.now - began == pytest.approx(8 * GRACE + 3 * TRIP_S, abs=0.01)
     assert store.deleted == [f"{NOTES}{number}" for number in range(9)]

@@ -8,7 +8,7 @@ import pytest
 import zmesh
 from tests.support.directed import directed
 from zmesh.coordinator.periodic import parse_interval
-from zmesh.coordinator.singletons import TRUST_S, trust_s_of, with_term
+from zmesh.coordinator.singletons import VALIDITY_S, validity_s_of, with_term
 
 pytestmark = pytest.mark.computes
 
@@ -86,7 +86,7 @@ async def test_work_of_a_process_that_has_ended_is_taken_over_before_its_lease_r
     if fault == "restart":
         await first.start()
     await work.until_begun("first", "hub")
-    assert TRUST_S < work.began_at["hub"] - ended_at < 2.0
+    assert VALIDITY_S < work.began_at["hub"] - ended_at < 2.0
 
 
 @directed
@@ -154,7 +154,7 @@ async def test_stopped_work_moves_on_as_soon_as_it_has_ended_and_no_sooner(mesh)
     await first.call(held.stop)
     assert ("first" in work.ended_at, held.is_running, held.is_offered) == (True, False, False)
     await work.until_begun("first", "hub")
-    assert 0 < work.began_at["hub"] - work.ended_at["first"] < TRUST_S / 2
+    assert 0 < work.began_at["hub"] - work.ended_at["first"] < VALIDITY_S / 2
 
 
 @directed
@@ -169,7 +169,7 @@ async def test_work_pauses_while_its_lease_is_not_renewed_and_then_goes_on(mesh)
         with mesh.paused("hub"):
             paused_at = mesh.now
             await asyncio.sleep(1.4)
-            assert work.stepped_at["first"] < paused_at + TRUST_S
+            assert work.stepped_at["first"] < paused_at + VALIDITY_S
     assert (work.begun, work.ended_at) == (["first"], {})
 
 
@@ -199,7 +199,7 @@ async def test_work_goes_on_under_a_slow_leader_and_the_next_holder_waits_longer
     killed_at = mesh.now
     mesh.kill("first")
     await work.until_begun("first", "hub", within_s=9.0)
-    assert work.began_at["hub"] - killed_at > 4 * TRUST_S
+    assert work.began_at["hub"] - killed_at > 4 * VALIDITY_S
 
 
 @pytest.mark.slow
@@ -348,7 +348,7 @@ async def test_a_lock_that_is_lost_is_named_and_one_that_is_released_is_not(mesh
 
 
 def test_the_time_of_trust_grows_with_the_patience_of_the_mesh():
-    assert [trust_s_of(dead_after_s) for dead_after_s in (1.0, 2.0, 8.0)] == pytest.approx([0.6, 0.6, 2.4])
+    assert [validity_s_of(dead_after_s) for dead_after_s in (1.0, 2.0, 8.0)] == pytest.approx([0.6, 0.6, 2.4])
 
 
 def test_work_gets_its_term_only_if_it_asks_for_it():

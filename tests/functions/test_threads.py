@@ -13,7 +13,7 @@ import pytest
 
 import zmesh
 from zmesh.base.incidents import IncidentLog
-from zmesh.functions.thread_pool import Threads
+from zmesh.functions.thread_pool import ThreadPool
 
 PATIENCE_S = 20.0
 
@@ -30,7 +30,7 @@ def test_jobs_that_block_get_a_thread_each_and_have_their_context():
         return variable.get()
 
     async def main():
-        threads, jobs = Threads(asyncio.get_running_loop(), "test", 8), []
+        threads, jobs = ThreadPool(asyncio.get_running_loop(), "test", 8), []
         for number in range(24):
             variable.set(number)
             jobs.append(threads.run(work).future)
@@ -46,7 +46,7 @@ def test_a_thread_that_outlasts_its_call_is_a_problem_until_it_ends():
     async def main():
         told, ended = asyncio.Queue(), asyncio.Event()
         incidents = IncidentLog(told.put_nowait)
-        threads = Threads(asyncio.get_running_loop(), "render", 2, incidents=incidents, overdue_s=0.0)
+        threads = ThreadPool(asyncio.get_running_loop(), "render", 2, incidents=incidents, overdue_s=0.0)
         call = asyncio.create_task(threads.call(lambda: (began.set(), may_end.wait(PATIENCE_S)), ended.set))
         await asyncio.to_thread(began.wait, PATIENCE_S)
         call.cancel()

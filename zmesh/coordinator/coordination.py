@@ -15,11 +15,19 @@ from msgspec import Struct
 from zmesh.base.model import MeshStatus, check_timeout
 from zmesh.base.process.loop import LoopThread, finished
 from zmesh.base.process.tasks import Tasks
-from zmesh.coordinator.crash_backoff import Attempts, Work
+from zmesh.coordinator.crash_backoff import CrashBackoff, Work
 from zmesh.coordinator.keyed.client import IDLE_S, Factory, KeyedAgents
 from zmesh.coordinator.partitions import REVIEW_S, Partitions
 from zmesh.coordinator.periodic import Periodic, parse_interval
-from zmesh.coordinator.singletons import QUEUE, Continuous, Duty, Singleton, node_of, trust_s_of, with_term
+from zmesh.coordinator.singletons import (
+    QUEUE,
+    ContinuousWork,
+    Singleton,
+    SingletonWork,
+    node_of,
+    validity_s_of,
+    with_term,
+)
 from zmesh.errors import NotJoined, UsageError
 from zmesh.messaging.agent import Messenger
 from zmesh.messaging.links.data_plane import DataPlane
@@ -46,7 +54,7 @@ class Holder(Struct, frozen=True):
     node_id: str = ""  # the node that holds a lock or does the work; "" for a leader, and for locks of earlier versions
 
 
-class Processes(NamedTuple):
+class ProcessDirectory(NamedTuple):
     """What work of a higher layer needs to know of others. A process is a node's name and incarnation."""
 
     store: StrongStore
@@ -56,7 +64,7 @@ class Processes(NamedTuple):
     is_unheard: Callable[[str], bool]  # this node has never heard of it, although it is not cut off
 
 
-class Placed(Protocol):
+class Drainable(Protocol):
     """Work of a higher layer that moves as singletons do: the jobs."""
 
     @property
@@ -91,7 +99,7 @@ class Coordination:
         partitions: Partitions,
     ) -> None:
         """``dead_after_s`` is that of ``Timings``."""
-        self._trust_s = trust_s_of(dead_after_s)
+        self._trust_s = validity_s_of(dead_after_s)
         self._partitions = partitions
         self._messenger, self._request_timeout_s = messenger, request_timeout_s
         self._store, self._runtime, self._links = store, plane.runtime, plane.links
@@ -100,8 +108,8 @@ class Coordination:
         self._thread = LoopThread(asyncio.get_running_loop())
         self._singletons: dict[str, Singleton] = {}
         self._keyed: dict[str, KeyedAgents] = {}
-        self._placed: list[Placed] = []
-        self._processes = Processes(store, self._process, self._is_up, self._has_ended, self._is_unheard)
+        self._placed: list[Drainable] = []
+        self._processes = ProcessDirectory(store, self._process, self._is_up, self._has_ended, self._is_unheard)
         self._is_following = self._is_healing = False
         self._is_resting = self._has_left = False
 
@@ -165,7 +173,7 @@ class Coordination:
 
         Returns when this node does the work or waits for its turn. Raises ``UsageError``, ``Refused``, ``NotJoined``.
         """
-        duty = Continuous(with_term(work), self._store, self._attempts_at(name), self._incidents)
+        duty = ContinuousWork(with_term(work), self._store, self._attempts_at(name), self._incidents)
         return await self._offer(name, duty, ttl_s)
 
     async def every(
@@ -193,11 +201,11 @@ class Coordination:
         self._runtime.tasks.spawn(periodic.compare(offer))
         return offer
 
-    def _attempts_at(self, name: str) -> Attempts:
+    def _attempts_at(self, name: str) -> CrashBackoff:
         wall_ms = self._runtime.wall_ms
-        return Attempts(checked_lock_name(name), self._store, self._process, self._is_up, wall_ms, self._incidents)
+        return CrashBackoff(checked_lock_name(name), self._store, self._process, self._is_up, wall_ms, self._incidents)
 
-    async def _offer(self, name: str, duty: Duty, ttl_s: float) -> Singleton:
+    async def _offer(self, name: str, duty: SingletonWork, ttl_s: float) -> Singleton:
         self._check_joined()
         if checked_lock_name(name) in self._singletons and self._singletons[name].is_offered:
             raise UsageError(f"this node offers the work {name!r} already: stop() that first, or choose another name")
@@ -274,7 +282,7 @@ class Coordination:
             raise
         return keyed
 
-    def _place(self, work: Placed) -> bool:
+    def _place(self, work: Drainable) -> bool:
         """Returns whether the node rests."""
         self._check_joined()
         self._placed.append(work)
@@ -333,14 +341,14 @@ class Coordination:
         return bool(self._registry.incarnation_of(process.partition(" ")[0])) and not self._is_gone(process)
 
     def _is_unheard(self, process: str) -> bool:
-        return not self._registry.incarnation_of(process.partition(" ")[0]) and self._partitions.knows_the_dead()
+        return not self._registry.incarnation_of(process.partition(" ")[0]) and self._partitions.is_liveness_reliable()
 
     def _has_ended(self, process: str) -> bool:
         """Whether this node may revoke the leases of a process. If it cannot tell yet, it looks again when it can."""
         if not self._is_gone(process):
             return False
         name, _, incarnation = process.partition(" ")
-        if self._partitions.knows_the_dead() or str(self._registry.incarnation_of(name)) != incarnation:
+        if self._partitions.is_liveness_reliable() or str(self._registry.incarnation_of(name)) != incarnation:
             return True
         if not self._is_healing:
             self._is_healing = True
@@ -348,7 +356,7 @@ class Coordination:
         return False
 
     async def _review_when_healed(self) -> None:
-        while not self._partitions.knows_the_dead():  # noqa: ASYNC110  # no event marks the end of the healing
+        while not self._partitions.is_liveness_reliable():  # noqa: ASYNC110  # no event marks the end of the healing
             await asyncio.sleep(REVIEW_S)
         self._is_healing = False
         self._nodes_changed()

@@ -36,7 +36,7 @@ T = TypeVar("T")
 Work = Callable[..., object]
 
 
-class Attempt(msgspec.Struct, array_like=True, frozen=True):
+class StoredAttempt(msgspec.Struct, array_like=True, frozen=True):
     """An entry in the strong store."""
 
     process: str  # the node's name and incarnation
@@ -49,7 +49,7 @@ class Attempt(msgspec.Struct, array_like=True, frozen=True):
         return self.process.partition(" ")[0]
 
 
-class Attempts:
+class CrashBackoff:
     """The attempts at the work of one name, as one node sees and makes them."""
 
     def __init__(
@@ -65,8 +65,8 @@ class Attempts:
         self._name, self._store, self._process, self._is_up = name, store, process, is_up
         self._wall_ms, self._incidents = wall_ms, incidents
         self._prefix = f"{WORK}{name}/attempt/"
-        self.earlier: dict[str, Attempt] = {}  # by key, the oldest first, as of the last ``review``
-        self._own: tuple[str, Attempt] | None = None  # may be in the store
+        self.earlier: dict[str, StoredAttempt] = {}  # by key, the oldest first, as of the last ``review``
+        self._own: tuple[str, StoredAttempt] | None = None  # may be in the store
         self._is_at_fault = False
 
     # -- earlier attempts ----------------------------------------------------------------------------------------------
@@ -74,14 +74,14 @@ class Attempts:
     async def review(self) -> None:
         """Read the earlier attempts."""
         items, _ = await patiently(lambda: self._store.items(self._prefix, ANSWER_S))
-        found = ((item.key, msgspec.msgpack.decode(item.value, type=Attempt)) for item in items)
+        found = ((item.key, msgspec.msgpack.decode(item.value, type=StoredAttempt)) for item in items)
         self.earlier = {key: each for key, each in found if each.is_over or each.process != self._process()}
 
     @property
-    def last(self) -> Attempt | None:
+    def last(self) -> StoredAttempt | None:
         return next(reversed(self.earlier.values()), None)
 
-    def hangs(self, attempt: Attempt) -> bool:
+    def hangs(self, attempt: StoredAttempt) -> bool:
         """Whether an attempt goes on without its lease: its process is alive, and has not said that it is over."""
         return not attempt.is_over and self._is_up(attempt.process)
 
@@ -107,7 +107,7 @@ class Attempts:
     async def wait_for_turn(self, least_s: Callable[[int], float] = lambda _count: 0.0) -> None:
         """Put the work off, if earlier attempts demand it. ``least_s(count)`` may lengthen the spacing."""
         clock = self._store.clock
-        began_at: dict[Attempt, float] = {}  # by the steady clock, since the wall clock may be set back
+        began_at: dict[StoredAttempt, float] = {}  # by the steady clock, since the wall clock may be set back
         try:
             while (last := self.last) is not None:
                 count = len(self.earlier)
@@ -129,9 +129,12 @@ class Attempts:
 
     # -- this node's attempt -------------------------------------------------------------------------------------------
 
-    def beginning(self, term: Lock, due_ms: int = 0) -> tuple[Operation, ...]:
+    def start_writes(self, term: Lock, due_ms: int = 0) -> tuple[Operation, ...]:
         """The writes that must have been made before ``call``."""
-        key, attempt = f"{self._prefix}{term.fencing_token:016x}", Attempt(self._process(), self._wall_ms(), due_ms)
+        key, attempt = (
+            f"{self._prefix}{term.fencing_token:016x}",
+            StoredAttempt(self._process(), self._wall_ms(), due_ms),
+        )
         self._own, self._is_at_fault = (key, attempt), False
         return (*map(Delete, list(self.earlier)[:-KEPT]), Put(key, msgspec.msgpack.encode(attempt)))
 
@@ -158,12 +161,12 @@ class Attempts:
         """Whether the last ``call`` has blocked beyond the lease, or ended the process."""
         return self._is_at_fault
 
-    def forgiving(self, *, has_ended: bool) -> tuple[Operation, ...]:
-        """The writes for work that has turned out well. Call ``forgiven`` when they are made."""
+    def clearing_writes(self, *, has_ended: bool) -> tuple[Operation, ...]:
+        """The writes for work that has turned out well. Call ``cleared`` when they are made."""
         keys = [key for key, each in self.earlier.items() if not self.hangs(each)]
         return tuple(map(Delete, [*keys, self._own[0]] if has_ended and self._own else keys))
 
-    def forgiven(self, *, has_ended: bool) -> None:
+    def cleared(self, *, has_ended: bool) -> None:
         self.earlier = {key: each for key, each in self.earlier.items() if self.hangs(each)}
         if has_ended:
             self._own = None

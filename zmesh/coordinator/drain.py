@@ -56,7 +56,7 @@ class Unfinished(Struct, frozen=True, kw_only=True):
 ANSWER_S: Final = 5.0  # for the answer of another node, in addition to its time to finish
 
 
-class Maintenance:
+class Drainer:
     """Takes a node out of service: announces that it wants no new work, and waits until its present work is done."""
 
     def __init__(
@@ -197,7 +197,7 @@ class Maintenance:
         )
 
 
-async def flushed(plane: DataPlane, registry: Registry, timeout_s: float) -> int:
+async def flush_links(plane: DataPlane, registry: Registry, timeout_s: float) -> int:
     """Send everything, and wait until peers have it. Returns how many records were left after ``timeout_s``."""
     links = plane.links.all()
     try:

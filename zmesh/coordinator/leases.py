@@ -41,7 +41,7 @@ CALM: Final = 2  # renewals must be so many times quicker than needed before the
 Note = Callable[[float], tuple[Operation, ...]]
 
 
-class LeaseTrust:
+class AdaptiveLease:
     """Adapts the time for which the holder of one term relies on each renewal."""
 
     def __init__(
@@ -111,7 +111,7 @@ class LeaseTrust:
         self._incidents.report(IncidentKind.SLOW_LEASE, source=self._name, reason=reason)
 
 
-class TrustNotes:
+class LeaseValidityTable:
     """The times of several holders under one name, such as the hosts of keyed agents.
 
     A holder's own key ends with its lease, and a node that comes later would never see it. A note stays until a next
@@ -127,7 +127,7 @@ class TrustNotes:
         key = self._prefix + term.fence.key.removeprefix(self._table)
         return Put(key, b"%r" % trust_s) if trust_s > least_s else Delete(key)
 
-    async def outwait(self, least_s: float) -> None:
+    async def wait_for_expiry(self, least_s: float) -> None:
         """Wait until no holder whose lease ended before this call relies on it. ``least_s`` is for those without notes.
 
         If the store cannot be read, this waits until it can.

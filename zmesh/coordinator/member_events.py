@@ -1,7 +1,7 @@
 """The Network Coordinator: applies the notices of the control plane, and takes this node out of service.
 
-``Coordinator`` turns each notice into changes of the registry, links and subscriptions. ``PeerCache`` stores the
-addresses of members, for a node that finds no other when it starts. ``Maintenance`` lets a node finish its work before
+``MemberEventHandler`` turns each notice into changes of the registry, links and subscriptions. ``PeerCache`` stores the
+addresses of members, for a node that finds no other when it starts. ``Drainer`` lets a node finish its work before
 it stops.
 """
 
@@ -47,7 +47,7 @@ CONNECTING_STEP_S: Final = 0.005
 REVIEW_INTERVAL_S: Final = 1.0
 
 
-class Coordinator:
+class MemberEventHandler:
     """Applies the notices of the control plane. Runs on the event loop; the control thread only calls ``notify``."""
 
     def __init__(

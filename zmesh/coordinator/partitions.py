@@ -117,7 +117,7 @@ class Partitions:
         """Yield the status now, and then each new one."""
         return self._changes.watch(lambda: (self.status,))
 
-    def knows_the_dead(self) -> bool:
+    def is_liveness_reliable(self) -> bool:
         """Whether the nodes that count as dead here are likely to be. A node that was cut off takes all for dead."""
         return self._runtime.clock() >= self._healed_at
 

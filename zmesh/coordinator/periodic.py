@@ -18,7 +18,7 @@ import msgspec
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.tasks import Tasks, is_cancelled
-from zmesh.coordinator.crash_backoff import REVIEW_S, Attempts, Work, patiently
+from zmesh.coordinator.crash_backoff import REVIEW_S, CrashBackoff, Work, patiently
 from zmesh.coordinator.singletons import Singleton
 from zmesh.errors import LockLost, MinorityPartition, NetworkError, UsageError
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, Operation, Put, Relation, Txn
@@ -62,7 +62,7 @@ class Schedule(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Periodic:
-    """The ``Duty`` of periodic work."""
+    """The ``SingletonWork`` of periodic work."""
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class Periodic:
         function: Work,
         source: str,
         store: StrongStore,
-        attempts: Attempts,
+        attempts: CrashBackoff,
         wall_ms: Callable[[], int],
         incidents: IncidentLog,
     ) -> None:
@@ -135,13 +135,13 @@ class Periodic:
                 await asyncio.sleep(max(0, left_ms) / 1000)
             await self._attempts.wait_for_turn(self._spacing_s)
             due_ms = schedule.due_ms
-            await self._write(term, self._schedule(due_ms, is_running=True), self._attempts.beginning(term, due_ms))
+            await self._write(term, self._schedule(due_ms, is_running=True), self._attempts.start_writes(term, due_ms))
             await self._run_once(term, ending, due_ms)
             schedule = self._schedule(self._following(due_ms))
             self._ended = due_ms, schedule
-            await self._write(term, schedule, self._attempts.forgiving(has_ended=True))
+            await self._write(term, schedule, self._attempts.clearing_writes(has_ended=True))
             self._ended = None
-            self._attempts.forgiven(has_ended=True)
+            self._attempts.cleared(has_ended=True)
 
     async def _take_over(self, term: Lock) -> Schedule:
         """The schedule to go on with. A run that was begun is waited for, repeated or given up."""
@@ -240,10 +240,10 @@ class Periodic:
             item = await self._store.value(self._key, timeout_s)
             stored = None if item is None else msgspec.msgpack.decode(item.value, type=Schedule)
             is_same = Compare(self._key, CompareTarget.MOD_REVISION, Relation.EQUAL, item.mod_revision if item else 0)
-            operations = self._attempts.forgiving(has_ended=True)
+            operations = self._attempts.clearing_writes(has_ended=True)
             if stored is not None and stored.is_running and stored.due_ms == due_ms:
                 operations += (Put(self._key, msgspec.msgpack.encode(following)),)
             if (await self._store.transact(Txn((is_same,), operations), timeout_s)).succeeded:
                 self._ended = None
-                self._attempts.forgiven(has_ended=True)
+                self._attempts.cleared(has_ended=True)
         await self._attempts.settle(timeout_s)

@@ -28,8 +28,8 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.loop import finished
 from zmesh.base.process.tasks import Tasks, is_cancelled
-from zmesh.coordinator.crash_backoff import Attempts, Work, patiently
-from zmesh.coordinator.leases import LeaseTrust
+from zmesh.coordinator.crash_backoff import CrashBackoff, Work, patiently
+from zmesh.coordinator.leases import AdaptiveLease
 from zmesh.errors import LockLost, MinorityPartition, NetworkError, Refused, UsageError
 from zmesh.state.protocol.kv_store import GRACE, Delete, KeyValue, Put, Txn
 from zmesh.state.strong.access_check import WORK
@@ -47,9 +47,9 @@ from zmesh.state.strong.store import (
 
 logger = logging.getLogger("zmesh.work")
 
-TRUST_S: Final = 0.6  # short, so that a take-over is quick
+VALIDITY_S: Final = 0.6  # short, so that a take-over is quick
 # the least ``trust_s`` as a share of ``dead_after_s``, since a renewal takes longer on slow links
-TRUST_SHARE: Final = 0.3
+VALIDITY_FRACTION: Final = 0.3
 QUEUE: Final = "/queue"
 LOOK_S: Final = 0.1  # between two checks of a lease that was not renewed in time
 # the number of failed checks after which the work is cancelled; a node is declared dead later than that
@@ -64,9 +64,9 @@ ENDING_S: Final = 10.0  # for cancelled work, before it is reported
 T = TypeVar("T")
 
 
-def trust_s_of(dead_after_s: float) -> float:
+def validity_s_of(dead_after_s: float) -> float:
     """How long the nodes of a mesh rely on a lease after each renewal."""
-    return max(TRUST_S, TRUST_SHARE * dead_after_s)
+    return max(VALIDITY_S, VALIDITY_FRACTION * dead_after_s)
 
 
 class OfferRetry:
@@ -156,7 +156,7 @@ class LeasedWork(Awaitable[T]):
         return None
 
 
-class Duty(Protocol):
+class SingletonWork(Protocol):
     """What the holder of a singleton does."""
 
     async def run(self, term: Lock, ending: asyncio.Event) -> None:
@@ -166,10 +166,10 @@ class Duty(Protocol):
         """Tell the store what became of the last ``run``, with or without the lease. Raises ``NetworkError``."""
 
 
-class Continuous:
-    """The ``Duty`` of a plain singleton: one call of the user's function in each term."""
+class ContinuousWork:
+    """The ``SingletonWork`` of a plain singleton: one call of the user's function in each term."""
 
-    def __init__(self, work: Work, store: StrongStore, attempts: Attempts, incidents: IncidentLog) -> None:
+    def __init__(self, work: Work, store: StrongStore, attempts: CrashBackoff, incidents: IncidentLog) -> None:
         self._work, self._store, self._attempts = work, store, attempts
         self._tasks = Tasks(incidents)
         self._has_ended_well = False  # and the store does not know yet
@@ -184,7 +184,7 @@ class Continuous:
         beside = [self._tasks.spawn(attempts.report_hanging())]
         try:
             await attempts.wait_for_turn()
-            await patiently(partial(change, self._store, (), attempts.beginning(term), ANSWER_S, term.fence))
+            await patiently(partial(change, self._store, (), attempts.start_writes(term), ANSWER_S, term.fence))
             beside.append(self._tasks.spawn(self._forgive_later()))
             await self._call(term, ending)
         except LockLost:
@@ -212,9 +212,9 @@ class Continuous:
             await patiently(partial(self._forgive, ANSWER_S, has_ended=False))
 
     async def _forgive(self, timeout_s: float, *, has_ended: bool) -> None:
-        if operations := self._attempts.forgiving(has_ended=has_ended):
+        if operations := self._attempts.clearing_writes(has_ended=has_ended):
             await self._store.transact(Txn((), operations), timeout_s)
-            self._attempts.forgiven(has_ended=has_ended)
+            self._attempts.cleared(has_ended=has_ended)
 
     async def settle(self, timeout_s: float) -> None:
         if self._has_ended_well:
@@ -229,7 +229,7 @@ class Singleton:
     def __init__(
         self,
         name: str,
-        duty: Duty,
+        duty: SingletonWork,
         store: StrongStore,
         own: Callable[[], str],
         ttl_s: float,
@@ -376,13 +376,13 @@ class Singleton:
             logger.info("%s is gone, and so is its place in the queue for %s", process, self.name)
             await self._store.revoke(lease, ANSWER_S)
 
-    async def _begin(self, term: Lock) -> LeaseTrust:
+    async def _begin(self, term: Lock) -> AdaptiveLease:
         """Wait until the previous holder no longer relies on its lease, and mark the work as started."""
         if (before := await self._store.value(self._mark, ANSWER_S)) is not None:
             _, _, trust_s = process_of(before).partition(" trust ")
-            await asyncio.sleep(float(trust_s or TRUST_S) * GRACE)  # earlier versions do not store the time
+            await asyncio.sleep(float(trust_s or VALIDITY_S) * GRACE)  # earlier versions do not store the time
         done = await change(self._store, (), self._marking(self._trust_s), ANSWER_S, term.fence)
-        return LeaseTrust(self.name, self._store, term, self._mark, self._marking, self._incidents, done.revision)
+        return AdaptiveLease(self.name, self._store, term, self._mark, self._marking, self._incidents, done.revision)
 
     def _marking(self, trust_s: float) -> tuple[Put]:
         return (Put(self._mark, b"%s trust %g" % (self._own().encode(), trust_s)),)
@@ -408,7 +408,7 @@ class Singleton:
 
     # -- the work ------------------------------------------------------------------------------------------------------
 
-    async def _hold(self, term: Lock, trust: LeaseTrust) -> BaseException | None:
+    async def _hold(self, term: Lock, trust: AdaptiveLease) -> BaseException | None:
         """Do the work until the term is lost, or this node is cut off. Returns the exception that the work raised."""
         ending = asyncio.Event()
         duty = while_held(partial(self._duty.run, ending=ending), term)

@@ -25,13 +25,13 @@ from zmesh.registry.registry import Registry
 
 logger = logging.getLogger("zmesh.functions")
 DESCRIBE: Final = b"?"
-MARK_KEY: Final = "function"  # in an agent's metadata: the hash of its description
-PATIENCE_S: Final = 1.0  # of a list for a description; one that comes later is in the next list
+DESCRIPTION_HASH_KEY: Final = "function"  # in an agent's metadata: the hash of its description
+LIST_WAIT_S: Final = 1.0  # of a list for a description; one that comes later is in the next list
 FETCH_S: Final = 10.0  # for the answer of one agent
 CHECK_S: Final = 0.5  # for a worker to check the arguments of a job; without its answer, they are checked at the start
 NEXT_AGENT_S: Final = 0.2  # without an answer, until another agent with the same description is asked too
 YOUNG_S: Final = 1.5  # a node that joined less long ago may serve functions that are not announced yet
-WAY_BACK_S: Final = 5.0  # after its start, a node may still lack the relay by which workers answer it
+RETURN_PATH_S: Final = 5.0  # after its start, a node may still lack the relay by which workers answer it
 PARAMETERS_S: Final = 0.1  # for which calls by name rely on the parameters, without a look at all workers
 MAX_ASKED: Final = 4  # agents, for one description
 MAX_DESCRIPTION_BYTES: Final = 1024 * 1024
@@ -40,7 +40,7 @@ MAX_NAMED: Final = 10  # known functions in the text of an error
 Version = tuple[str, str]  # a function's name, and the hash of its description
 
 
-class Worker(NamedTuple):
+class FunctionInstance(NamedTuple):
     """An agent that serves a function."""
 
     since_ms: int
@@ -80,16 +80,16 @@ class Catalog:
         self._parameters_until = 0.0
         self._fetches: dict[Version, tuple[asyncio.Task[None], float]] = {}  # and until when lists wait for each
 
-    def workers(self, name: str | None = None) -> list[Worker]:
+    def workers(self, name: str | None = None) -> list[FunctionInstance]:
         """The agents that serve a function, or any, on nodes that are not gone and may offer it; the oldest first."""
         registry, may_offer = self._registry, self._runtime.access.may_offer
         return sorted(
-            Worker(agent.since_ms, node.node_id, agent.agent_id, version, node.status is NodeStatus.INACTIVE)
+            FunctionInstance(agent.since_ms, node.node_id, agent.agent_id, version, node.status is NodeStatus.INACTIVE)
             for node in registry.nodes()
             if node.status is not NodeStatus.DISCONNECTED
             for agent in registry.agents_of(node.node_id).values()
-            if MARK_KEY in agent.metadata and agent.capabilities
-            for version in [(agent.capabilities[0], agent.metadata[MARK_KEY])]
+            if DESCRIPTION_HASH_KEY in agent.metadata and agent.capabilities
+            for version in [(agent.capabilities[0], agent.metadata[DESCRIPTION_HASH_KEY])]
             if name in (None, version[0]) and may_offer(node.node_id, version[0])
         )
 
@@ -120,10 +120,10 @@ class Catalog:
         workers = {worker.node_id for worker in self.workers(name)}
         nodes = [node for node in registry.nodes() if node.is_self or node.node_id in workers]
         age_s = (self._runtime.wall_ms() - max(node.incarnation for node in nodes if node.is_self)) / 1000
-        if is_heard() or not (workers and 0 <= age_s < WAY_BACK_S and any(node.relays for node in nodes)):
+        if is_heard() or not (workers and 0 <= age_s < RETURN_PATH_S and any(node.relays for node in nodes)):
             return False
         with suppress(RequestTimeout):
-            await registry.table.wait(is_heard, min(WAY_BACK_S - age_s, timeout_s), "")
+            await registry.table.wait(is_heard, min(RETURN_PATH_S - age_s, timeout_s), "")
         return is_heard()
 
     def parameters(self, name: str) -> list[str] | None:
@@ -140,15 +140,15 @@ class Catalog:
         deadline = None if timeout_s is None else self._runtime.clock() + timeout_s
         if name:
             await self.wait_for(name, timeout_s or inf)
-        versions: dict[Version, list[Worker]] = {}
+        versions: dict[Version, list[FunctionInstance]] = {}
         for worker in self.workers():
             versions.setdefault(worker.version, []).append(worker)
         self._known = {version: info for version, info in self._known.items() if version in versions}
         missing = [version for version in versions if name in (None, version[0]) and version not in self._known]
-        if fetches := [self._fetches.get(version) or self._begin(versions[version]) for version in missing]:
+        if fetches := [self._fetches.get(version) or self._start_fetch(versions[version]) for version in missing]:
             for task, until in fetches:
                 await asyncio.wait([task], timeout=max(0.0, (deadline or until) - self._runtime.clock()))
-        by_name: dict[str, list[Worker]] = {}
+        by_name: dict[str, list[FunctionInstance]] = {}
         for worker in filter(self._may_ask, self.workers(name)):
             by_name.setdefault(worker.version[0], []).append(worker)
         return [info for each in sorted(by_name) if (info := self._described(by_name[each])) is not None]
@@ -171,30 +171,30 @@ class Catalog:
                 return True
         return False
 
-    def _may_ask(self, worker: Worker) -> bool:
+    def _may_ask(self, worker: FunctionInstance) -> bool:
         """Nothing is counted: a list must not fill the audit log with refusals."""
         own, access = self._runtime.node_id, self._runtime.access
         if worker.node_id == own or access.enforced is None:
             return True
         return access.would_admit(own, self._caller().agent_id, worker.node_id, worker.agent_id, "")
 
-    def _described(self, workers: list[Worker]) -> FunctionInfo | None:
+    def _described(self, workers: list[FunctionInstance]) -> FunctionInfo | None:
         versions = [worker.version for worker in workers if worker.version in self._known]
         if not versions:
             return None
         info = self._known[max(dict.fromkeys(versions), key=versions.count)]  # of equals, the first is the oldest
         return msgspec.structs.replace(info, nodes=tuple(sorted({worker.node_id for worker in workers})))
 
-    def _begin(self, workers: list[Worker]) -> tuple[asyncio.Task[None], float]:
+    def _start_fetch(self, workers: list[FunctionInstance]) -> tuple[asyncio.Task[None], float]:
         runtime, version = self._runtime, workers[0].version
         with without_deadline():  # other lists wait for it too
             task = runtime.tasks.spawn(self._fetch(workers), "description of a function")
         task.add_done_callback(lambda _: self._fetches.pop(version))
-        patience_s = 0.0 if all(worker.is_silent for worker in workers) else runtime.patient(PATIENCE_S)
-        fetch = self._fetches[version] = task, runtime.clock() + patience_s
+        wait_s = 0.0 if all(worker.is_silent for worker in workers) else runtime.patient(LIST_WAIT_S)
+        fetch = self._fetches[version] = task, runtime.clock() + wait_s
         return fetch
 
-    async def _fetch(self, workers: list[Worker]) -> None:
+    async def _fetch(self, workers: list[FunctionInstance]) -> None:
         """Ask agents on different nodes, until one has given the description."""
         by_node = {worker.node_id: worker for worker in sorted(workers, key=lambda worker: worker.is_silent)}
         unasked, version = list(by_node.values())[:MAX_ASKED], workers[0].version
@@ -210,7 +210,7 @@ class Catalog:
             for task in asking:
                 task.cancel()
 
-    async def _ask(self, worker: Worker) -> None:
+    async def _ask(self, worker: FunctionInstance) -> None:
         name, announced = worker.version
         try:
             if not self._may_ask(worker):

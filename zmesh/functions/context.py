@@ -15,7 +15,7 @@ from zmesh.functions.encoding import Mismatch, Reader, name_of, readable, reader
 from zmesh.functions.schemas import schema_of
 from zmesh.functions.signatures import ContextParameter
 from zmesh.functions.steps import Step
-from zmesh.functions.thread_pool import Threads
+from zmesh.functions.thread_pool import ThreadPool
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.protocol.frames import checked_progress, encode_progress
 from zmesh.messaging.routes.router import has_room
@@ -42,7 +42,7 @@ class Call:
     job_id: str | None = None
     is_stopped = False  # its task was cancelled, for example because the node leaves
 
-    def __init__(self, threads: Threads, step_threads: Threads) -> None:
+    def __init__(self, threads: ThreadPool, step_threads: ThreadPool) -> None:
         self.threads, self._step_threads = threads, step_threads
 
     @property
@@ -83,7 +83,7 @@ class Call:
 class PlainCall(Call):
     """A call whose caller waits for it. Nothing is recorded."""
 
-    def __init__(self, message: ReceivedMessage, threads: Threads, step_threads: Threads) -> None:
+    def __init__(self, message: ReceivedMessage, threads: ThreadPool, step_threads: ThreadPool) -> None:
         super().__init__(threads, step_threads)
         self._message = message
         self._keys: Counter[str] | None = None

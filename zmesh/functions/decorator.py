@@ -12,12 +12,12 @@ from zmesh.errors import UsageError
 
 Marked = TypeVar("Marked", bound=Callable[..., object])
 Raises = type[Exception] | Iterable[type[Exception]]
-MARK: Final = "_zmesh_function"
+OPTIONS_ATTRIBUTE: Final = "_zmesh_function"
 MAX_CONCURRENCY: Final = 10_000  # a plain function needs a thread for each call
 MAX_DURABLE_NAME_CHARS: Final = 200  # it is a part of keys in the strong store
 
 
-class Marks(NamedTuple):
+class FunctionOptions(NamedTuple):
     """The arguments of ``@zmesh.function``."""
 
     name: str | None = None
@@ -57,7 +57,7 @@ def function(
     A ``durable`` function can also be spawned as a job. A job that raises an error outside ``raises`` is run again, up
     to ``retries`` times, after pauses that double from 1 s to 5 minutes. Raises ``UsageError``.
     """
-    marks = checked_marks(name, concurrency, raises, durable, retries)
+    options = checked_function_options(name, concurrency, raises, durable, retries)
 
     def mark(target: Any) -> Any:
         inner = target.__func__ if isinstance(target, staticmethod | classmethod) else target
@@ -65,17 +65,19 @@ def function(
             advice = f": write @zmesh.function(name={inner!r:.100})" if isinstance(inner, str) else ""
             raise UsageError(f"@zmesh.function marks a function, not {inner!r:.100}{advice}")
         try:
-            setattr(inner, MARK, marks)
+            setattr(inner, OPTIONS_ATTRIBUTE, options)
         except AttributeError:  # a bound method or a built-in function takes no attributes
             inner = partial(inner)
-            setattr(inner, MARK, marks)
+            setattr(inner, OPTIONS_ATTRIBUTE, options)
             return inner
         return target
 
     return mark if marked is None else mark(marked)
 
 
-def checked_marks(name: str | None, concurrency: int | None, raises: Raises, durable: bool, retries: int) -> Marks:
+def checked_function_options(
+    name: str | None, concurrency: int | None, raises: Raises, durable: bool, retries: int
+) -> FunctionOptions:
     """Raises ``UsageError``."""
     if name is not None and (type(name) is not str or not name):
         raise UsageError(f"name={name!r:.100} must be a text that is not empty")
@@ -88,7 +90,7 @@ def checked_marks(name: str | None, concurrency: int | None, raises: Raises, dur
         raise UsageError(f"durable={durable!r:.60} must be True or False, and retries={retries!r:.60} a number from 0")
     if retries and not durable:
         raise UsageError("only jobs are retried: add durable=True, and start the function with spawn")
-    return Marks(name, concurrency, classes, durable, retries)
+    return FunctionOptions(name, concurrency, classes, durable, retries)
 
 
 def check_durable_name(name: object) -> str:
@@ -101,23 +103,25 @@ def check_durable_name(name: object) -> str:
     return name
 
 
-def is_marked(value: Any) -> bool:
+def is_decorated(value: Any) -> bool:
     """Whether any value is a marked function. It asks no proxy, such as Flask's ``request``, for an attribute."""
     kind = type(value)
     if kind in (MethodType, staticmethod, classmethod):
-        return is_marked(value.__func__)
-    return type(inspect.getattr_static(value, MARK, None)) is Marks or (kind is partial and is_marked(value.func))
+        return is_decorated(value.__func__)
+    return type(inspect.getattr_static(value, OPTIONS_ATTRIBUTE, None)) is FunctionOptions or (
+        kind is partial and is_decorated(value.func)
+    )
 
 
-def marks_of(target: object) -> Marks | None:
+def function_options_of(target: object) -> FunctionOptions | None:
     """The marks of a function, also through decorators and ``functools.partial``; None if it has none."""
-    marks = getattr(target, MARK, None)
-    if type(marks) is Marks:
-        return marks
+    options = getattr(target, OPTIONS_ATTRIBUTE, None)
+    if type(options) is FunctionOptions:
+        return options
     if isinstance(target, partial):
-        return marks_of(target.func)
+        return function_options_of(target.func)
     wrapped = inspect.getattr_static(target, "__wrapped__", None)
-    return marks_of(wrapped) if callable(wrapped) else None
+    return function_options_of(wrapped) if callable(wrapped) else None
 
 
 def is_unbound(target: object) -> bool:

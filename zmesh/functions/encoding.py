@@ -165,7 +165,7 @@ def _plain(value: Any, *, as_json: bool) -> Any:
         if not isinstance(value, Iterator):  # pydantic would read it, and it may never end
             with suppress(ValueError):
                 return core.to_jsonable_python(value)
-    raise TypeError(f"a `{type(value).__name__}` cannot be sent: {_WHAT_TRAVELS}")
+    raise TypeError(f"a `{type(value).__name__}` cannot be sent: {_SERIALIZABLE_TYPES}")
 
 
 def _fields_of(model: Any, *, as_json: bool) -> Any:
@@ -175,7 +175,7 @@ def _fields_of(model: Any, *, as_json: bool) -> Any:
     return model.model_dump(by_alias=as_json or not _by_name(), round_trip=True)
 
 
-_WHAT_TRAVELS: Final = (
+_SERIALIZABLE_TYPES: Final = (
     "use plain values, lists, dicts, dataclasses, msgspec's Structs, pydantic's models or numpy's arrays"
 )
 _CONVERSIONS: Final[tuple[tuple[Any, Any], ...]] = (
@@ -426,11 +426,11 @@ def readable(kind: Any) -> Any:
         refusal = error
     if pydantic := sys.modules.get("pydantic"):
         with suppress(pydantic.PydanticUserError, NameError):
-            stand_in = _ForPydantic("Value", (), {"kind": kind})
-            adapter = adapter_of(stand_in)
+            substitute = _ForPydantic("Value", (), {"kind": kind})
+            adapter = adapter_of(substitute)
             if isinstance(refusal, _UnknownClass):  # pydantic also checks what cannot travel, such as functions
                 adapter.json_schema()
-            return stand_in
+            return substitute
     raise Mismatch("", str(refusal))
 
 
@@ -445,7 +445,7 @@ def _check_classes(whole: Any) -> None:
             kind = typing.get_origin(info.cls) or info.cls
             is_path = isinstance(kind, type) and issubclass(kind, PurePath)
             if not (kind is object or is_path or is_array_type(kind) or _is_model(kind)):
-                raise _UnknownClass(f"a `{name_of(kind)}` cannot be sent: {_WHAT_TRAVELS}")
+                raise _UnknownClass(f"a `{name_of(kind)}` cannot be sent: {_SERIALIZABLE_TYPES}")
 
 
 def _has_rules_of_pydantic(kind: Any, seen: set[type]) -> bool:

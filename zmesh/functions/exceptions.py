@@ -60,7 +60,7 @@ def own_error(failure: HandlerFailed, listed: Classes) -> Exception:
 def _matching(listed: Classes, names: list[tuple[str, str]]) -> Iterator[type[Exception]]:
     known = list(listed)
     for kind in known:
-        known += [each for each in kind.__subclasses__() if each not in known and not _is_stand_in(each)]
+        known += [each for each in kind.__subclasses__() if each not in known and not _is_substitute(each)]
     for module, name in names:  # the module only decides between namesakes: a stub or a script has another one
         named = [kind for kind in known if kind.__name__ == name and not issubclass(kind, StopIteration)]
         yield from sorted(named, key=lambda kind: kind.__module__ != module)[:1]
@@ -71,10 +71,10 @@ def _rebuilt(kind: type[Exception], details: Details, text: str) -> Exception:
     if describe_error(error)[1].startswith(text):  # a long text arrives cut
         return error
     # Its text needs a value that could not travel.
-    stand_in = next(filter(_is_stand_in, kind.__subclasses__()), None) or type(
+    substitute = next(filter(_is_substitute, kind.__subclasses__()), None) or type(
         kind.__name__, (kind,), {"__str__": _told_text, "__module__": kind.__module__}
     )
-    error = _filled(stand_in, details, text)
+    error = _filled(substitute, details, text)
     object.__setattr__(error, "_told_text", text)
     return error
 
@@ -83,7 +83,7 @@ def _told_text(error: Any) -> str:
     return str(error._told_text)
 
 
-def _is_stand_in(kind: type) -> bool:
+def _is_substitute(kind: type) -> bool:
     return vars(kind).get("__str__") is _told_text
 
 

@@ -33,11 +33,11 @@ from zmesh.errors import (
     UnknownFunction,
     UsageError,
 )
-from zmesh.functions.decorator import Marks, check_durable_name, is_unbound, marks_of
+from zmesh.functions.decorator import FunctionOptions, check_durable_name, function_options_of, is_unbound
 from zmesh.functions.encoding import read_untyped
 from zmesh.functions.exceptions import own_error
 from zmesh.functions.server import SERVING
-from zmesh.functions.service import Functions
+from zmesh.functions.service import FunctionService
 from zmesh.functions.signatures import Signature, pack_named
 from zmesh.functions.steps import RemoteFunction
 from zmesh.messaging.pending_requests import OnProgress
@@ -108,7 +108,12 @@ class BaseRemote(RemoteFunction):
     """What all remotes do. ``signature`` is None for a function that is known by its name alone."""
 
     def __init__(
-        self, functions: Functions, name: str, signature: Signature | None, marks: Marks, options: CallOptions
+        self,
+        functions: FunctionService,
+        name: str,
+        signature: Signature | None,
+        marks: FunctionOptions,
+        options: CallOptions,
     ) -> None:
         given: dict[str, Any] = {option: value for option, value in options.items() if value is not None}
         _check_options(given)
@@ -118,8 +123,8 @@ class BaseRemote(RemoteFunction):
         self._signature = signature
         self._to: int | Capability = given.get("to", Capability(name, Choice.LEAST_OUTSTANDING))
         self._ahead: int = given.get("ahead", MAP_AHEAD)
-        self._of_request = {option: given[option] for option in REQUEST_OPTIONS if option in given}
-        self._of_stream = {option: given[option] for option in STREAM_OPTIONS if option in given}
+        self._request_options = {option: given[option] for option in REQUEST_OPTIONS if option in given}
+        self._stream_options = {option: given[option] for option in STREAM_OPTIONS if option in given}
 
     async def _pack(self, args: Positional, kwargs: dict[str, Any]) -> bytes:
         if isinstance(args, bytes):
@@ -147,7 +152,7 @@ class BaseRemote(RemoteFunction):
             return names
         await node.startup_peers.wait_for_agent(Capability(self.name))
         node.plane.runtime.access.check_ask(self.name, self._functions.caller().agent_id)
-        await catalog.describe(self.name, self._of_request.get("timeout_s", node.config.request_timeout_s))
+        await catalog.describe(self.name, self._request_options.get("timeout_s", node.config.request_timeout_s))
         if (names := catalog.parameters(self.name)) is not None:
             return names
         if not catalog.workers(self.name):
@@ -170,17 +175,17 @@ class BaseRemote(RemoteFunction):
         if agent is None or SERVING.get() is not None:
             agent = self._functions.caller()
         try:
-            given = options or self._of_request
+            given = options or self._request_options
             answer = await (agent.request(to, payload, **given) if given else agent.request(to, payload))
         except NetworkError as error:
-            if options is not None or (options := await self._once_served(error, to, self._of_request)) is None:
+            if options is not None or (options := await self._once_served(error, to, self._request_options)) is None:
                 raise self._explained(error, to) from None
         else:
             return self._read(answer.payload)
         return await self._answer(to, payload, {}, options)
 
     async def _items(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> AsyncGenerator[Any]:
-        payload, options = await self._pack(args, kwargs), self._of_stream
+        payload, options = await self._pack(args, kwargs), self._stream_options
         while True:
             items = self._functions.caller().stream(to, payload, **options)
             try:
@@ -189,7 +194,7 @@ class BaseRemote(RemoteFunction):
                         yield self._read(item)
                 return
             except NetworkError as error:
-                is_new = options is self._of_stream and not items.count
+                is_new = options is self._stream_options and not items.count
                 if not is_new or (left := await self._once_served(error, to, options)) is None:
                     raise self._explained(error, to) from None
                 options = left
@@ -209,7 +214,7 @@ class BaseRemote(RemoteFunction):
         left_s = max(timeout_s - (node.plane.runtime.clock() - began), LEAST_TIMEOUT_S)
         return options | ({"timeout_s": left_s} if left_s < inf else {})
 
-    async def _whole(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> Any:
+    async def _collect(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> Any:
         """The result of a call, or the list of a stream's items."""
         if self._signature is not None and self._signature.is_stream:
             return [item async for item in self._items(to, args, kwargs)]
@@ -230,9 +235,9 @@ class BaseRemote(RemoteFunction):
         calls: asyncio.Queue[asyncio.Task[Any] | None] = asyncio.Queue()
         room, unread = asyncio.Semaphore(self._ahead), dict[asyncio.Task[Any], None]()
 
-        async def in_line(payload: bytes) -> Any:
+        async def queued_call(payload: bytes) -> Any:
             IS_PATIENT.set(True)
-            return await self._whole(self._to, payload, {})
+            return await self._collect(self._to, payload, {})
 
         async def feed() -> None:
             try:
@@ -240,7 +245,7 @@ class BaseRemote(RemoteFunction):
                     await room.acquire()
                     async for row in rows:
                         payload = await self._pack(row, fixed)  # now: a source may fill the same array again
-                        call = asyncio.create_task(in_line(payload))
+                        call = asyncio.create_task(queued_call(payload))
                         unread[call] = None
                         calls.put_nowait(call)
                         await room.acquire()
@@ -271,7 +276,7 @@ class BaseRemote(RemoteFunction):
 
         async def outcome(agent_id: int) -> Any:
             try:
-                return await self._whole(agent_id, payload, {})
+                return await self._collect(agent_id, payload, {})
             except outcomes as error:
                 return error
 
@@ -406,13 +411,13 @@ class NamedCall(Coroutine[Any, Any, Any]):
         self._begun().close()
 
 
-def remote_for(functions: Functions, target: Callable[..., Any] | str, options: CallOptions) -> BaseRemote:
+def remote_for(functions: FunctionService, target: Callable[..., Any] | str, options: CallOptions) -> BaseRemote:
     """See ``AgentNetwork.remote``."""
     if isinstance(target, str) and target:
-        return NamedRemote(functions, str(target), None, Marks(), options)
+        return NamedRemote(functions, str(target), None, FunctionOptions(), options)
     if not callable(target) or isinstance(target, type):
         raise UsageError(f"remote takes a function or its name, not {target!r:.100}")
-    marks = marks_of(target) or Marks()
+    marks = function_options_of(target) or FunctionOptions()
     signature = _signature_of(target, marks.name)
     return (RemoteStream if signature.is_stream else Remote)(functions, signature.name, signature, marks, options)
 

@@ -1,4 +1,4 @@
-"""``Server``: the handler of a function's agent. It reads the arguments, runs the function, and writes the result."""
+"""``FunctionServer``: the handler of a function's agent. It reads the arguments, runs the function, and writes the result."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ import msgspec
 
 from zmesh.base.model import MessageType
 from zmesh.errors import InvalidArguments, UsageError
-from zmesh.functions.catalog import DESCRIBE, MARK_KEY, hash_of
+from zmesh.functions.catalog import DESCRIBE, DESCRIPTION_HASH_KEY, hash_of
 from zmesh.functions.context import Call, CallContext, PlainCall
-from zmesh.functions.decorator import Marks, check_durable_name
+from zmesh.functions.decorator import FunctionOptions, check_durable_name
 from zmesh.functions.encoding import is_json
 from zmesh.functions.exceptions import expected_error
 from zmesh.functions.signatures import Signature
-from zmesh.functions.thread_pool import Lane, Threads, as_failure, outcome_of
+from zmesh.functions.thread_pool import PinnedThread, ThreadPool, as_failure, outcome_of
 from zmesh.messaging.context import NodeRuntime
 from zmesh.messaging.mailboxes.handlers import is_coroutine_function, is_resumable, resumable
 from zmesh.messaging.outbox import ReceivedMessage
@@ -29,49 +29,60 @@ from zmesh.messaging.routes.router import CONCURRENCY_KEY
 from zmesh.messaging.rpc.slots import Places
 
 logger = logging.getLogger("zmesh.handlers")
-THREADS: Final = 32  # of a plain function without ``concurrency``
+DEFAULT_THREADS: Final = 32  # of a plain function without ``concurrency``
 BROADCAST: Final = MessageType.BROADCAST
 _END: Final = object()
 # Within a function, while the mesh has a policy: its calls come from its own agent, and so have that agent's rights.
-SERVING: Final[ContextVar[Server | None]] = ContextVar("zmesh_serving", default=None)
+SERVING: Final[ContextVar[FunctionServer | None]] = ContextVar("zmesh_serving", default=None)
 
 MakeContext = Callable[[Call], CallContext]
 
 
-class Server:
+class FunctionServer:
     """Answers the calls of one function. Raises ``UsageError`` for a function that cannot be served."""
 
     def __init__(
-        self, function: Callable[..., Any], marks: Marks, runtime: NodeRuntime, context: MakeContext, network: object
+        self,
+        function: Callable[..., Any],
+        options: FunctionOptions,
+        runtime: NodeRuntime,
+        context: MakeContext,
+        network: object,
     ) -> None:
         self._function, self._access = function, runtime.access
-        self.signature = signature = Signature(function, marks.name)
+        self.signature = signature = Signature(function, options.name)
         self.name: str = signature.name
-        self.raises, self._most_bytes, self._context = marks.raises, runtime.max_message_bytes, context
-        self.is_durable, self.retries = marks.durable, marks.retries
-        if marks.durable and signature.is_stream:
+        self.raises, self._max_bytes, self._context = options.raises, runtime.max_message_bytes, context
+        self.is_durable, self.retries = options.durable, options.retries
+        if options.durable and signature.is_stream:
             raise UsageError(f"{self.name} yields items, but a job has one result: return a list, or report progress")
-        if marks.durable:
+        if options.durable:
             check_durable_name(self.name)
-        raises = tuple(kind.__name__ for kind in marks.raises)
-        info = msgspec.structs.replace(signature.describe(), raises=raises, durable=marks.durable)
+        raises = tuple(kind.__name__ for kind in options.raises)
+        info = msgspec.structs.replace(signature.describe(), raises=raises, durable=options.durable)
         fields = msgspec.structs.asdict(info)
-        if not marks.durable:
+        if not options.durable:
             del fields["durable"]
         self._description = msgspec.json.encode(fields)
-        self.metadata = {MARK_KEY: hash_of(self._description)}
+        self.metadata = {DESCRIPTION_HASH_KEY: hash_of(self._description)}
         self.places: Places | None = None
-        if marks.concurrency:
-            self.places = Places(marks.concurrency, runtime.clock)
-            self.metadata[CONCURRENCY_KEY] = str(marks.concurrency)
-        self.threads = Threads(runtime.loop, self.name, marks.concurrency or THREADS, network, runtime.incidents)
-        self.step_threads = Threads(
-            runtime.loop, f"a step of {self.name}", THREADS + (marks.concurrency or 0), network, runtime.incidents
+        if options.concurrency:
+            self.places = Places(options.concurrency, runtime.clock)
+            self.metadata[CONCURRENCY_KEY] = str(options.concurrency)
+        self.threads = ThreadPool(
+            runtime.loop, self.name, options.concurrency or DEFAULT_THREADS, network, runtime.incidents
+        )
+        self.step_threads = ThreadPool(
+            runtime.loop,
+            f"a step of {self.name}",
+            DEFAULT_THREADS + (options.concurrency or 0),
+            network,
+            runtime.incidents,
         )
         # The outermost function decides: a plain decorator around an ``async def`` may block, too.
         self._yields_async = inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(type(function).__call__)
         self._is_plain = not (is_coroutine_function(function) or self._yields_async)
-        self._is_direct = not (self._is_plain or marks.concurrency or signature.takes_context)
+        self._is_direct = not (self._is_plain or options.concurrency or signature.takes_context)
         self.handler: Any = resumable(partial(self._handle)) if is_resumable(function) else self._handle
 
     async def _handle(self, message: ReceivedMessage) -> Any:
@@ -98,7 +109,7 @@ class Server:
         try:
             result = await (self._function(**arguments) if self._is_direct else self._run(message, arguments))
         except Exception as error:
-            self._judge(error, message)
+            self._raise_if_expected(error, message)
             raise
         except SystemExit as error:
             raise as_failure(error) from error
@@ -108,7 +119,7 @@ class Server:
         if self.places is not None:
             self.places.forgo(message)
 
-    def _judge(self, error: Exception, message: ReceivedMessage) -> None:
+    def _raise_if_expected(self, error: Exception, message: ReceivedMessage) -> None:
         """Raise the answer for an error that the function lists, if a caller waits for it."""
         is_refusal = isinstance(error, InvalidArguments) and not error.is_of_call
         if isinstance(error, self.raises) and not is_refusal and message.message_type is MessageType.QUERY:
@@ -136,25 +147,25 @@ class Server:
 
     async def _run(self, message: ReceivedMessage, arguments: dict[str, Any]) -> Any:
         call, context = self._bound(message, arguments)
-        place = None if self.places is None else await _Place.taken(self.places, message)
+        slot = None if self.places is None else await _CallSlot.taken(self.places, message)
         try:
             if not self._is_plain:
                 return await call()
-            return await self.threads.call(call, None if place is None else place.shared())
+            return await self.threads.call(call, None if slot is None else slot.shared())
         except asyncio.CancelledError:
             if context is not None:
                 context.is_stopped = True
             raise
         finally:
-            if place is not None:
-                place.leave()
+            if slot is not None:
+                slot.leave()
 
     async def _items(self, message: ReceivedMessage, arguments: dict[str, Any]) -> AsyncGenerator[bytes]:
         call, context = self._bound(message, arguments)
         write, as_json, skipped = self.signature.write_result, is_json(message.payload), message.offset
-        place = None if self.places is None else await _Place.taken(self.places, message)
+        slot = None if self.places is None else await _CallSlot.taken(self.places, message)
         try:
-            async with aclosing(call() if self._yields_async else self._source(call, place)) as items:
+            async with aclosing(call() if self._yields_async else self._source(call, slot)) as items:
                 try:
                     async for item in items:
                         if skipped:
@@ -166,33 +177,33 @@ class Server:
                         context.is_stopped = True
                     raise
         except Exception as error:
-            self._judge(error, message)
+            self._raise_if_expected(error, message)
             raise
         except SystemExit as error:
             raise as_failure(error) from error
         finally:
-            if place is not None:
-                place.leave()
+            if slot is not None:
+                slot.leave()
 
-    async def _source(self, call: Callable[[], Any], place: _Place | None) -> AsyncGenerator[Any]:
+    async def _source(self, call: Callable[[], Any], slot: _CallSlot | None) -> AsyncGenerator[Any]:
         """The items of any function but an async generator. Plain code runs in one thread, its ``finally`` too."""
-        lane = Lane(self.threads, None if place is None else place.shared())
+        thread = PinnedThread(self.threads, None if slot is None else slot.shared())
         items: Any = None
         try:
-            items = outcome_of(*await lane.run(call)) if self._is_plain else call()
+            items = outcome_of(*await thread.run(call)) if self._is_plain else call()
             if inspect.isawaitable(items):
                 items = await items
             if isinstance(items, AsyncIterable):
                 async for item in items:
                     yield item
                 return
-            items = outcome_of(*await lane.run(partial(iter, items)))
-            while (item := outcome_of(*await lane.run(partial(next, items, _END)))) is not _END:
+            items = outcome_of(*await thread.run(partial(iter, items)))
+            while (item := outcome_of(*await thread.run(partial(next, items, _END)))) is not _END:
                 yield item
         finally:
             if inspect.isgenerator(items):
-                lane.run(partial(_close, items, self.name))
-            lane.close()
+                thread.run(partial(_close, items, self.name))
+            thread.close()
             if inspect.isasyncgen(items):
                 await items.aclose()
 
@@ -203,12 +214,12 @@ class Server:
             async for item in items:
                 parts.append(msgspec.Raw(item))
                 size += len(item)
-                if size > self._most_bytes:  # such an answer is refused, with advice
+                if size > self._max_bytes:  # such an answer is refused, with advice
                     break
         return msgspec.msgpack.encode(parts)
 
 
-class _Place:
+class _CallSlot:
     """A call's place under ``concurrency``. It is free when the call's task and its thread have both left."""
 
     __slots__ = ("_holders", "_places")
@@ -217,7 +228,7 @@ class _Place:
         self._places, self._holders = places, 1
 
     @classmethod
-    async def taken(cls, places: Places, message: ReceivedMessage) -> _Place:
+    async def taken(cls, places: Places, message: ReceivedMessage) -> _CallSlot:
         await places.enter(message)
         return cls(places)
 

@@ -1,4 +1,4 @@
-"""``Functions``: what a network needs to serve functions and to call them. It outlasts leaving and joining again."""
+"""``FunctionService``: what a network needs to serve functions and to call them. It outlasts leaving and joining again."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from weakref import WeakSet
 
 from zmesh.base.lazy import load
 from zmesh.errors import UsageError
-from zmesh.functions.catalog import MARK_KEY, Catalog
-from zmesh.functions.decorator import Marks, checked_marks, is_unbound, marks_of
+from zmesh.functions.catalog import DESCRIPTION_HASH_KEY, Catalog
+from zmesh.functions.decorator import FunctionOptions, checked_function_options, function_options_of, is_unbound
 from zmesh.functions.node_interface import NodeParts
-from zmesh.functions.server import SERVING, MakeContext, Server
+from zmesh.functions.server import SERVING, FunctionServer, MakeContext
 from zmesh.messaging.agent import Agent
 from zmesh.registry.health import HealthCheck
 
 if TYPE_CHECKING:  # they need shared state: see ``zmesh/state/lazy_start.py``
     from zmesh.functions.jobs.service import Jobs
-    from zmesh.functions.jobs.store import Ledger
+    from zmesh.functions.jobs.store import JobStore
 
 logger = logging.getLogger("zmesh.handlers")
 _in_thread = threading.local()
@@ -32,7 +32,7 @@ def is_serving_here() -> bool:
     return any(server.threads.loop is loop for functions in serving for server in functions._servers)
 
 
-class Functions:
+class FunctionService:
     """The functions that one network serves, and the agent by which it calls those of the mesh."""
 
     def __init__(self, node: Callable[[], NodeParts], context: MakeContext, network: object) -> None:
@@ -41,7 +41,7 @@ class Functions:
         self.agent: Agent | None = None  # the caller, from the first call on
         self._catalog: Catalog | None = None
         self._jobs: Jobs | None = None
-        self._servers: dict[Server, Agent] = {}
+        self._servers: dict[FunctionServer, Agent] = {}
 
     def caller(self) -> Agent:
         """The agent that this task's calls come from."""
@@ -65,7 +65,7 @@ class Functions:
             self._jobs = load("zmesh.functions.jobs.service").Jobs(node, self.catalog, self.ledger_of)
         return self._jobs
 
-    async def ledger_of(self, function: str) -> Ledger:
+    async def ledger_of(self, function: str) -> JobStore:
         """For handles of jobs, which outlast leaving and joining again."""
         return await self.jobs._ledger_with_news(function)
 
@@ -83,24 +83,26 @@ class Functions:
             raise UsageError(f"serve takes a function or a bound method, not {function!r:.100}")
         if is_unbound(function):
             raise UsageError(f"{function.__qualname__} needs an instance: write serve(instance.{function.__name__})")
-        marks = marks_of(function) or Marks()
-        marks = checked_marks(
-            marks.name if name is None else name,
-            marks.concurrency if concurrency is None else concurrency,
-            marks.raises,
-            marks.durable,
-            marks.retries,
+        options = function_options_of(function) or FunctionOptions()
+        options = checked_function_options(
+            options.name if name is None else name,
+            options.concurrency if concurrency is None else concurrency,
+            options.raises,
+            options.durable,
+            options.retries,
         )
-        server = Server(function, marks, node.plane.runtime, self._context, self._network)
+        server = FunctionServer(function, options, node.plane.runtime, self._context, self._network)
         if server.name in ("", "<lambda>", "__call__"):
             raise UsageError(f"{function!r:.100} has no name for its callers: write serve(function, name=...)")
-        if others := [each for each in node.registry.agents(capability=server.name) if MARK_KEY not in each.metadata]:
+        if others := [
+            each for each in node.registry.agents(capability=server.name) if DESCRIPTION_HASH_KEY not in each.metadata
+        ]:
             logger.warning(
                 "agent %d has the capability %r and is no function, but gets calls of this one too: use another name",
                 others[0].agent_id,
                 server.name,
             )
-        handlers = node.config.handler_concurrency + (marks.concurrency or 0)  # calls that wait count as handlers
+        handlers = node.config.handler_concurrency + (options.concurrency or 0)  # calls that wait count as handlers
         agent = node.messenger.register(
             agent_id, [server.name], server.handler, server.metadata, health, 1, concurrency=handlers
         )

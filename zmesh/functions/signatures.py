@@ -283,8 +283,8 @@ def _without_field(parameter: inspect.Parameter, hint: Any) -> tuple[inspect.Par
     """``n: int = pydantic.Field(3, ge=1)`` as ``n: Annotated[int, Ge(1)] = 3``. A field with a factory stays."""
     if not _is_field(field := parameter.default):
         return parameter, hint
-    if notes := [*field.metadata, *filter(None, [field.description])]:
-        hint = Annotated[hint, *notes]
+    if constraints := [*field.metadata, *filter(None, [field.description])]:
+        hint = Annotated[hint, *constraints]
     if field.default_factory is not None:
         return parameter, hint
     return parameter.replace(default=_EMPTY if field.is_required() else field.default), hint

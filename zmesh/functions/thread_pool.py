@@ -27,14 +27,14 @@ OVERDUE_S: Final = 10.0  # for which a thread may go on after its call was cance
 SERVED: Final[contextvars.ContextVar[tuple[object, asyncio.Future[Any]] | None]] = contextvars.ContextVar(
     "zmesh_served", default=None
 )
-_told: Final[WeakSet[asyncio.Future[Any]]] = WeakSet()  # by ``check_cancelled``
+_already_raised: Final[WeakSet[asyncio.Future[Any]]] = WeakSet()  # by ``check_cancelled``
 
 
 def check_cancelled() -> None:
     """Raise ``CancelledError`` in a plain function whose call is cancelled. As in a task, that happens only once."""
     served = SERVED.get()
-    if served is not None and served[1].cancelled() and served[1] not in _told:
-        _told.add(served[1])
+    if served is not None and served[1].cancelled() and served[1] not in _already_raised:
+        _already_raised.add(served[1])
         raise asyncio.CancelledError
 
 
@@ -86,7 +86,7 @@ class ThreadCall:
             self.ended()
 
 
-class Threads:
+class ThreadPool:
     """Up to ``limit`` daemon threads, which start when they are needed. A simulation runs each job at once instead."""
 
     def __init__(
@@ -102,7 +102,7 @@ class Threads:
         self._overdue = 0  # threads whose calls were cancelled long ago
         self.loop, self._name, self._limit, self.network = loop, name, limit, network
         self.is_simulated: bool = getattr(loop, "is_simulated", False)
-        self._jobs: deque[ThreadCall] = deque()
+        self._calls: deque[ThreadCall] = deque()
         self._posted: deque[Callable[[], None]] = deque()
         self._is_posting = False  # the loop will look at what is posted
         self._is_starting = False  # the loop will wake a thread at the end of its turn
@@ -114,21 +114,21 @@ class Threads:
 
     async def call(self, work: Callable[[], object], ended: Callable[[], None] | None = None) -> Any:
         """``run``, and return or raise the outcome. A decorator may have hidden that it is to be awaited."""
-        job = self.run(work, ended)
+        call = self.run(work, ended)
         try:
-            result = outcome_of(*await job.future)
+            result = outcome_of(*await call.future)
         except asyncio.CancelledError:
-            self.expect_end(job)
+            self.expect_end(call)
             raise
         return await result if hasattr(type(result), "__await__") else result
 
-    def expect_end(self, job: ThreadCall) -> None:
+    def expect_end(self, call: ThreadCall) -> None:
         """Nobody waits for this call any more. If it hangs, callers would only be told that no worker has room."""
-        if job.has_ended:
+        if call.has_ended:
             return
-        ended, is_overdue = job.ended, False
+        ended, is_overdue = call.ended, False
 
-        def be_overdue() -> None:
+        def mark_overdue() -> None:
             nonlocal is_overdue
             is_overdue = True
             self._count_overdue(+1)
@@ -140,7 +140,7 @@ class Threads:
             if ended is not None:
                 ended()
 
-        job.ended, timer = end, self.loop.call_later(self._overdue_s, be_overdue)
+        call.ended, timer = end, self.loop.call_later(self._overdue_s, mark_overdue)
 
     def _count_overdue(self, change: int) -> None:
         self._overdue += change
@@ -156,16 +156,16 @@ class Threads:
 
     def run(self, work: Callable[[], object], ended: Callable[[], None] | None = None) -> ThreadCall:
         """Call ``work`` with this task's context variables. The loop calls ``ended`` then, even if none waits."""
-        job = ThreadCall(work, contextvars.copy_context(), self.loop.create_future(), ended)
+        call = ThreadCall(work, contextvars.copy_context(), self.loop.create_future(), ended)
         if self.is_simulated:
-            job.run(self.network)
-            self.loop.call_soon(job)
-            return job
-        self._jobs.append(job)
+            call.run(self.network)
+            self.loop.call_soon(call)
+            return call
+        self._calls.append(call)
         if not self._is_starting:
             self._is_starting = True
             self.loop.call_soon(self._start)
-        return job
+        return call
 
     def post(self, callback: Callable[[], None]) -> None:
         """Have the loop call this, from any thread. Callbacks keep their order."""
@@ -195,7 +195,7 @@ class Threads:
 
     def _wake(self) -> None:
         with self._lock:
-            if self._is_waking or not self._jobs or not (self._idle or self._count < self._limit):
+            if self._is_waking or not self._calls or not (self._idle or self._count < self._limit):
                 return
             self._is_waking = True
             if self._idle:
@@ -205,61 +205,61 @@ class Threads:
         try:
             threading.Thread(target=self._work, name=f"zmesh {self._name}", daemon=True).start()
         except RuntimeError as error:  # the system has no more threads
-            self._do_without(error)
+            self._handle_start_failure(error)
 
-    def _do_without(self, error: RuntimeError) -> None:
+    def _handle_start_failure(self, error: RuntimeError) -> None:
         """Leave the jobs to the threads that there are. If there is none, the jobs fail."""
         with self._lock:
             self._count, self._is_waking = self._count - 1, False
-            while self._jobs and not self._count:
-                job = self._jobs.popleft()
-                job.outcome = None, error
-                self.post(job)
+            while self._calls and not self._count:
+                call = self._calls.popleft()
+                call.outcome = None, error
+                self.post(call)
 
     def _work(self) -> None:
-        bell = threading.Lock()
-        bell.acquire()
+        wakeup = threading.Lock()
+        wakeup.acquire()
         while True:
             self._is_waking = False
-            self._run_jobs()
-            if not self._rest(bell):
+            self._run_calls()
+            if not self._wait_for_call(wakeup):
                 return
 
-    def _run_jobs(self) -> None:
-        jobs = self._jobs
-        while jobs:
+    def _run_calls(self) -> None:
+        calls = self._calls
+        while calls:
             try:
-                job = jobs.popleft()
+                call = calls.popleft()
             except IndexError:  # another thread was faster
                 return
-            if jobs and not self._is_waking:
+            if calls and not self._is_waking:
                 self._wake()
-            job.run(self.network)
-            self.post(job)
+            call.run(self.network)
+            self.post(call)
 
-    def _rest(self, bell: threading.Lock) -> bool:
+    def _wait_for_call(self, wakeup: threading.Lock) -> bool:
         """Wait for a job. Returns False if this thread is to end."""
         with self._lock:
-            if self._jobs:
+            if self._calls:
                 return True
             if self._is_closed:
                 self._count -= 1
                 return False
-            self._idle.append(bell)
-        if bell.acquire(timeout=IDLE_S):
+            self._idle.append(wakeup)
+        if wakeup.acquire(timeout=IDLE_S):
             return True
         with self._lock:
-            if bell not in self._idle:  # it was rung just now
-                return bell.acquire()
-            self._idle.remove(bell)
+            if wakeup not in self._idle:  # it was rung just now
+                return wakeup.acquire()
+            self._idle.remove(wakeup)
             self._count -= 1
             return False
 
 
-class Lane:
+class PinnedThread:
     """One thread for all steps of a generator, which may rely on its thread as a database cursor does."""
 
-    def __init__(self, threads: Threads, ended: Callable[[], None] | None) -> None:
+    def __init__(self, threads: ThreadPool, ended: Callable[[], None] | None) -> None:
         """``ended`` is called in the loop when the thread is free again."""
         self._threads, self._ended = threads, ended
         self._context = contextvars.copy_context()
@@ -268,13 +268,13 @@ class Lane:
 
     def run(self, work: Callable[[], object]) -> asyncio.Future[tuple[Any, BaseException | None]]:
         """Call ``work`` after all earlier steps."""
-        job = ThreadCall(work, self._context, self._threads.loop.create_future(), None)
+        call = ThreadCall(work, self._context, self._threads.loop.create_future(), None)
         if self._threads.is_simulated:
-            job.run(self._threads.network)
-            self._threads.loop.call_soon(job)
+            call.run(self._threads.network)
+            self._threads.loop.call_soon(call)
         else:
-            self._steps.put(job)
-        return job.future
+            self._steps.put(call)
+        return call.future
 
     def close(self) -> None:
         """Free the thread after the steps that it has."""
@@ -285,6 +285,6 @@ class Lane:
             self._threads.loop.call_soon(self._ended)
 
     def _work(self) -> None:
-        while (job := self._steps.get()) is not None:
-            job.run(self._threads.network)
-            self._threads.post(job)
+        while (call := self._steps.get()) is not None:
+            call.run(self._threads.network)
+            self._threads.post(call)

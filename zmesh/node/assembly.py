@@ -22,8 +22,8 @@ from zmesh.base.process.threads import in_thread
 from zmesh.base.process.timers import idle_interval_s
 from zmesh.base.records import AgentRecord, AuthorityPart, RecordChanges, StrongPart, Tenure
 from zmesh.base.statistics import Statistics
-from zmesh.coordinator.drain import Maintenance, flushed
-from zmesh.coordinator.member_events import Coordinator
+from zmesh.coordinator.drain import Drainer, flush_links
+from zmesh.coordinator.member_events import MemberEventHandler
 from zmesh.coordinator.partitions import Partitions
 from zmesh.errors import InvitationError, KeystoreError, PeerLost, RequestTimeout, UsageError
 from zmesh.messaging.agent import Messenger
@@ -214,7 +214,7 @@ class Node:
             self.plane, self.registry, credentials, self.control, self.rpc, self.problems, self._revocation_of
         )
         self._progress = ProgressWatch(self.plane, self.registry, self.messenger.groups.subscriptions, self._ways)
-        self._coordinator = Coordinator(
+        self._coordinator = MemberEventHandler(
             self._loop,
             self.plane,
             self.registry,
@@ -514,8 +514,8 @@ class Node:
             self._partitions,
         )
 
-    def _make_maintenance(self) -> Maintenance:
-        return Maintenance(
+    def _make_maintenance(self) -> Drainer:
+        return Drainer(
             self.plane,
             self.registry,
             self.messenger.local,
@@ -736,7 +736,7 @@ class Node:
         self.policy.leave()
         if not self.config.client:
             await self.inventory.leave()
-        left = await flushed(self.plane, self.registry, drain_s)
+        left = await flush_links(self.plane, self.registry, drain_s)
         if left:
             # Some records belong to no agent. Lost messages of agents are reported separately, each with its cause.
             logger.info("left the mesh with %d records that were not acknowledged", left)

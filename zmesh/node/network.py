@@ -45,7 +45,7 @@ from zmesh.coordinator.drain import Unfinished
 from zmesh.errors import ConfigurationError, NotJoined, UsageError
 from zmesh.functions.context import Call, CallContext
 from zmesh.functions.remote import CallOptions, NamedRemote, Remote, RemoteStream, remote_for
-from zmesh.functions.service import Functions
+from zmesh.functions.service import FunctionService
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.messaging.agent import SYSTEM_AGENT, Agent
 from zmesh.messaging.durable.tables import DeadLetter
@@ -145,7 +145,7 @@ class AgentNetwork:
         # The settings of this node.
         self.config = _checked(config) if config is not None else NetworkConfig()
         self._node: Node | None = None
-        self._functions = Functions(lambda: self._own, partial(Context, self), self)
+        self._functions = FunctionService(lambda: self._own, partial(Context, self), self)
         self._joining = asyncio.Lock()
         self._incidents: EventStream[Incident] = EventStream()
         self._past_incidents: deque[Incident] = deque(maxlen=MAX_INCIDENTS)

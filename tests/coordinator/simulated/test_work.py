@@ -19,11 +19,11 @@ from zmesh.base.config import PLAIN_SETTINGS, PresetName
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.tasks import Tasks
 from zmesh.coordinator import leases, periodic, singletons
-from zmesh.coordinator.crash_backoff import Attempts
+from zmesh.coordinator.crash_backoff import CrashBackoff
 from zmesh.coordinator.keyed import runner as keyed_runner
 from zmesh.coordinator.keyed.client import KeyedAgents
 from zmesh.coordinator.partitions import Partitions
-from zmesh.coordinator.singletons import TRUST_S, Singleton
+from zmesh.coordinator.singletons import VALIDITY_S, Singleton
 from zmesh.state.protocol.kv_store import HeldLease
 from zmesh.state.strong.access_check import StrongGuard
 from zmesh.state.strong.store import Lock, StrongValue
@@ -57,9 +57,9 @@ async def offer_singleton(
     """Offer the work as a singleton."""
     store = node_of(network).shared.strong.client
     incidents = IncidentLog(print)
-    attempts = Attempts("w", store, lambda: network.node_id, lambda _process: False, lambda: 0, incidents)
-    duty = singletons.Continuous(lambda _term: work(), store, attempts, incidents)
-    one = Singleton("w", duty, store, lambda: network.node_id, TTL_S, TRUST_S, is_gone, incidents, Tasks(incidents))
+    attempts = CrashBackoff("w", store, lambda: network.node_id, lambda _process: False, lambda: 0, incidents)
+    duty = singletons.ContinuousWork(lambda _term: work(), store, attempts, incidents)
+    one = Singleton("w", duty, store, lambda: network.node_id, TTL_S, VALIDITY_S, is_gone, incidents, Tasks(incidents))
     one.begin()
     return one
 
@@ -75,7 +75,17 @@ async def offer_agent(
 
     store, runtime = node_of(network).shared.strong.client, node_of(network).plane.runtime
     agents = KeyedAgents(
-        "w", lambda _key, _state: Worker(), store, network.node_id, TTL_S, 1e6, 1e6, TRUST_S, is_gone, is_gone, runtime
+        "w",
+        lambda _key, _state: Worker(),
+        store,
+        network.node_id,
+        TTL_S,
+        1e6,
+        1e6,
+        VALIDITY_S,
+        is_gone,
+        is_gone,
+        runtime,
     )
     await agents.begin(await network.register_agent(handler=agents.answer), is_resting=False)
 
@@ -507,7 +517,7 @@ def test_a_node_that_returns_takes_no_work_from_one_that_it_still_takes_for_dead
 
 @pytest.mark.slow
 def test_it_would_if_it_trusted_its_view_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Partitions, "knows_the_dead", lambda _self: True)
+    monkeypatch.setattr(Partitions, "is_liveness_reliable", lambda _self: True)
     assert any(len(play(return_to_the_store_first, seed).holders) > 2 for seed in RETURN_SEEDS)
 
 

@@ -11,7 +11,7 @@ import pytest
 import zmesh
 from tests.support.meshes import simulated
 from zmesh import JobState
-from zmesh.functions.jobs.store import Ledger
+from zmesh.functions.jobs.store import JobStore
 
 pytestmark = pytest.mark.computes
 KIB = 1024
@@ -369,12 +369,12 @@ async def test_a_wait_misses_no_end_that_has_come_since_its_first_look(mesh, mon
     job = await node.remote(approve).spawn("tea")
     await until(job, JobState.ASKING)  # the watch outlasts this
 
-    async def overtaken(*arguments, look=Ledger.look):
+    async def overtaken(*arguments, look=JobStore.look):
         seen = await look(*arguments)
         await job.cancel()
         await asyncio.sleep(0.1)
         return seen
 
-    monkeypatch.setattr(Ledger, "look", overtaken)
+    monkeypatch.setattr(JobStore, "look", overtaken)
     with pytest.raises(zmesh.JobCancelled):
         await job.result(1.0)

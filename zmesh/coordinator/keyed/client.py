@@ -26,7 +26,7 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.coordinator.keyed.host import KeyedHost
 from zmesh.coordinator.keyed.runner import CUT_OFF, NOT_HERE, Factory, KeyedAgent, KeyedRunner
 from zmesh.coordinator.keyed.table import SLOTS, HostEntry, Slot, SlotTable, slot_of
-from zmesh.coordinator.keyed.turns import PROBE_S, TURN, AgentKey, Circle, CircleProbe, Turn, Wait, explain_circle
+from zmesh.coordinator.keyed.turns import PROBE_S, TURN, AgentKey, Circle, DeadlockProbe, Turn, Wait, explain_circle
 from zmesh.errors import (
     HandlerFailed,
     MinorityPartition,
@@ -54,7 +54,7 @@ ABSENT_S: Final = 3.0  # requests outlast an absence of the strong store for so 
 KEY_WINDOW_BYTES: Final = 256 * 1024  # a 64th of what a node holds for the handlers of one link, by default
 REQUEST_BYTES: Final = 1024  # counted for each request besides its payload, so that 256 small ones fill the window
 HERE: Final = 0  # the first byte of an answer from an agent; the agent's result follows
-# the first byte of a request: the length of the key, which follows; 0 is followed by a ``CircleProbe``
+# the first byte of a request: the length of the key, which follows; 0 is followed by a ``DeadlockProbe``
 LENGTHS: Final = [bytes((size,)) for size in range(KEY_BYTES + 1)]
 
 
@@ -281,7 +281,7 @@ class KeyedAgents:
             for search in searches:
                 search.cancel()
 
-    async def _send_probe(self, probe: CircleProbe) -> Circle:
+    async def _send_probe(self, probe: DeadlockProbe) -> Circle:
         asked = self._slots[slot_of(probe.key.encode())].asked
         host = self._table.host_of(asked)
         if host is None or not host.entry.takes_probes:

@@ -21,7 +21,7 @@ from zmesh.base.process.loop import finished
 from zmesh.base.process.tasks import Tasks
 from zmesh.coordinator.keyed.runner import KeyedRunner
 from zmesh.coordinator.keyed.table import SLOTS, Host, HostEntry, SlotTable, plan
-from zmesh.coordinator.leases import LeaseTrust, TrustNotes
+from zmesh.coordinator.leases import AdaptiveLease, LeaseValidityTable
 from zmesh.coordinator.singletons import LOOK_S, RETRY_S, OfferRetry
 from zmesh.errors import LeaseGone, NetworkError
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Operation, Put, Relation, Txn
@@ -50,8 +50,8 @@ class KeyedHost:
         self._entry, self._ttl_s, self._has_ended = entry, ttl_s, has_ended
         self._name, self._own = table.name, entry.agent_id
         self._term: Lock | None = None
-        self._trust: LeaseTrust | None = None
-        self._notes = TrustNotes(table.name, store)
+        self._trust: AdaptiveLease | None = None
+        self._notes = LeaseValidityTable(table.name, store)
         self._moves: dict[int, int] = {}  # the latest plan
         self._moving: set[int] = set()  # slots that this node is taking, or handing over
         self._revoking: set[int] = set()  # leases of other nodes
@@ -86,7 +86,7 @@ class KeyedHost:
                 await term.acquire()
                 note = partial(self._note, term)
                 self._term = term
-                self._trust = LeaseTrust(self._name, self._store, term, term.fence.key, note, self._incidents)
+                self._trust = AdaptiveLease(self._name, self._store, term, term.fence.key, note, self._incidents)
                 self._works.supervise(f"lease of {self._name}", self._trust.adapt)
                 self.review()
                 await term.lost()
@@ -114,7 +114,7 @@ class KeyedHost:
         """The writes that tell other nodes how long this one relies on its lease. Earlier versions read the entry."""
         return self._own_entry(term, trust_s), self._notes.change(term, trust_s, self._entry.least_trust_s)
 
-    async def _announce(self, term: Lock, trust: LeaseTrust) -> None:
+    async def _announce(self, term: Lock, trust: AdaptiveLease) -> None:
         """Write this node's entry. If the table still shows another one afterwards, ``review`` does it again."""
         with suppress(NetworkError):
             await self._store.transact(Txn((), (self._own_entry(term, trust.noted_s),)), ANSWER_S)
@@ -122,7 +122,7 @@ class KeyedHost:
         self._is_announcing = False
 
     async def _outwait_last_owner(self) -> None:
-        await self._notes.outwait(max(self._table.least_trust_s, self._entry.least_trust_s))
+        await self._notes.wait_for_expiry(max(self._table.least_trust_s, self._entry.least_trust_s))
 
     # -- the plan ------------------------------------------------------------------------------------------------------
 

@@ -24,7 +24,7 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import AgentMessage
 from zmesh.base.process.tasks import Tasks, is_cancelled
 from zmesh.coordinator.keyed.table import SLOTS, slot_of
-from zmesh.coordinator.keyed.turns import TURN, AgentKey, CircleProbe, Turn, TurnAbandoned
+from zmesh.coordinator.keyed.turns import TURN, AgentKey, DeadlockProbe, Turn, TurnAbandoned
 from zmesh.coordinator.singletons import LOOK_S, LeasedWork
 from zmesh.errors import MinorityPartition, UsageError
 from zmesh.messaging.context import NodeRuntime
@@ -268,7 +268,7 @@ class KeyedRunner:
 
     async def _follow(self, data: bytes) -> bytes:
         """Answer a probe for a circle."""
-        probe = msgspec.msgpack.decode(data, type=CircleProbe)
+        probe = msgspec.msgpack.decode(data, type=DeadlockProbe)
         key = probe.key.encode()
         running = self._slots[slot_of(key)].keys.get(key)
         turn = running.turn if running is not None and probe.path else None

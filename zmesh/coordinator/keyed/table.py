@@ -16,7 +16,7 @@ from zlib import crc32
 
 import msgspec
 
-from zmesh.coordinator.singletons import RETRY_S, TRUST_S
+from zmesh.coordinator.singletons import RETRY_S, VALIDITY_S
 from zmesh.errors import NetworkError, Refused
 from zmesh.state.protocol.kv_store import KeyValue
 from zmesh.state.strong.access_check import WORK
@@ -33,9 +33,9 @@ class HostEntry(msgspec.Struct, array_like=True, frozen=True):
     process: str  # the node's name and incarnation
     agent_id: int  # the agent that receives the requests for all keyed agents on the node
     is_resting: bool = False  # the node hands over all its slots
-    trust_s: float = TRUST_S  # how long the node relies on its lease after each renewal
+    trust_s: float = VALIDITY_S  # how long the node relies on its lease after each renewal
     least_trust_s: float = 0.0  # the same while renewals are quick; 0 if it never changes
-    takes_probes: bool = False  # the node answers a ``CircleProbe``
+    takes_probes: bool = False  # the node answers a ``DeadlockProbe``
 
 
 class Host(msgspec.Struct, frozen=True):

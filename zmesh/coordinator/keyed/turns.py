@@ -37,17 +37,17 @@ class AgentKey(NamedTuple):
         return f"{self.name} {self.key!r}"
 
 
-class CircleStep(msgspec.Struct, array_like=True, frozen=True):
+class WaitEdge(msgspec.Struct, array_like=True, frozen=True):
     """An agent that waits for the next one."""
 
     agent: AgentKey
     is_certain: bool  # False if the request is from a task of the agent that its turn may not wait for
 
 
-Circle = list[CircleStep]
+Circle = list[WaitEdge]
 
 
-class CircleProbe(msgspec.Struct, array_like=True, frozen=True):
+class DeadlockProbe(msgspec.Struct, array_like=True, frozen=True):
     """Asks whether the agent of a key waits, directly or not, for the first agent of the path."""
 
     key: str
@@ -136,7 +136,7 @@ class Turn:
         """Mark the turn as over. Tasks that the agent has started keep it in their context."""
         self.is_over, self.message, self.task, self._steps, self._seen = True, None, None, None, None
 
-    async def follow(self, probe: CircleProbe) -> Circle:
+    async def follow(self, probe: DeadlockProbe) -> Circle:
         """Pass a probe on to the agents that this one waits for. Returns the circle, or nothing."""
         first = probe.path[0].agent
         if self.agent == first:
@@ -159,7 +159,7 @@ class Wait:
     """A keyed request that an agent has made in its turn."""
 
     def __init__(
-        self, turn: Turn, key: str, scope: asyncio.Timeout, send: Callable[[CircleProbe], Awaitable[Circle]]
+        self, turn: Turn, key: str, scope: asyncio.Timeout, send: Callable[[DeadlockProbe], Awaitable[Circle]]
     ) -> None:
         """Made by the task that requests, within ``scope``, which ends the request if it is in a circle."""
         self.circle: Circle = []  # the last one found
@@ -188,8 +188,8 @@ class Wait:
 
         All waits of a circle see it on its way back. Only that of the least agent ends, so that the others go on.
         """
-        step = CircleStep(self._turn.agent, _awaits(self._turn.task, self._task))
-        circle = await self._send(CircleProbe(self._key, number, [*path, step]))
+        step = WaitEdge(self._turn.agent, _awaits(self._turn.task, self._task))
+        circle = await self._send(DeadlockProbe(self._key, number, [*path, step]))
         if not circle or not self._is_open:
             return []
         self.circle = circle[len(path) :] + circle[: len(path)]

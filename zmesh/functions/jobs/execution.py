@@ -1,4 +1,4 @@
-"""``Run``: one start of one job on a worker, with its steps, questions and sleeps.
+"""``Execution``: one start of one job on a worker, with its steps, questions and sleeps.
 
 Each write is conditional on the revision of the claim. So a run changes nothing once another worker has claimed its
 job, or the job is cancelled.
@@ -24,10 +24,10 @@ from zmesh.errors import InvalidArguments, MessageTooLarge, MinorityPartition, N
 from zmesh.functions.context import Call
 from zmesh.functions.encoding import Mismatch, Reader, is_json
 from zmesh.functions.exceptions import expected_error
-from zmesh.functions.jobs.records import JobState, JobStep, Record, StepRecord, at, checked_size, write_record
-from zmesh.functions.jobs.retry import ANSWER_S, OPERATIONS, Stalls, delete_all, item, patiently
-from zmesh.functions.jobs.store import TIMELINE_STEPS, Ledger, at_rest, without_error
-from zmesh.functions.server import Server
+from zmesh.functions.jobs.records import JobRecord, JobState, JobStep, StepRecord, at, checked_size, write_record
+from zmesh.functions.jobs.retry import ANSWER_S, OPERATIONS, StalledWrites, delete_all, item, patiently
+from zmesh.functions.jobs.store import TIMELINE_STEPS, JobStore, without_error, without_worker_fields
+from zmesh.functions.server import FunctionServer
 from zmesh.functions.steps import Step
 from zmesh.messaging.mailboxes.handlers import describe_error
 from zmesh.messaging.protocol.frames import encodable
@@ -51,12 +51,12 @@ _write: Final = msgspec.msgpack.Encoder().encode
 _read_step: Final = msgspec.msgpack.Decoder(StepRecord).decode
 
 
-class Scope:
+class StepScope:
     """The function of a job, or one of its steps. Each counts for itself, since a replay leaves steps out whole."""
 
     __slots__ = ("blocked", "failed", "key", "run", "seen")
 
-    def __init__(self, run: Run, key: str) -> None:
+    def __init__(self, run: Execution, key: str) -> None:
         self.run, self.key = run, key
         self.seen: dict[bytes, int] = {}
         self.failed: dict[bytes, list[tuple[str, int]]] = {}  # keys of steps that have raised, and their tries
@@ -82,34 +82,39 @@ class Scope:
         return hashlib.blake2b(b"%s%d" % (digest, self.seen[digest]), digest_size=16).hexdigest()
 
 
-SCOPE: Final[ContextVar[Scope | None]] = ContextVar("zmesh_job_scope", default=None)
+SCOPE: Final[ContextVar[StepScope | None]] = ContextVar("zmesh_job_scope", default=None)
 
 
-def current_scope() -> Scope | None:
+def current_scope() -> StepScope | None:
     """That of the job that this task belongs to, if it still runs."""
     scope = SCOPE.get()
     is_here = scope is not None and not scope.run.is_stopped and scope.run.threads.loop is asyncio.get_running_loop()
     return scope if is_here else None
 
 
-class Bench(NamedTuple):
+class WorkerContext(NamedTuple):
     """What all runs of one function on this node share."""
 
-    ledger: Ledger
-    server: Server
+    ledger: JobStore
+    server: FunctionServer
     places: Places
     tasks: Tasks
-    stalls: Stalls
+    stalls: StalledWrites
     attempts: int  # losses of its node, after which a job fails
 
 
-class Run(Call):
-    """It begins with a place of ``Bench.places``, and holds one whenever it does not only wait."""
+class Execution(Call):
+    """It begins with a place of ``WorkerContext.places``, and holds one whenever it does not only wait."""
 
     job_id: str
 
     def __init__(
-        self, bench: Bench, job_id: str, record: Record, revision: int, proved: Callable[[], None] = lambda: None
+        self,
+        bench: WorkerContext,
+        job_id: str,
+        record: JobRecord,
+        revision: int,
+        proved: Callable[[], None] = lambda: None,
     ) -> None:
         """``proved`` is called when the job turns out not to end its node."""
         super().__init__(bench.server.threads, bench.server.step_threads)
@@ -120,7 +125,7 @@ class Run(Call):
         self._fence, self._data = at(self._keys.open + job_id, revision), self._keys.data(record)
         self._record = self._stored = record  # as it is, and as the store has it
         self._stored_at = revision
-        self._root, self._caller = Scope(self, record.token), record.caller
+        self._root, self._caller = StepScope(self, record.token), record.caller
         self._task: asyncio.Task[Any] | None = None
         self._trouble: NetworkError | None = None
         self._unused: dict[str, bytes] = {}  # what earlier starts have recorded, by key
@@ -229,14 +234,14 @@ class Run(Call):
             writes.append(Put(keys.timeline + token, _write(steps[-TIMELINE_STEPS:])))
             size += len(writes[-1].value)
         data, at_once = list(self._kept), OPERATIONS - 8
-        done = replace(without_error(at_rest(self._record)), state=JobState.DONE, data_bytes=0)
+        done = replace(without_error(without_worker_fields(self._record)), state=JobState.DONE, data_bytes=0)
         # An answer may have come that was never read, or a write may be under way.
         has_more = len(data) > at_once or bool(self._record.question_id) or self._root.blocked > 0
         if await self._end(done, size, *writes, *map(Delete, data[:at_once]), has_data=has_more):
             await delete_all(self._ledger.store, data[at_once:])
 
     async def _fail(self, raised: BaseException) -> None:
-        server, record, error = self._bench.server, at_rest(self._record), raised
+        server, record, error = self._bench.server, without_worker_fields(self._record), raised
         while isinstance(error, BaseExceptionGroup) and not isinstance(error, server.raises):
             error = error.exceptions[0]  # the text of a TaskGroup's error names no cause
         error_type, text = describe_error(error)
@@ -254,7 +259,7 @@ class Run(Call):
             wakes_ms = self._runtime.wall_ms() + int(RETRIES.pause_s(record.failures) * 1000)
             await self._give_back(replace(record, state=JobState.QUEUED, wakes_ms=wakes_ms))
 
-    async def _end(self, record: Record, size: int, *writes: Operation, has_data: bool) -> bool:
+    async def _end(self, record: JobRecord, size: int, *writes: Operation, has_data: bool) -> bool:
         record = replace(record, changed_ms=self._runtime.wall_ms())
         done = await self._settle(*self._keys.ending(self.job_id, record, size, has_data=has_data), *writes)
         if done.succeeded:
@@ -262,7 +267,7 @@ class Run(Call):
             self._runtime.ended_jobs[record.state] += 1
         return done.succeeded
 
-    async def _give_back(self, record: Record) -> None:
+    async def _give_back(self, record: JobRecord) -> None:
         await self._settle(*self._keys.opening(self.job_id, replace(record, changed_ms=self._runtime.wall_ms())))
 
     async def _settle(self, *writes: Operation) -> TxnDone:
@@ -286,7 +291,7 @@ class Run(Call):
 
         self._retried += 1
         try:
-            return await self._bench.stalls.outlast(self._ledger.function, self.job_id, first, again, self._explain)
+            return await self._bench.stalls.retry_write(self._ledger.function, self.job_id, first, again, self._explain)
         finally:
             self._retried -= 1
             if self._obstacle and not self._retried:
@@ -363,7 +368,7 @@ class Run(Call):
         self._busy_threads -= 1
         self._review()
 
-    def _block(self, scope: Scope, change: int) -> None:
+    def _block(self, scope: StepScope, change: int) -> None:
         self._active -= not scope.blocked
         scope.blocked += change
         self._active += not scope.blocked
@@ -397,7 +402,7 @@ class Run(Call):
                 self._review()
 
     @asynccontextmanager
-    async def aside(self, scope: Scope) -> AsyncIterator[None]:
+    async def aside(self, scope: StepScope) -> AsyncIterator[None]:
         """Wait within this context without a place, unless other steps run."""
         self._block(scope, +1)
         self._review()
@@ -445,7 +450,7 @@ class Run(Call):
         finally:
             self._is_noting = False
 
-    def _wanted(self) -> Record:
+    def _wanted(self) -> JobRecord:
         return replace(
             self._record,
             state=JobState.ASKING if self._record.question_id else JobState.RUNNING,
@@ -477,15 +482,15 @@ class Run(Call):
 
     # -- steps ---------------------------------------------------------------------------------------------------------
 
-    def _scope(self) -> Scope:
+    def _scope(self) -> StepScope:
         scope = SCOPE.get()
         return scope if scope is not None and scope.run is self else self._root
 
-    def _next_step(self, identity: bytes) -> tuple[Scope, str]:
+    def _next_step(self, identity: bytes) -> tuple[StepScope, str]:
         scope = self._scope()
         return scope, self._step_key(scope, scope.next_key(identity))
 
-    def _step_key(self, scope: Scope, name: str) -> str:
+    def _step_key(self, scope: StepScope, name: str) -> str:
         """The key of a step within another step has a dot: it stays unused if the outer one is recorded."""
         return f"{self._data}{JOB_STEP}{'' if scope is self._root else '.'}{name}"
 
@@ -496,7 +501,7 @@ class Run(Call):
         scope = self._scope()
         return self._step(scope, step, *scope.next_try(step.identity))
 
-    async def _step(self, scope: Scope, step: Step, digest: bytes, name: str, tries: int) -> Any:
+    async def _step(self, scope: StepScope, step: Step, digest: bytes, name: str, tries: int) -> Any:
         key = self._step_key(scope, name)
         data = self._unused.pop(key, None)
         if data is not None:
@@ -506,7 +511,7 @@ class Run(Call):
                 await asyncio.Event().wait()  # until it is stopped: another worker takes this step
         self._block(scope, +1)
         self._active += 1
-        inner = Scope(self, f"{key} {tries}" if tries else key)  # each try has its own steps, keys and children
+        inner = StepScope(self, f"{key} {tries}" if tries else key)  # each try has its own steps, keys and children
         self._open[inner] = asyncio.current_task()
         token = SCOPE.set(inner)
         try:
@@ -560,7 +565,7 @@ class Run(Call):
         is_round = seconds > 0 and round(seconds, 2) == seconds
         return self._sleep(*self._next_step(b"sleep %.2f" % seconds if is_round else b"sleep"), seconds)
 
-    async def _sleep(self, scope: Scope, key: str, seconds: float) -> None:
+    async def _sleep(self, scope: StepScope, key: str, seconds: float) -> None:
         wall_ms, data = self._runtime.wall_ms, self._unused.pop(key, None)
         if data is None:
             until_ms = wall_ms() + int(seconds * 1000)
@@ -580,7 +585,7 @@ class Run(Call):
     def input(self, question: str, reader: Reader, schema: dict[str, Any]) -> Coroutine[Any, Any, Any]:
         return self._input(*self._next_step(b"input " + question.encode(errors="replace")), question, reader, schema)
 
-    async def _input(self, scope: Scope, key: str, question: str, reader: Reader, schema: dict[str, Any]) -> Any:
+    async def _input(self, scope: StepScope, key: str, question: str, reader: Reader, schema: dict[str, Any]) -> Any:
         data = self._unused.pop(key, None)
         if data is not None:
             return _read_answer(reader, data)

@@ -14,9 +14,9 @@ from zmesh.errors import HandlerFailed, InvalidArguments, JobCancelled, Minority
 from zmesh.functions.encoding import Mismatch, as_json, is_json, reader_of, write
 from zmesh.functions.exceptions import Classes, own_error
 from zmesh.functions.jobs.execution import current_scope
-from zmesh.functions.jobs.records import JobState, JobStatus, JobStep, Record, checked_id, checked_size
+from zmesh.functions.jobs.records import JobRecord, JobState, JobStatus, JobStep, checked_id, checked_size
 from zmesh.functions.jobs.retry import patiently
-from zmesh.functions.jobs.store import Ledger, Look
+from zmesh.functions.jobs.store import JobSnapshot, JobStore
 from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
 
 R = TypeVar("R")
@@ -32,7 +32,7 @@ class Job(Generic[R]):
 
     def __init__(
         self,
-        ledger_of: Callable[[str], Awaitable[Ledger]],
+        ledger_of: Callable[[str], Awaitable[JobStore]],
         function: str,
         job_id: str,
         read: Callable[[bytes], R],
@@ -93,7 +93,9 @@ class Job(Generic[R]):
             raise UnknownJob(f"the job {self.id!r} of {self.function} is done, and has just been removed as too old")
         return result.value
 
-    async def _end(self, ledger: Ledger, seen: Look | None, timeout_s: float | None, began: float) -> Record:
+    async def _end(
+        self, ledger: JobStore, seen: JobSnapshot | None, timeout_s: float | None, began: float
+    ) -> JobRecord:
         left_s = None if timeout_s is None else began + timeout_s - ledger.store.clock()
         record, obstacle = None if seen is None else seen.record, ""
         try:
@@ -109,7 +111,7 @@ class Job(Generic[R]):
             why = f"it asks {record.question!r:.200}" if record.question else f"it is {record.state}"
         raise RequestTimeout(f"the job {self.id!r} of {self.function} has not ended within {timeout_s:g} s: {why}")
 
-    def _error_of(self, record: Record) -> Exception:
+    def _error_of(self, record: JobRecord) -> Exception:
         failure = HandlerFailed(record.error_type, record.error_text, is_expected=record.details is not None)
         failure.details = record.details or b""
         text = f"the job {self.id!r} of {self.function} has failed with {record.error_type}: {record.error_text}"

@@ -1,4 +1,4 @@
-"""``Board``: a copy of the statuses of one function's jobs, for lists and counts. It is kept only while it is used."""
+"""``JobIndex``: a copy of the statuses of one function's jobs, for lists and counts. It is kept only while it is used."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Final
 from zmesh.errors import BacklogFull, NetworkError
 from zmesh.functions.jobs.records import STATE_BY_MARK, JobCounts, JobState, JobStatus, read_record
 from zmesh.functions.jobs.retry import follow
-from zmesh.functions.jobs.store import Ledger
+from zmesh.functions.jobs.store import JobStore
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.state.protocol.kv_store import KeyValue
 
@@ -21,8 +21,8 @@ SLICE: Final = 5000  # jobs that are filed without a turn of the loop
 LAG_S: Final = 1.0  # for a change that this node knows of to arrive here too
 
 
-class Board:
-    def __init__(self, ledger: Ledger) -> None:
+class JobIndex:
+    def __init__(self, ledger: JobStore) -> None:
         self._ledger, self._tasks = ledger, ledger.runtime.tasks
         self._jobs: dict[str, KeyValue] = {}  # the oldest first
         self._index: dict[bytes | str, dict[str, None]] = {}  # keys, by the first byte of their value and by owner

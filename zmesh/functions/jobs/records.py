@@ -88,7 +88,7 @@ class JobCounts(Struct, frozen=True, kw_only=True):
     oldest_queued_ms: int = 0  # when the oldest queued job was spawned; 0 if there is none
 
 
-class Record(JobStatus, frozen=True, kw_only=True, omit_defaults=True):
+class JobRecord(JobStatus, frozen=True, kw_only=True, omit_defaults=True):
     """A status as it is stored, with what only workers need."""
 
     token: Annotated[str, Meta(pattern="^[0-9a-f]{32}\\Z")]  # names its data: an id may be used again, a token never
@@ -107,7 +107,7 @@ class StepRecord(Struct, array_like=True, frozen=True):
     result: bytes
 
 
-class EndNote(Struct, array_like=True, frozen=True):
+class EndedJob(Struct, array_like=True, frozen=True):
     """An entry in the list of ended jobs, from which the oldest are removed."""
 
     job_id: str  # "" once its status is removed
@@ -116,17 +116,17 @@ class EndNote(Struct, array_like=True, frozen=True):
 
 
 _write: Final = msgspec.msgpack.Encoder().encode
-_read_record: Final = msgspec.msgpack.Decoder(Record).decode
+_read_record: Final = msgspec.msgpack.Decoder(JobRecord).decode
 _MARKS: Final = {state: state.value[0].encode() for state in JobState}
 STATE_BY_MARK: Final = {mark: state for state, mark in _MARKS.items()}
 
 
-def write_record(record: Record) -> bytes:
+def write_record(record: JobRecord) -> bytes:
     """The first letter of the state leads, so that the policy and counts need not decode the rest."""
     return _MARKS[record.state] + _write(record)
 
 
-def read_record(value: bytes) -> Record | None:
+def read_record(value: bytes) -> JobRecord | None:
     """None for a value that is no record. Every node that may ask can write some, and must not stop a worker."""
     try:
         record = _read_record(memoryview(value)[1:])
@@ -162,7 +162,7 @@ def at(key: str, revision: int) -> Compare:
 DIRECTORY: Final = f"{JOBS}/"  # followed by the name of each function that has had a worker or a job
 
 
-class Keys:
+class JobKeys:
     """The keys of one function. Those that end in a slash are prefixes."""
 
     def __init__(self, function: str) -> None:
@@ -179,7 +179,7 @@ class Keys:
         self.counts = f"{root}count/"  # only the versions of these keys count
         self._data = f"{root}data/"
 
-    def data(self, record: Record) -> str:
+    def data(self, record: JobRecord) -> str:
         """The prefix of a job's arguments, steps and answers."""
         return f"{self._data}{record.token}/"
 
@@ -190,20 +190,20 @@ class Keys:
         """The key that is put whenever a job of this weight comes ``in`` to the backlog, or goes ``out``."""
         return f"{self.counts}{way}/{weight}"
 
-    def end_key(self, record: Record) -> str:
+    def end_key(self, record: JobRecord) -> str:
         return f"{self.ended}{record.changed_ms:015d} {record.token}"
 
-    def opening(self, job_id: str, record: Record) -> tuple[Put, Put]:
+    def opening(self, job_id: str, record: JobRecord) -> tuple[Put, Put]:
         """The writes that give a job to a worker, or to none."""
         value = write_record(record)
         return Put(self.open + job_id, value), Put(self.status + job_id, value)
 
-    def ending(self, job_id: str, record: Record, size: int, *, has_data: bool) -> tuple[Operation, ...]:
+    def ending(self, job_id: str, record: JobRecord, size: int, *, has_data: bool) -> tuple[Operation, ...]:
         """The writes that end a job. The answer to the first is the number of ended jobs of its weight."""
         value = write_record(record)
         return (
             Put(self.count("out", record.weight), b""),
             Delete(self.open + job_id),
             Put(self.status + job_id, value),
-            Put(self.end_key(record), _write(EndNote(job_id, size + len(value), has_data))),
+            Put(self.end_key(record), _write(EndedJob(job_id, size + len(value), has_data))),
         )

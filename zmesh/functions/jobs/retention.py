@@ -1,4 +1,4 @@
-"""``Archive``: removes the oldest ended jobs of one function, since the strong store is in memory."""
+"""``JobRetention``: removes the oldest ended jobs of one function, since the strong store is in memory."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from zmesh.errors import NetworkError
-from zmesh.functions.jobs.records import EndNote, Keys, at
+from zmesh.functions.jobs.records import EndedJob, JobKeys, at
 from zmesh.functions.jobs.retry import OPERATIONS, delete_all, patiently
 from zmesh.messaging.context import NodeRuntime
 from zmesh.messaging.pending_requests import without_deadline
@@ -23,13 +23,13 @@ KEPT_MS: Final = 7 * 24 * 3600 * 1000
 TRIM_JOBS: Final = 1000  # end between two trimmings, each of which reads the list of all ended jobs
 TRIM_SHARE: Final = 16  # of the limit of bytes, likewise
 BATCH: Final = OPERATIONS // 4  # jobs in one transaction
-_read_note: Final = msgspec.msgpack.Decoder(EndNote).decode
+_read_note: Final = msgspec.msgpack.Decoder(EndedJob).decode
 
 
-class Archive:
+class JobRetention:
     """Any node that has ended a job may trim, and several may do it at once."""
 
-    def __init__(self, store: StrongStore, keys: Keys, runtime: NodeRuntime, limit_bytes: int) -> None:
+    def __init__(self, store: StrongStore, keys: JobKeys, runtime: NodeRuntime, limit_bytes: int) -> None:
         self._store, self._keys, self._runtime, self._tasks = store, keys, runtime, runtime.tasks
         self._limit_bytes = limit_bytes
         self._added_bytes = 0
@@ -37,7 +37,7 @@ class Archive:
         self._trimming: asyncio.Task[None] | None = None
 
     def note_end(self, done: TxnDone, size: int) -> None:
-        """This node has carried out ``Keys.ending``."""
+        """This node has carried out ``JobKeys.ending``."""
         self._added_bytes += size
         number = done.answers[0]
         if self._added_bytes > self._limit_bytes // TRIM_SHARE or (isinstance(number, int) and not number % TRIM_JOBS):
@@ -63,28 +63,28 @@ class Archive:
         except NetworkError as error:  # a caller that has cancelled a job may not delete its steps: a worker will
             logger.debug("ended jobs stay for now: %s", error)
 
-    def _surplus(self, entries: Sequence[KeyValue]) -> list[tuple[KeyValue, EndNote]]:
+    def _surplus(self, entries: Sequence[KeyValue]) -> list[tuple[KeyValue, EndedJob]]:
         oldest_key = f"{self._keys.ended}{self._runtime.wall_ms() - KEPT_MS:015d}"
         surplus, size = [], 0
         for number, entry in enumerate(reversed(entries)):
             try:
                 note = _read_note(entry.value)
             except (msgspec.MsgspecError, ValueError):
-                note = EndNote("", 0, has_data=True)
+                note = EndedJob("", 0, has_data=True)
             size += note.size
             is_too_much = number >= KEPT_JOBS or (number > 0 and size > self._limit_bytes)
             if is_too_much or entry.key < oldest_key or not note.job_id:
                 surplus.append((entry, note))
         return surplus[::-1]
 
-    async def _remove(self, batch: Sequence[tuple[KeyValue, EndNote]]) -> None:
+    async def _remove(self, batch: Sequence[tuple[KeyValue, EndedJob]]) -> None:
         """The status goes first, so that the job cannot be retried without its steps. Its entry goes last."""
         keys, writes = self._keys, list[Operation]()
         for entry, note in batch:
             token = entry.key.rpartition(" ")[2]
             writes.append(Delete(keys.timeline + token))
             writes += [Delete(prefix + note.job_id) for prefix in (keys.status, keys.result) if note.job_id]
-            left = msgspec.msgpack.encode(EndNote("", 0, has_data=True))
+            left = msgspec.msgpack.encode(EndedJob("", 0, has_data=True))
             writes.append(Put(entry.key, left) if note.has_data else Delete(entry.key))
         unchanged = tuple(at(entry.key, entry.mod_revision) for entry, _ in batch)
         if not (await patiently(self._store.transact, Txn(unchanged, tuple(writes)))).succeeded:

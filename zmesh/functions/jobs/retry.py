@@ -34,7 +34,7 @@ async def patiently(ask: Callable[..., Awaitable[T]], *args: object) -> T:
         await asyncio.sleep(pause_s)
 
 
-class Stalls:
+class StalledWrites:
     """The writes of one node's jobs that have failed. They are tried until they succeed, and are an incident."""
 
     def __init__(self, incidents: IncidentLog) -> None:
@@ -43,7 +43,7 @@ class Stalls:
         self._turn = asyncio.Lock()  # of the writes that do not fit
         self._pause_s = self._next_at = 0.0  # likewise
 
-    async def outlast(
+    async def retry_write(
         self,
         function: str,
         job_id: str,

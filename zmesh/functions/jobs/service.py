@@ -16,12 +16,12 @@ from zmesh.functions.decorator import check_durable_name
 from zmesh.functions.encoding import Mismatch, is_json, read_untyped, reader_of, write_in_order
 from zmesh.functions.jobs.execution import current_scope
 from zmesh.functions.jobs.handle import Job
-from zmesh.functions.jobs.index import Board
+from zmesh.functions.jobs.index import JobIndex
 from zmesh.functions.jobs.records import DIRECTORY, JobCounts, JobState, JobStatus, checked_id, checked_size
-from zmesh.functions.jobs.store import Ledger
-from zmesh.functions.jobs.supervisor import Crew
+from zmesh.functions.jobs.store import JobStore
+from zmesh.functions.jobs.supervisor import WorkerSupervisor
 from zmesh.functions.node_interface import NodeParts
-from zmesh.functions.server import Server
+from zmesh.functions.server import FunctionServer
 from zmesh.security.policy.rules import Act
 
 MAX_LEDGERS: Final = 1024  # callers of a gateway can name any function
@@ -37,18 +37,18 @@ class Jobs:
     node neither ask nor offer the function.
     """
 
-    def __init__(self, node: NodeParts, catalog: Catalog, ledger_of: Callable[[str], Awaitable[Ledger]]) -> None:
+    def __init__(self, node: NodeParts, catalog: Catalog, ledger_of: Callable[[str], Awaitable[JobStore]]) -> None:
         """``ledger_of`` leads to the network's present node."""
         self._node, self._catalog, self._ledger_of = node, catalog, ledger_of
         self._runtime, self._processes = node.plane.runtime, node.coordination._processes
         self._store = self._processes.store
-        self._ledgers: dict[str, Ledger] = {}
-        self._boards: dict[str, Board] = {}
-        self._crew: Crew | None = None
+        self._ledgers: dict[str, JobStore] = {}
+        self._boards: dict[str, JobIndex] = {}
+        self._crew: WorkerSupervisor | None = None
 
-    def _serve(self, server: Server, agent_id: int) -> None:
+    def _serve(self, server: FunctionServer, agent_id: int) -> None:
         if self._crew is None:
-            self._crew = Crew(self._node)
+            self._crew = WorkerSupervisor(self._node)
         self._crew.add(server, agent_id, self._ledger(server.name))
 
     async def spawn(
@@ -174,20 +174,20 @@ class Jobs:
         access = self._runtime.access
         return access.allows(Act.ASK, function) or access.allows(Act.OFFER, function)
 
-    def _board(self, function: str) -> Board:
+    def _board(self, function: str) -> JobIndex:
         if function not in self._boards:
-            self._boards[function] = Board(self._ledger(function))
+            self._boards[function] = JobIndex(self._ledger(function))
         return self._boards[function]
 
-    def _ledger(self, function: str) -> Ledger:
+    def _ledger(self, function: str) -> JobStore:
         if function not in self._ledgers:
             if len(self._ledgers) >= MAX_LEDGERS:  # those in use stay with their users
                 self._ledgers.clear()
             limit_bytes = self._node.config.durable_limit_bytes
-            self._ledgers[function] = Ledger(function, self._processes, self._runtime, limit_bytes)
+            self._ledgers[function] = JobStore(function, self._processes, self._runtime, limit_bytes)
         return self._ledgers[function]
 
-    async def _ledger_with_news(self, function: str) -> Ledger:
+    async def _ledger_with_news(self, function: str) -> JobStore:
         if not self._store.is_there:  # a node that has just joined must not create a second store
             await self._node.startup_peers.wait_for_news()
         return self._ledger(function)

@@ -1,4 +1,4 @@
-"""``Ledger``: what a caller does with the jobs of one function in the strong store."""
+"""``JobStore``: what a caller does with the jobs of one function in the strong store."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import message_sources
-from zmesh.coordinator.coordination import Processes
+from zmesh.coordinator.coordination import ProcessDirectory
 from zmesh.errors import (
     BacklogFull,
     InvalidArguments,
@@ -26,17 +26,17 @@ from zmesh.errors import (
 from zmesh.functions.jobs.records import (
     LEAST_WEIGHT,
     MOST_WEIGHT,
+    JobKeys,
+    JobRecord,
     JobState,
     JobStatus,
     JobStep,
-    Keys,
-    Record,
     StepRecord,
     at,
     read_record,
     weight_of,
 )
-from zmesh.functions.jobs.retention import KEPT_JOBS, Archive
+from zmesh.functions.jobs.retention import KEPT_JOBS, JobRetention
 from zmesh.functions.jobs.retry import ANSWER_S, follow, item, page, patiently
 from zmesh.messaging.context import NodeRuntime
 from zmesh.messaging.pending_requests import without_deadline
@@ -62,10 +62,10 @@ TIMELINE_STEPS: Final = 100
 _PUBLIC: Final = JobStatus.__struct_fields__
 
 
-class Look(NamedTuple):
+class JobSnapshot(NamedTuple):
     """A job at one revision of the store."""
 
-    record: Record
+    record: JobRecord
     status: KeyValue
     result: KeyValue | None
     revision: int
@@ -81,13 +81,13 @@ class _Waiter:
         self.item: KeyValue | None = None
 
 
-class Ledger:
+class JobStore:
     """The jobs of one function. Methods raise ``MinorityPartition`` and ``Refused``, as the store does."""
 
-    def __init__(self, function: str, processes: Processes, runtime: NodeRuntime, limit_bytes: int) -> None:
+    def __init__(self, function: str, processes: ProcessDirectory, runtime: NodeRuntime, limit_bytes: int) -> None:
         store, self._has_ended = processes.store, processes.has_ended
-        self.function, self.store, self.keys, self.runtime = function, store, Keys(function), runtime
-        self.archive = Archive(store, self.keys, runtime, limit_bytes // BACKLOG_SHARE)
+        self.function, self.store, self.keys, self.runtime = function, store, JobKeys(function), runtime
+        self.archive = JobRetention(store, self.keys, runtime, limit_bytes // BACKLOG_SHARE)
         self.timeout_s = runtime.patient(ANSWER_S)
         self.latest = 0  # the revision of the last change of a status that this node has made or seen
         self._tasks, self._limit_bytes = runtime.tasks, limit_bytes // BACKLOG_SHARE
@@ -109,7 +109,7 @@ class Ledger:
         runtime, keys, token = self.runtime, self.keys, message_sources.get()[1]()
         job_id, now_ms = job_id or token, runtime.wall_ms()
         weight = weight_of(len(arguments) + sum(len(name) + len(text) for name, text in tags.items()) * 2)
-        record = Record(
+        record = JobRecord(
             token=token,
             weight=weight,
             caller=runtime.node_id,
@@ -171,19 +171,19 @@ class Ledger:
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
-    async def read(self, job_id: str, timeout_s: float = 0.0) -> tuple[Record, KeyValue]:
+    async def read(self, job_id: str, timeout_s: float = 0.0) -> tuple[JobRecord, KeyValue]:
         """A job's record, and its key. Raises ``UnknownJob``."""
         reads = Get(self.keys.status + job_id), Range(self.keys.worker)
         done = await self.store.read(reads, timeout_s or self.timeout_s)
         self._note_workers(page(done, 1).items)
         return self.checked(job_id, item(done, 0))
 
-    async def look(self, job_id: str, timeout_s: float) -> Look:
+    async def look(self, job_id: str, timeout_s: float) -> JobSnapshot:
         """Raises ``UnknownJob``."""
         done = await self.store.read((Get(self.keys.status + job_id), Get(self.keys.result + job_id)), timeout_s)
-        return Look(*self.checked(job_id, item(done, 0)), item(done, 1), done.revision)
+        return JobSnapshot(*self.checked(job_id, item(done, 0)), item(done, 1), done.revision)
 
-    def checked(self, job_id: str, found: KeyValue | None) -> tuple[Record, KeyValue]:
+    def checked(self, job_id: str, found: KeyValue | None) -> tuple[JobRecord, KeyValue]:
         if found is None or (record := read_record(found.value)) is None:
             raise UnknownJob(
                 f"{self.function} has no job {job_id!r}: of those that have ended, the last {KEPT_JOBS:,} are kept "
@@ -215,7 +215,7 @@ class Ledger:
             "is drained or cut off, its function is not marked durable=True, or the policy does not let it offer that"
         )
 
-    def status_of(self, record: Record, found: KeyValue) -> JobStatus:
+    def status_of(self, record: JobRecord, found: KeyValue) -> JobStatus:
         fields = {name: getattr(record, name) for name in _PUBLIC}
         fields.update(function=self.function, id=found.key.removeprefix(self.keys.status))
         fields.update(cursor=str(found.create_revision), trace_id=record.trace.get("traceparent", "")[3:35])
@@ -241,7 +241,7 @@ class Ledger:
 
     # -- waiting -------------------------------------------------------------------------------------------------------
 
-    async def changes(self, job_id: str, seen: Look | None = None) -> AsyncGenerator[tuple[Record, KeyValue]]:
+    async def changes(self, job_id: str, seen: JobSnapshot | None = None) -> AsyncGenerator[tuple[JobRecord, KeyValue]]:
         """A job now, and again whenever it or ``obstacle`` may have changed. It waits out outages of the store.
 
         A slow reader gets the latest state. All readers share one watch, since the store limits the watches of a node.
@@ -380,7 +380,7 @@ class Ledger:
             record, found = await self.read(job_id)
             if record.has_ended:
                 return False
-            ended = replace(at_rest(record), state=JobState.CANCELLED, changed_ms=self.runtime.wall_ms())
+            ended = replace(without_worker_fields(record), state=JobState.CANCELLED, changed_ms=self.runtime.wall_ms())
             is_same = Compare(found.key, CompareTarget.CREATE_REVISION, Relation.EQUAL, found.create_revision)
             is_open = Compare(self.keys.open + job_id, CompareTarget.VERSION, Relation.GREATER, 0)
             writes = self.keys.ending(job_id, ended, record.data_bytes, has_data=True)
@@ -409,11 +409,11 @@ class Ledger:
                 return
 
 
-def at_rest(record: Record) -> Record:
+def without_worker_fields(record: JobRecord) -> JobRecord:
     """A record without what only holds while a worker has the job."""
     record = replace(record, question="", question_id="", schema=None, complaint="")
     return replace(record, worker="", is_parked=False, wakes_ms=0, obstacle="")
 
 
-def without_error(record: Record) -> Record:
+def without_error(record: JobRecord) -> JobRecord:
     return replace(record, error_type="", error_text="", details=None)

@@ -1,4 +1,4 @@
-"""``Crew``: keeps a worker for each durable function that this node serves, except while the node rests."""
+"""``WorkerSupervisor``: keeps a worker for each durable function that this node serves, except while the node rests."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from typing import Final
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.tasks import Tasks
 from zmesh.errors import NetworkError, NotJoined, PeerLost
-from zmesh.functions.jobs.execution import STEP_S, Bench
-from zmesh.functions.jobs.retry import Stalls
-from zmesh.functions.jobs.store import Ledger
+from zmesh.functions.jobs.execution import STEP_S, WorkerContext
+from zmesh.functions.jobs.retry import StalledWrites
+from zmesh.functions.jobs.store import JobStore
 from zmesh.functions.jobs.worker import Worker, source_of
 from zmesh.functions.node_interface import NodeParts
-from zmesh.functions.server import THREADS, Server
+from zmesh.functions.server import DEFAULT_THREADS, FunctionServer
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.messaging.rpc.slots import Places
 
@@ -25,28 +25,28 @@ CANCELLED_S: Final = 1.0  # for cancelled jobs to clean up, before their node le
 CANCELLED_WAITS: Final = 10  # parts of that time: cancelling thousands of jobs takes a few long turns of the loop
 
 
-class Crew:
-    """A ``Placed`` of ``Coordination``."""
+class WorkerSupervisor:
+    """A ``Drainable`` of ``Coordination``."""
 
     def __init__(self, node: NodeParts) -> None:
         self._node, self._runtime = node, node.plane.runtime
         self._processes = node.coordination._processes
         self._tasks = Tasks(self._runtime.incidents)  # not the node's: nothing waits for a job that hangs
-        self._benches: dict[int, Bench] = {}  # by the function's agent
+        self._benches: dict[int, WorkerContext] = {}  # by the function's agent
         self._shifts: dict[int, asyncio.Task[None]] = {}  # likewise, while it is to have a worker
         self._workers: dict[int, Worker] = {}  # likewise
         self._leaving: dict[Worker, asyncio.Task[None]] = {}
         self._numbers, self._suspects = count(1), asyncio.Lock()
-        self._stalls = Stalls(self._runtime.incidents)
+        self._stalls = StalledWrites(self._runtime.incidents)
         self._is_following = False
         self._runtime.access.on_policy.append(self.nodes_changed)
         self._is_resting = node.coordination._place(self)
 
-    def add(self, server: Server, agent_id: int, ledger: Ledger) -> None:
+    def add(self, server: FunctionServer, agent_id: int, ledger: JobStore) -> None:
         """Take jobs until the function's agent is closed."""
-        places = server.places or Places(THREADS, self._runtime.clock)
+        places = server.places or Places(DEFAULT_THREADS, self._runtime.clock)
         attempts = self._node.config.durable_attempts
-        self._benches[agent_id] = Bench(ledger, server, places, self._tasks, self._stalls, attempts)
+        self._benches[agent_id] = WorkerContext(ledger, server, places, self._tasks, self._stalls, attempts)
         with without_deadline():
             if not self._is_following:
                 self._is_following = True

@@ -17,10 +17,10 @@ from typing import Final, NoReturn
 from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
-from zmesh.coordinator.coordination import Processes
+from zmesh.coordinator.coordination import ProcessDirectory
 from zmesh.errors import LeaseGone, MinorityPartition, NetworkError
-from zmesh.functions.jobs.execution import Bench, Run
-from zmesh.functions.jobs.records import JobState, Record, at, read_record
+from zmesh.functions.jobs.execution import Execution, WorkerContext
+from zmesh.functions.jobs.records import JobRecord, JobState, at, read_record
 from zmesh.functions.jobs.retry import ANSWER_S, follow, item, page, patiently
 from zmesh.state.protocol.kv_store import Get, KeyValue, Put, Range, Txn
 
@@ -43,7 +43,12 @@ class Worker:
     """It works once, from ``work`` to ``hand_over``. A node that resumes makes another one, with another name."""
 
     def __init__(
-        self, name: str, bench: Bench, processes: Processes, is_well: Callable[[], bool], suspects: asyncio.Lock
+        self,
+        name: str,
+        bench: WorkerContext,
+        processes: ProcessDirectory,
+        is_well: Callable[[], bool],
+        suspects: asyncio.Lock,
     ) -> None:
         """``name`` begins with the node's name and incarnation. Only while ``is_well`` are jobs claimed."""
         self._name, self._bench, self._processes = name, bench, processes
@@ -57,7 +62,7 @@ class Worker:
         self._claimed_by: dict[str, str] = {}
         self._free = OrderedDict[str, float](), OrderedDict[str, float]()  # its share, and the others, with their times
         self._taken: dict[str, asyncio.Task[None]] = {}  # that it claims or runs
-        self._runs: dict[str, Run] = {}
+        self._runs: dict[str, Execution] = {}
         self._news, self._failed = asyncio.Event(), self._loop.create_future()
         self._lease, self._lost = 0, asyncio.Event()
         self._is_leaving = self._has_left = False
@@ -313,7 +318,7 @@ class Worker:
             if not self._failed.done():
                 self._failed.set_result(error)
 
-    async def _claim_for(self, job_id: str, attempt: _Attempt) -> Record:
+    async def _claim_for(self, job_id: str, attempt: _Attempt) -> JobRecord:
         """The record with which to claim a job. That of a lost worker is the last status that it has written."""
         record = attempt.record
         if record.worker:
@@ -342,7 +347,7 @@ class Worker:
         await self._bench.places.take()
         attempt.has_place = True
 
-    async def _claim(self, job_id: str, attempt: _Attempt, record: Record) -> Sequence[KeyValue] | None:
+    async def _claim(self, job_id: str, attempt: _Attempt, record: JobRecord) -> Sequence[KeyValue] | None:
         """Make a run, and return the job's data. Returns None if another worker was faster."""
         keys, entry, former = self._keys, attempt.entry, attempt.record.worker
         is_free = [at(entry.key, entry.mod_revision)]
@@ -353,13 +358,13 @@ class Worker:
         try:
             done = await write(ANSWER_S)
         except MinorityPartition as error:
-            done = await self._bench.stalls.outlast(self._ledger.function, job_id, error, write)
+            done = await self._bench.stalls.retry_write(self._ledger.function, job_id, error, write)
         claim = replace(entry, value=writes[0].value, mod_revision=done.revision) if done.succeeded else item(done, 0)
         if claim is None or claim.value != writes[0].value:  # else an attempt without an answer has succeeded
             attempt.is_held_elsewhere = claim is not None and claim.mod_revision == entry.mod_revision
             return None
         attempt.entry = claim
-        run = self._runs[job_id] = Run(self._bench, job_id, record, claim.mod_revision, attempt.prove)
+        run = self._runs[job_id] = Execution(self._bench, job_id, record, claim.mod_revision, attempt.prove)
         if done.succeeded and not page(done, 0).more:
             items: Sequence[KeyValue] = page(done, 0).items
         else:

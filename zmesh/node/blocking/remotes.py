@@ -12,7 +12,7 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.loop import own_lines
 from zmesh.errors import InternalError, InvalidArguments, NetworkError, NotJoined, UnknownFunction, UsageError
 from zmesh.functions.remote import BaseRemote, CallOptions, NamedRemote, RemoteStream, remote_for
-from zmesh.functions.service import Functions
+from zmesh.functions.service import FunctionService
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.messaging.rpc.slot_requests import IS_PATIENT
 from zmesh.node.blocking.bridge import MAX_ITEMS, Bridge, Errand, StreamErrand, Waiter
@@ -45,7 +45,7 @@ def _not_joined(*_: object) -> NoReturn:
     raise NotJoined("this remote has no node")
 
 
-_NO_NODE: Final = Functions(_not_joined, _not_joined, None)
+_NO_NODE: Final = FunctionService(_not_joined, _not_joined, None)
 
 
 class BaseBlockingRemote:
@@ -356,7 +356,7 @@ async def among_others(network: AgentNetwork, work: Callable[..., Awaitable[R]],
 async def _in_line(network: AgentNetwork, remote: BaseRemote, payload: bytes) -> Any:
     """One call of a ``map``."""
     IS_PATIENT.set(True)
-    return await among_others(network, remote._whole, remote._to, payload, {})
+    return await among_others(network, remote._collect, remote._to, payload, {})
 
 
 def nobody_there(network: AgentNetwork, what: str) -> UnknownFunction:
