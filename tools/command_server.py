@@ -19,7 +19,7 @@ import msgspec
 from zmesh.base.config import CLIENT_SETTINGS, LISTEN, user_path
 from zmesh.base.process.portability import socket_path
 from zmesh.errors import NetworkError
-from zmesh.gateway.services.authorization import Permit
+from zmesh.gateway.services.authorization import AuthorizedRequest
 from zmesh.tools.admin.audit import noted_beside_loop
 from zmesh.tools.cli import shell_parser
 from zmesh.tools.framework.command_socket import door_of, is_of_this_user
@@ -156,7 +156,7 @@ class _Door:
             if found is not None:
                 return await _print(caller, choice, _listed(found))
             context = CommandContext(self._network, choice.timeout, caller.show, agent=self._agent, is_shell=True)
-            with Permit(context.rights):
+            with AuthorizedRequest(context.rights):
                 async with contextlib.aclosing(run(context, **arguments)) as reports:
                     return await caller.unless_gone(_print(caller, choice, reports))
 

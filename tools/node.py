@@ -26,7 +26,7 @@ from zmesh.base.model import AgentMessage, MeshStatus, now_ms
 from zmesh.base.process.portability import abstract_address, is_output_of_container
 from zmesh.base.process.startup_watchdog import starting
 from zmesh.errors import InvitationError, NetworkError, UsageError
-from zmesh.gateway.services.authorization import Permit
+from zmesh.gateway.services.authorization import AuthorizedRequest
 from zmesh.tools.command_server import open_door
 from zmesh.tools.framework.console import (
     Console,
@@ -452,7 +452,7 @@ async def run_line(context: CommandContext, line: str) -> Report | None:
             raise UsageError(f"{command.name!r} would block this prompt: {advice}")
         if command.files is not None:
             arguments["files"] = {name: await _read_at_the_prompt(name) for name in command.files(arguments)}
-        with Permit(context.rights):
+        with AuthorizedRequest(context.rights):
             found, shortfall = await _all_of(command.run(context, **arguments))
     except NetworkError as error:
         typed = line.encode(errors="surrogateescape").decode(errors="backslashreplace")

@@ -20,7 +20,7 @@ from zmesh import Capability, NetworkError
 from zmesh.gateway.a2a.endpoint import METHODS
 from zmesh.gateway.mcp.assistant import TOOLS
 from zmesh.gateway.mcp.jsonrpc import TASK_METHODS
-from zmesh.gateway.services.authorization import LOOK_S, Permit
+from zmesh.gateway.services.authorization import LOOK_S, AuthorizedRequest
 from zmesh.gateway.websocket import messages as protocol
 from zmesh.tools.cli import shell_parser
 from zmesh.tools.framework.context import CommandContext
@@ -241,7 +241,7 @@ async def by_command(desk, _token, name, way, heard):
         return
     arguments = COMMANDS[name].values(desk.parser.parse_args(f"{name} {way}".split()))
     try:
-        with Permit(context.rights):
+        with AuthorizedRequest(context.rights):
             async with aclosing(COMMANDS[name].run(context, **arguments)) as reports:
                 async for report in reports:
                     heard.extend(report.lines)

@@ -26,7 +26,7 @@ import pytest
 
 import zmesh
 from perf.harness.servers import node_port
-from tests.tools.programs import DEFAULT_TIMES, PATIENCE_S, Program, command, environment, run, through_door
+from tests.tools.programs import DEFAULT_TIMES, PATIENCE_S, Program, command, environment, run, run_via_node
 from zmesh.base.config import ALL_SETTINGS, NODE_SETTINGS, PLAIN_SETTINGS, read_settings_file
 from zmesh.base.sqlite.encryption import KEY_VARIABLE
 from zmesh.security import read_policy
@@ -295,7 +295,7 @@ def test_the_mesh_can_be_called_as_the_page_on_http_says(tmp_path: Path) -> None
     served = [sys.executable, "-m", "uvicorn", "--port", str(port), "site_of_mine:application"]
     with Program(served, home=tmp_path) as server:
         server.error("Uvicorn running on")
-        token = through_door("token", home=tmp_path).stdout.decode().strip()
+        token = run_via_node("token", home=tmp_path).stdout.decode().strip()
         (calling,) = [line for line in blocks("docs/gateway.md", "sh")[1].splitlines() if line.startswith("curl")]
         for written, here in (
             ("8080/v1", f"{port}/mesh/v1"),

@@ -169,7 +169,7 @@ def routes() -> dict[str, list[str]]:
     for each in OPERATIONS:
         answers = each.answer if isinstance(each.answer, dict) else {"answer": each.answer}
         fields = [field for name, kind in answers.items() for field in _fields(kind, f"{name}: ")]
-        found[f"{each.method} {each.path}"] += [*_fields(each.terms), f"status {each.status}", *fields]
+        found[f"{each.method} {each.path}"] += [*_fields(each.params), f"status {each.status}", *fields]
     return found
 
 

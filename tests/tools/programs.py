@@ -3,7 +3,7 @@
 | | within this process | as a real process |
 |---|---|---|
 | a node | ``node_here`` | ``start_node``, ``node_on_a_terminal`` |
-| a command that a running node executes | ``through_door`` | ``run``, ``Program`` |
+| a command that a running node executes | ``run_via_node`` | ``run``, ``Program`` |
 | a command that reads files, or joins as a client | ``run_here`` | ``run``, ``Program`` |
 
 A real process takes ten times as long. It is for what only a process has: signals, standard streams, a terminal.
@@ -406,7 +406,7 @@ def run_here(program: str, *arguments: str, home: Path, stdin: bytes = b"") -> s
     return _run_to_its_end(main, arguments, environment(home), home, stdin)
 
 
-def through_door(
+def run_via_node(
     *arguments: str, home: Path, stdin: bytes = b"", cwd: Path | None = None, more: Mapping[str, str] | None = None
 ) -> subprocess.CompletedProcess[bytes]:
     """Run ``zmesh`` to its end as a shell does: a node of this home executes the command, if one runs and can."""

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.namespaces import Machine, MachineFactory
-from tests.tools.programs import DEFAULT_TIMES, PATIENCE_S, Program, Terminal, command, through_door
+from tests.tools.programs import DEFAULT_TIMES, PATIENCE_S, Program, Terminal, command, run_via_node
 
 SECOND_LINK = "mesh1"
 COUNT = 50
@@ -27,7 +27,7 @@ def start(machine: Machine, home: Path, *arguments: str, mdns: bool = False) -> 
 
 def invite(home: Path) -> str:
     """What ``zmesh invite`` prints on the machine that founded the mesh. Its door is a file, and we reach it."""
-    return str(json.loads(through_door("invite", "--json", home=home).stdout)["join"])
+    return str(json.loads(run_via_node("invite", "--json", home=home).stdout)["join"])
 
 
 def echo_agent(node: Program) -> int:
@@ -190,7 +190,7 @@ def test_a_cut_is_told_on_both_sides_and_its_end_too(namespaces: MachineFactory,
         assert [node["node_id"] for node in cut["missing"]] == ["n0", "n1"]
         members = nodes[2].type("members")["nodes"]
         assert [node["status"] for node in members] == ["disconnected", "disconnected", "active"]
-        assert through_door("members", home=tmp_path / "n2").stdout.count(b"  cut off  ") == 2
+        assert run_via_node("members", home=tmp_path / "n2").stdout.count(b"  cut off  ") == 2
         push(nodes[2], echo_agent(nodes[0]), "late")
         machines[2].reconnect()
         nodes[2].expect(lambda event: event["event"] == "mesh_status" and event["is_whole"])

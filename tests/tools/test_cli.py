@@ -31,10 +31,10 @@ from tests.tools.programs import (
     joining_patiently,
     node_here,
     run_here,
+    run_via_node,
     slow,
     start_node,
     statuses,
-    through_door,
 )
 from zmesh.base.model import now_ms
 from zmesh.security import Keystore
@@ -199,11 +199,11 @@ def test_a_node_that_stands_still_is_not_shown_as_active(watchful: NodeHere, tmp
         lines = run_here("zmesh", "members", "--preset", "lan", home=tmp_path).stdout.decode().splitlines()
         assert [line for line in lines if line.startswith("second ") and " active  " in line] == []
         watchful.event("node_died")
-        assert b"Not reached: second (off or cut off)" in through_door("losses", "--all", home=tmp_path).stderr
-        assert b"Not reached: second (off or cut off" in through_door("policy", "remove", home=tmp_path).stderr
+        assert b"Not reached: second (off or cut off)" in run_via_node("losses", "--all", home=tmp_path).stderr
+        assert b"Not reached: second (off or cut off" in run_via_node("policy", "remove", home=tmp_path).stderr
         (policy := tmp_path / "all.toml").write_text('[everyone]\nmay.do = "everything"\n')
         for words in (("observe", str(policy)), ("observe",)):
-            counted = through_door("policy", *words, home=tmp_path)
+            counted = run_via_node("policy", *words, home=tmp_path)
             assert (counted.returncode, b"Not reached: second (off or cut off" in counted.stderr) == (5, True)
         second.signal(signal.SIGCONT)
 
@@ -217,7 +217,7 @@ def test_agents_can_be_asked_for_by_capability(running: Path) -> None:
 
 def test_a_sent_message_is_delivered(node: NodeHere, tmp_path: Path) -> None:
     agent_id = node.event("banner")["agents"][0]["agent_id"]
-    sent = through_door("send", str(agent_id), "-", home=tmp_path, stdin=b"\xff from a pipe")
+    sent = run_via_node("send", str(agent_id), "-", home=tmp_path, stdin=b"\xff from a pipe")
     assert (sent.returncode, sent.stderr) == (0, b"")
     assert node.event("message")["encoding"] == "base64"
     (result,) = objects(run_here("zmesh", "send", "echo", "hi", "--json", home=tmp_path).stdout)
@@ -227,7 +227,7 @@ def test_a_sent_message_is_delivered(node: NodeHere, tmp_path: Path) -> None:
 
 def test_an_answer_is_printed_byte_for_byte(running: Path) -> None:
     payload = bytes(range(256)) * 1000
-    answered = through_door("request", "echo", "-", home=running, stdin=payload)
+    answered = run_via_node("request", "echo", "-", home=running, stdin=payload)
     assert (answered.returncode, answered.stdout, answered.stderr) == (0, payload, b"")
     (result,) = objects(run_here("zmesh", "request", "echo", "hi", "--json", home=running).stdout)
     assert (result["event"], result["payload"], result["from_node"]) == ("answer", "hi", "desk")
@@ -395,7 +395,7 @@ def test_a_script_is_told_what_a_command_waits_for(running: Path, form: str) -> 
         waiting.signal(signal.SIGINT)
         assert (waiting.wait()[0], waiting.events) == (130, [])
     if form != "--no-mdns":
-        ended = through_door(*asking, "0.1", home=running)
+        ended = run_via_node(*asking, "0.1", home=running)
         assert (ended.returncode, ended.stdout) == (4, b"")
 
 
@@ -407,7 +407,7 @@ def test_a_message_for_a_dead_node_fails_as_soon_as_a_request(watchful: NodeHere
         dies.signal(signal.SIGKILL)
         watchful.event("node_died")
         for act in ("send", "request"):
-            ended = through_door(act, agent_id, "hi", home=tmp_path)
+            ended = run_via_node(act, agent_id, "hi", home=tmp_path)
             assert (ended.returncode, ended.stdout) == (1, b"")
             assert b"node dies is silent and presumed dead" in ended.stderr
 

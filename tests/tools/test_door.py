@@ -27,9 +27,9 @@ from tests.tools.programs import (
     node_here,
     run,
     run_here,
+    run_via_node,
     slow,
     start_node,
-    through_door,
 )
 from zmesh.base.process.portability import socket_path
 
@@ -83,7 +83,7 @@ def comparable(output: bytes) -> list[object]:
     ],
 )
 def test_a_node_answers_as_whoever_joins_does(home: Path, line: str) -> None:
-    asked = through_door(*line.split(), home=home)
+    asked = run_via_node(*line.split(), home=home)
     with joining_patiently():
         joined = run_here("zmesh", *line.split(), home=home)
     assert (asked.returncode, asked.stderr) == (joined.returncode, joined.stderr)
@@ -98,7 +98,7 @@ def test_a_payload_comes_from_standard_input_byte_for_byte(home: Path) -> None:
 def test_variables_and_a_file_of_settings_are_those_of_the_shell(home: Path, tmp_path: Path) -> None:
     (tmp_path / "settings.toml").write_text("json = true\n")
     for file, cwd in (("settings.toml", tmp_path), ("~/settings.toml", home)):
-        ended = through_door("members", "--config", file, home=home, cwd=cwd, more={"HOME": str(tmp_path)})
+        ended = run_via_node("members", "--config", file, home=home, cwd=cwd, more={"HOME": str(tmp_path)})
         assert ended.returncode == 0
         assert json.loads(ended.stdout.splitlines()[0])["node_id"] == "desk"
 
@@ -106,18 +106,18 @@ def test_variables_and_a_file_of_settings_are_those_of_the_shell(home: Path, tmp
 def test_a_probe_finds_the_node_that_is_to_log_more(home: Path) -> None:
     """Containers have one set of variables for both."""
     for flags in [], ["--log-level", "debug"]:
-        assert through_door("ready", *flags, home=home, more={"ZMESH_LOG_LEVEL": "info"}).returncode == 0
+        assert run_via_node("ready", *flags, home=home, more={"ZMESH_LOG_LEVEL": "info"}).returncode == 0
 
 
 def test_a_home_may_be_named_as_it_is_seen_from_the_shell(home: Path) -> None:
-    done = through_door("tokens", "--home", home.name, home=home, cwd=home.parent)
+    done = run_via_node("tokens", "--home", home.name, home=home, cwd=home.parent)
     assert (done.returncode, done.stderr) == (0, b"")
 
 
 def test_a_durable_message_waits_for_nobody(home: Path) -> None:
-    sent = through_door("send", "4711", "hi", "--durable", home=home)
+    sent = run_via_node("send", "4711", "hi", "--durable", home=home)
     assert re.fullmatch(r"stored 2 bytes for 4711, as message \S+:\S+\n", sent.stdout.decode())
-    published = through_door("publish", "empty", "hi", "--durable", home=home)
+    published = run_via_node("publish", "empty", "hi", "--durable", home=home)
     assert (published.returncode, published.stdout) == (4, b"")
     assert b"nobody else is in group 'empty'" in published.stderr
 
@@ -131,7 +131,7 @@ def test_a_command_whose_reader_has_gone_is_not_carried_out_again(home: Path) ->
             line, env=environment(home), stdout=nowhere, stderr=subprocess.PIPE, check=False, timeout=PATIENCE_S
         )
     assert (done.returncode, done.stderr) == (1, b"")
-    assert through_door("state", "counter", "visits-of-nobody", home=home).stdout.split()[-1] == b"1"
+    assert run_via_node("state", "counter", "visits-of-nobody", home=home).stdout.split()[-1] == b"1"
 
 
 def test_a_command_ends_with_the_shell_that_gave_it(home: Path) -> None:
@@ -141,7 +141,7 @@ def test_a_command_ends_with_the_shell_that_gave_it(home: Path) -> None:
         listener.wait()
     with Program(command("zmesh", "listen", "--id", "5", "--count", "1"), home=home) as listener:
         listener.line("listening as agent 5")  # else: agent 5 is registered on this node already
-        assert through_door("send", "5", "hi", home=home).returncode == 0
+        assert run_via_node("send", "5", "hi", home=home).returncode == 0
         assert listener.wait() == (0, "")
 
 
@@ -151,7 +151,7 @@ def test_a_command_that_is_interrupted_is_no_failure_of_the_node(tmp_path: Path)
             listener.line("listening as agent")
             listener.signal(signal.SIGKILL)
             listener.wait()
-        assert through_door("request", "echo", "hi", home=tmp_path).stdout == b"hi"
+        assert run_via_node("request", "echo", "hi", home=tmp_path).stdout == b"hi"
         assert node.stop() == (0, "")
 
 
@@ -164,9 +164,9 @@ def test_a_node_that_is_killed_meanwhile_is_an_error_and_leaves_nothing_in_the_w
             node.signal(signal.SIGKILL)
             code, error = listener.wait()
         assert (code, "has stopped" in error) == (1, True)
-    assert through_door("members", "--timeout", "0.5", home=tmp_path).returncode == 4
+    assert run_via_node("members", "--timeout", "0.5", home=tmp_path).returncode == 4
     with node_here(tmp_path, "--name", "desk"):
-        assert through_door("request", "echo", "hi", home=tmp_path).stdout == b"hi"
+        assert run_via_node("request", "echo", "hi", home=tmp_path).stdout == b"hi"
 
 
 @pytest.mark.slow
@@ -175,7 +175,7 @@ def test_a_node_that_does_not_react_is_not_waited_for(tmp_path: Path) -> None:
         node.event("banner")
         node.signal(signal.SIGSTOP)
         try:
-            ended = through_door("members", "--timeout", "0.5", home=tmp_path)
+            ended = run_via_node("members", "--timeout", "0.5", home=tmp_path)
             assert (ended.returncode, ended.stdout) == (4, b"")
             assert b"the node 'desk' of this machine" in ended.stderr
             assert b"does not answer" in ended.stderr
@@ -206,7 +206,7 @@ def earlier_node(home: Path) -> Iterator[None]:
 
 def test_a_command_that_one_node_does_not_know_goes_to_the_next(home: Path) -> None:
     with earlier_node(home):
-        assert through_door("send", "4711", "hi", "--durable", home=home).returncode == 0
+        assert run_via_node("send", "4711", "hi", "--durable", home=home).returncode == 0
 
 
 @pytest.mark.parametrize(
@@ -221,7 +221,7 @@ def test_a_command_that_one_node_does_not_know_goes_to_the_next(home: Path) -> N
 def test_a_command_that_no_node_knows_joins_or_asks_for_a_restart(home: Path, line: str, code: int, said: str) -> None:
     (home / "default" / "nodes" / "desk" / "door").unlink()
     with earlier_node(home):
-        ended = through_door(*line.split(), home=home)
+        ended = run_via_node(*line.split(), home=home)
     assert ended.returncode == code
     assert said in (ended.stdout + ended.stderr).decode()
 
@@ -233,7 +233,7 @@ def test_a_node_that_hangs_hides_no_other(tmp_path: Path) -> None:
         with socket_path(door) as name:
             hanging.bind(name)
         hanging.listen()
-        assert through_door("ready", home=tmp_path).returncode == 0
+        assert run_via_node("ready", home=tmp_path).returncode == 0
 
 
 @pytest.mark.slow
@@ -294,4 +294,4 @@ def test_nonsense_and_haste_do_no_harm(home: Path) -> None:
             connection.shutdown(socket.SHUT_WR)
             while connection.recv(1000):
                 pass  # it ends by itself
-    assert through_door("request", "echo", "hi", home=home).stdout == b"hi"
+    assert run_via_node("request", "echo", "hi", home=home).stdout == b"hi"

@@ -31,10 +31,10 @@ from tests.tools.programs import (
     environment,
     node_here,
     run_here,
+    run_via_node,
     slow,
     start_node,
     statuses,
-    through_door,
 )
 from zmesh import AgentMessage, Capability, ConfigurationError, UsageError
 from zmesh.node.real_environment import ENROL_TIMEOUT_S
@@ -154,7 +154,7 @@ def test_a_crowd_of_messages_is_counted_and_not_printed(tmp_path: Path) -> None:
     with NodeHere(["--name", "desk"], home=tmp_path) as node:
         node.line("echo")
         at_once = ("--at-once", str(5 * MOST_SHOWN))  # a crowd, however slow the machine is
-        assert through_door("bench", "echo", "--seconds", "0.1", *at_once, home=tmp_path).returncode == 0
+        assert run_via_node("bench", "echo", "--seconds", "0.1", *at_once, home=tmp_path).returncode == 0
         node.line("more messages")
         assert len([event for event in node.events if "request from" in event["text"]]) <= 4 * MOST_SHOWN
 

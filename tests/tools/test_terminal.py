@@ -19,7 +19,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.tools.programs import node_on_a_terminal, through_door
+from tests.tools.programs import node_on_a_terminal, run_via_node
 from zmesh.tools.framework.console import Console, ConsoleLogHandler, Report, logging_to
 from zmesh.tools.framework.terminal import (
     END_OF_INPUT,
@@ -335,7 +335,7 @@ def test_an_event_does_not_disturb_what_is_being_typed(tmp_path: Path) -> None:
         terminal.type("request echo half")
         terminal.expect("request echo half")
         seen = len(terminal.screen)
-        assert through_door("send", "echo", "meanwhile", home=tmp_path).returncode == 0
+        assert run_via_node("send", "echo", "meanwhile", home=tmp_path).returncode == 0
         # The row is erased, the event written in its place, and the row drawn again below, cursor at its end.
         terminal.expect(r"\r\x1b\[K\d\d:\d\d:\d\d  message from agent \d+ on desk: meanwhile\r?\n", since=seen)
         terminal.expect(re.escape(f"{PROMPT}request echo half"), since=seen)
@@ -347,7 +347,7 @@ def test_an_event_does_not_disturb_what_is_being_typed(tmp_path: Path) -> None:
 def test_what_others_send_cannot_draw_on_the_terminal(tmp_path: Path) -> None:
     with node_on_a_terminal(tmp_path) as terminal:
         terminal.expect(re.escape(PROMPT))
-        assert through_door("send", "echo", "a\x1b[2Jb\nc", home=tmp_path).returncode == 0
+        assert run_via_node("send", "echo", "a\x1b[2Jb\nc", home=tmp_path).returncode == 0
         terminal.expect(re.escape(r"a\x1b[2Jb\nc"))
         assert "\x1b[2J" not in terminal.screen
 

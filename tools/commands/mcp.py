@@ -125,7 +125,7 @@ async def _join(assistant: Assistant, config: NetworkConfig, groups: Sequence[st
         await _until_name_is_free(assistant, config)
         async with zmesh.AgentNetwork(config) as network:
             await network.wait_for_news()  # otherwise the first look would show no other nodes
-            await assistant.enter(network)
+            await assistant.register(network)
             await assistant.hear(groups, may_wait=True)
             await asyncio.Event().wait()
     except Exception as error:  # noqa: BLE001  # whatever it is, the assistant is told

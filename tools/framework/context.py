@@ -19,7 +19,7 @@ import msgspec
 from zmesh.base.config import NetworkConfig
 from zmesh.base.model import AgentNode, Capability, NodeInfo, NodeStatus
 from zmesh.errors import UnknownAgent
-from zmesh.gateway.services.authorization import Door, Rights
+from zmesh.gateway.services.authorization import ClientRights, Frontend
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.output import table
 
@@ -51,7 +51,7 @@ class CommandContext:
     ) -> None:
         """``is_shell`` means that a running node executes a command typed in a shell, not at its own prompt."""
         self.network = network
-        self.rights = Rights(network, Door.COMMAND)
+        self.rights = ClientRights(network, Frontend.COMMAND)
         self.timeout_s = timeout_s  # how long to wait for other nodes
         self.show = show  # prints reports before the command has a result
         self.stop = stop

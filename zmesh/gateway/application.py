@@ -48,7 +48,7 @@ from zmesh.gateway.http.context import Gateway, NoSuchKey, gateway_of
 from zmesh.gateway.http.operations import OPERATIONS
 from zmesh.gateway.limits import Limits, TooMuch
 from zmesh.gateway.mcp import endpoint as mcp_http
-from zmesh.gateway.services.authorization import NotLetIn, Permit
+from zmesh.gateway.services.authorization import AuthorizedRequest, NotLetIn
 from zmesh.gateway.services.functions import problem_of
 from zmesh.gateway.services.state import ValueChanged
 from zmesh.gateway.websocket import endpoint as websocket
@@ -187,7 +187,7 @@ class _Authenticator:
         gateway = gateway_of(connection)
         scope["state"]["caller"] = caller = gateway.authenticate(connection)
         gateway.load.count(caller.name)
-        scope["state"]["permit"] = permit = Permit(caller)
+        scope["state"]["permit"] = permit = AuthorizedRequest(caller)
         with permit, gateway.network.continue_trace(connection.headers if scope["type"] == "http" else {}):
             await self._app(scope, receive, send)
 

@@ -11,7 +11,7 @@ import jsonschema
 from tests.gateway.http.test_rest import described, events
 from tests.gateway.support.gateways import gateway
 from tests.support.real_meshes import Mesh, in_loop
-from zmesh.gateway.services.mesh_view import Observer
+from zmesh.gateway.services.mesh_view import MeshSampler
 
 
 @in_loop
@@ -28,7 +28,7 @@ async def test_rates_and_queues_of_all_nodes_are_told(tmp_path: Path) -> None:
         await a.registry.wait_for_agent(9)
         for _ in range(5):
             await seven.send(9, b"work")
-        views = Observer(a).views()
+        views = MeshSampler(a).views()
         async for view in views:
             (agent,) = [each for each in view.agents if each.info.agent_id == 9]
             node = next(each for each in view.nodes if each.info.node_id == "b")
@@ -44,7 +44,7 @@ async def test_rates_and_queues_of_all_nodes_are_told(tmp_path: Path) -> None:
 @in_loop
 async def test_one_look_is_enough_for_all_who_watch(tmp_path: Path) -> None:
     async with Mesh(tmp_path / "home") as mesh:
-        observer = Observer(await mesh.node("a"))
+        observer = MeshSampler(await mesh.node("a"))
         one, other = observer.views(), observer.views()
         first, second = await asyncio.gather(anext(one), anext(other))
         assert first is second

@@ -31,7 +31,7 @@ from zmesh.gateway.mcp.assistant import (
     Assistant,
 )
 from zmesh.gateway.mcp.jsonrpc import CAPABILITIES, CURRENT, MOST_BATCHED, SUPPORTED, VERSION
-from zmesh.gateway.services.authorization import Door, Rights
+from zmesh.gateway.services.authorization import ClientRights, Frontend
 from zmesh.tools.commands.mcp import Requests
 
 ACCEPT = {"Accept": "application/json, text/event-stream"}
@@ -544,7 +544,7 @@ async def test_a_batch_is_answered_in_the_versions_that_have_batches(desk):
     assert (await exchange(desk, BATCH, "2025-06-18"))[0] == 400
     assert (await exchange(desk, BATCH[:1] * (MOST_BATCHED + 1)))[0] == 400
     bob, written = Assistant("bob"), []
-    await bob.enter(desk.network)
+    await bob.register(desk.network)
     requests = Requests(bob, written.append)
     requests.receive(json.dumps(BATCH).encode())
     await requests.finish()
@@ -570,12 +570,12 @@ async def test_a_tool_continues_the_trace_that_its_request_names(desk):
 
 @at_desk
 async def test_a_tool_that_fails_unexpectedly_is_answered_and_reported(desk):
-    class BrokenRights(Rights):
+    class BrokenRights(ClientRights):
         def check(self, act, target):
             raise asyncio.CancelledError
 
     bob, written = Assistant("bob"), []
-    await bob.enter(desk.network, BrokenRights(desk.network, Door.MCP))
+    await bob.register(desk.network, BrokenRights(desk.network, Frontend.MCP))
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
     requests = Requests(bob, written.append)
     requests.receive(call_of("get", key="door"))

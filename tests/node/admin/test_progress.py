@@ -13,7 +13,7 @@ from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import agents, link_of, node_of, until
 from zmesh import IncidentKind
 from zmesh.base.limits import INLINE_BYTES
-from zmesh.gateway.services.mesh_view import Observer
+from zmesh.gateway.services.mesh_view import MeshSampler
 from zmesh.messaging.protocol.frames import ActivityReport, AskActivity, decode_node_note, encode_node_note
 from zmesh.testing.environment import DataFrame, PublishedFrame, Subscribe
 from zmesh.tools.commands.doctor import latest_incidents, problems
@@ -173,7 +173,7 @@ async def test_an_agent_that_fails_a_fifth_of_its_requests_is_a_problem_until_it
     assert fault.endswith("ValueError: the secret is wrong")
     assert "secret" not in b.problems()[0].reason  # which goes into the audit log
 
-    views = Observer(a).views()
+    views = MeshSampler(a).views()
     view = await anext(views)
     await views.aclose()
     (agent,) = [each for each in view.agents if each.is_failing]

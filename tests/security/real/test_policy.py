@@ -478,7 +478,7 @@ async def test_the_commands_for_shared_state_ask_only_for_what_they_need(home: P
         assert answer is not None
         assert answer.lines == ["added; this node may not read the sum"]
         assistant = Assistant("helper")
-        await assistant.enter(phone)
+        await assistant.register(phone)
         put = ToolRequest("put", {"key": "mail.phone", "text": "later still"}, None, lambda *_: None, {}, 0.0)
         assert "written" in (await assistant.run(put)).texts[0]
         async with (

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.tools.programs import node_here, run_here, through_door
+from tests.tools.programs import node_here, run_here, run_via_node
 
 
 @pytest.mark.slow
@@ -15,20 +15,20 @@ def test_a_machine_that_is_off_is_named_in_each_way(tmp_path: Path) -> None:
     home = tmp_path / "desk"
     with node_here(home, "--name", "desk") as desk:
         desk.event("banner")
-        made = through_door("invite", "--machines", "3", "--role", "guest", home=home)
+        made = run_via_node("invite", "--machines", "3", "--role", "guest", home=home)
         assert b"the role 'guest' limits nothing" in made.stderr
         join = made.stdout.decode().strip()
         for name in ("laptop", "server"):
             with node_here(tmp_path / name, "--name", name, "--join", join) as node:
                 node.event("node_joined")
-        for run in (through_door, lambda *words, home: run_here("zmesh", *words, home=home)):
+        for run in (run_via_node, lambda *words, home: run_here("zmesh", *words, home=home)):
             done = run("role", "laptop", "--none", "--json", home=home)
             assert (done.returncode, b"Not reached: laptop, server" in done.stderr) == (5, True)
             assert [each["node_id"] for each in json.loads(done.stdout)["unreached"]] == ["laptop", "server"]
         answer = desk.type("revoke laptop")
         assert ([each["node_id"] for each in answer["unreached"]], answer["reached"]) == (["server"], ["desk"])
         assert answer["withdrawn"][0]["used_by"] == ["laptop", "server"]
-        assert through_door("audit", "search", "--all", home=home).returncode == 5
+        assert run_via_node("audit", "search", "--all", home=home).returncode == 5
 
     done = run_here("zmesh", "role", "server", "robot", home=home)
     assert (done.returncode, b"server (no node runs here" in done.stderr) == (5, True)

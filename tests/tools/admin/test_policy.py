@@ -12,7 +12,7 @@ import pytest
 from tests.tools.programs import (
     node_here,
     run_here,
-    through_door,
+    run_via_node,
 )
 from zmesh.tools.framework.console import ExitCode
 
@@ -96,7 +96,7 @@ def house(tmp_path: Path) -> Iterator[tuple[Path, Path]]:
     """Two machines: the hub, with an agent that answers ``echo``, and a guest."""
     hub, guest = tmp_path / "hub", tmp_path / "guest"
     with node_here(hub, "--name", "hub") as first:
-        invited = through_door("invite", "--role", "guest", home=hub)
+        invited = run_via_node("invite", "--role", "guest", home=hub)
         with node_here(guest, "--name", "phone", "--join", invited.stdout.decode().strip()) as second:
             first.expect(lambda event: event["event"] == "agent_added" and event["node"]["node_id"] == "phone")
             second.expect(lambda event: event["event"] == "agent_added" and event["node"]["node_id"] == "hub")
@@ -108,14 +108,14 @@ def apply(home: Path, text: str, verb: str = "apply") -> dict[str, Any]:
     desk = home / "desk"
     desk.mkdir(exist_ok=True)
     (desk / "house.toml").write_text(text)
-    done = through_door("policy", verb, "--json", "house.toml", home=home, cwd=desk)
+    done = run_via_node("policy", verb, "--json", "house.toml", home=home, cwd=desk)
     assert done.returncode == 0, done.stderr
     status: dict[str, Any] = json.loads(done.stdout)
     return status
 
 
 def lines_of(home: Path, *arguments: str) -> list[str]:
-    done = through_door(*arguments, home=home)
+    done = run_via_node(*arguments, home=home)
     assert done.returncode == 0, done.stderr
     return done.stdout.decode().splitlines()
 
@@ -125,7 +125,7 @@ def test_a_policy_is_in_force_on_all_machines_and_can_be_asked_and_removed(house
     status = apply(hub, HOUSE)
     assert [(node["node_id"], node["enforces"]) for node in status["nodes"]] == [("hub", True), ("phone", True)]
     assert lines_of(guest, "policy", "show") == HOUSE.splitlines()
-    refused = through_door("request", "echo", "hello", home=guest)
+    refused = run_via_node("request", "echo", "hello", home=guest)
     assert refused.returncode == ExitCode.REFUSED
     assert 'does not let phone ask echo: it needs the line may.ask = ["echo"]' in refused.stderr.decode()
     assert lines_of(guest, "policy", "explain", "phone", "ask", "echo") == [
@@ -143,7 +143,7 @@ def test_observe_refuses_nothing_and_lists_what_would_be_refused(house: tuple[Pa
     apply(hub, HOUSE, "observe")
     on_hub = next(row for row in lines_of(guest, "agents") if " hub " in f" {row} ").split()[0]
     assert lines_of(guest, "request", on_hub, "hello") == ["hello"]
-    through_door("state", "put", "rooms.hall", "dark", home=guest)
+    run_via_node("state", "put", "rooms.hall", "dark", home=guest)
     assert lines_of(hub, "policy", "observe") == [
         "would be refused 1 x  phone ask echo",
         "would be refused 1 x  phone offer echo",
@@ -160,7 +160,7 @@ def test_a_change_is_compared_observed_promoted_and_undone(house: tuple[Path, Pa
     changed = HOUSE.replace('may.publish-to = ["lobby"]', 'may.ask = ["echo"]')
     changes = ["guests may no longer publish to lobby", "guests may now ask echo"]
     assert apply(hub, changed, "observe")["changes"] == lines_of(guest, "policy", "diff", "observed") == changes
-    assert through_door("request", "echo", "hello", home=guest).returncode == ExitCode.REFUSED
+    assert run_via_node("request", "echo", "hello", home=guest).returncode == ExitCode.REFUSED
     assert "would be allowed 1 x  phone ask echo" in lines_of(hub, "policy", "observe")
     lines_of(hub, "policy", "apply", "--observed")
     assert lines_of(guest, "request", "echo", "hello") == ["hello"]
@@ -172,13 +172,13 @@ def test_a_change_is_compared_observed_promoted_and_undone(house: tuple[Path, Pa
     apply(hub, changed, "observe")
     assert lines_of(hub, "policy", "observe", "--stop")[-1] == "the policy in force stays"
     assert lines_of(guest, "policy", "show") == HOUSE.splitlines()
-    assert through_door("policy", "apply", "--observed", home=hub).returncode == ExitCode.USAGE
+    assert run_via_node("policy", "apply", "--observed", home=hub).returncode == ExitCode.USAGE
 
 
 def test_a_machine_without_authority_cannot_put_a_policy_in_force(house: tuple[Path, Path]) -> None:
     _, guest = house
     (guest / "policy.toml").write_text(HOUSE)
-    done = through_door("policy", "apply", home=guest)
+    done = run_via_node("policy", "apply", home=guest)
     assert done.returncode == ExitCode.USAGE
     assert "run this on the machine that founded it" in done.stderr.decode()
 
@@ -186,7 +186,7 @@ def test_a_machine_without_authority_cannot_put_a_policy_in_force(house: tuple[P
 def test_a_policy_cannot_name_a_machine_whose_name_is_free(house: tuple[Path, Path]) -> None:
     hub, _ = house
     (hub / "house.toml").write_text(HOUSE.replace('["hub"]', '["hub", "phon"]'))
-    done = through_door("policy", "apply", "house.toml", home=hub)
+    done = run_via_node("policy", "apply", "house.toml", home=hub)
     assert done.returncode == ExitCode.USAGE
     assert "house.toml:1: [hub] names the machine 'phon', which never joined; " in done.stderr.decode()
     assert "did you mean 'phone'?" in done.stderr.decode()

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.tools.programs import node_here, run_here, through_door
+from tests.tools.programs import node_here, run_here, run_via_node
 from zmesh.tools.admin.token import make_on_disk
 from zmesh.tools.framework.options import ClientChoice
 
@@ -30,7 +30,7 @@ def ask(url: str, token: str) -> tuple[int, bytes]:
 def test_a_token_is_made_used_listed_and_revoked(tmp_path: Path) -> None:
     with node_here(tmp_path, "--name", "desk", "--http", "127.0.0.1:0") as node:
         url = node.event("http")["url"]
-        made = through_door("token", home=tmp_path)
+        made = run_via_node("token", home=tmp_path)
         token = made.stdout.decode().strip()
         assert (made.returncode, made.stderr) == (0, b"")  # nothing else where a script reads it
         assert ask(url, token) == (200, b"hello")
@@ -95,9 +95,9 @@ def test_a_role_that_the_policy_does_not_name_is_warned_of(tmp_path: Path) -> No
     policy = '[owner]\nnodes = ["desk"]\nmay.do = "everything"\n[guests]\nroles = ["guest"]\nmay.ask = ["echo"]\n'
     (tmp_path / "policy.toml").write_text(policy)
     with node_here(tmp_path, "--name", "desk"):
-        applied = through_door("policy", "apply", str(tmp_path / "policy.toml"), home=tmp_path)
+        applied = run_via_node("policy", "apply", str(tmp_path / "policy.toml"), home=tmp_path)
         assert applied.returncode == 0, applied.stderr
-        slip = through_door("token", "--role", "geust", home=tmp_path)
+        slip = run_via_node("token", "--role", "geust", home=tmp_path)
     assert (slip.returncode, slip.stdout[:4]) == (0, b"zmt_")
     assert b"no rights to the role 'geust'; did you mean 'guest'?" in slip.stderr
     assert run_here("zmesh", "token", "--role", "guest", home=tmp_path).stderr == b""

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.tools.programs import PATIENCE_S, NodeHere, config_of, node_here, run_here, through_door
+from tests.tools.programs import PATIENCE_S, NodeHere, config_of, node_here, run_here, run_via_node
 from zmesh.base.process.portability import PeerProcess
 from zmesh.node.files.file_service import service_address
 from zmesh.security import Keystore, acting_user
@@ -118,7 +118,7 @@ def test_those_of_a_running_node_are_at_its_prompt_and_its_door(tmp_path: Path) 
         assert "'zmesh dead-letters list'" in incident["reason"]
 
         with node_here(tmp_path, "--name", "attic"):  # which commands ask first, unless they name a node
-            asked = through_door("dead-letters", "list", "--node", "desk", "--json", home=tmp_path)
+            asked = run_via_node("dead-letters", "list", "--node", "desk", "--json", home=tmp_path)
         assert [json.loads(line)["error"] for line in asked.stdout.splitlines()] == [
             "ValueError: cannot do one",
             "ValueError: cannot do two",
@@ -127,7 +127,7 @@ def test_those_of_a_running_node_are_at_its_prompt_and_its_door(tmp_path: Path) 
         assert (first["to_agent"], first["error"]) == (9, "ValueError: cannot do one")
         assert node.type("replay 4711")["error"] == "UsageError"
         (tmp_path / "well").touch()
-        asked = through_door("dead-letters", "replay", str(first["letter"]), "--node", "desk", home=tmp_path)
+        asked = run_via_node("dead-letters", "replay", str(first["letter"]), "--node", "desk", home=tmp_path)
         assert asked.stdout == b"1 handed out again\n"
         node.wait_until((tmp_path / "did one").exists, "the letter is not handed out")
         assert node.type(f"purge {first['letter']}")["text"] == f"no dead letter 1 here (there are {second['letter']})"
@@ -177,11 +177,11 @@ def test_the_advice_about_waiting_messages_ends_the_doctor_s_complaint(tmp_path:
         reason = node.event("incident", kind="messages_elsewhere")["reason"]
         purge = "dead-letters purge --waiting --node desk --to"
         assert f"'zmesh {purge} ID'" in reason
-        assert b"durable messages wait" in through_door("doctor", home=tmp_path).stdout
-        assert through_door(*purge.split(), "12345", home=tmp_path).stdout == b"1 purged\n"
-        assert b"durable messages wait" not in through_door("doctor", home=tmp_path).stdout
+        assert b"durable messages wait" in run_via_node("doctor", home=tmp_path).stdout
+        assert run_via_node(*purge.split(), "12345", home=tmp_path).stdout == b"1 purged\n"
+        assert b"durable messages wait" not in run_via_node("doctor", home=tmp_path).stdout
         with node_here(tmp_path, "--name", "desk"):
-            refused = through_door(*purge.split(), "12345", home=tmp_path)
+            refused = run_via_node(*purge.split(), "12345", home=tmp_path)
         assert (refused.returncode, b"--waiting needs a stopped one" in refused.stderr) == (2, True)
 
 
@@ -202,13 +202,13 @@ def test_a_running_node_finds_who_has_a_capability(filled: Path) -> None:
     replay = ("dead-letters", "replay", "1", "--node", "desk", "--to")
     assert "cannot choose an agent that can echo: start it first" in refusal(filled, *replay[1:], "echo")
     with node_here(filled, "--name", "desk"):
-        assert b"no active agent has the capability 'ehco'" in through_door(*replay, "ehco", home=filled).stderr
-        assert through_door(*replay, "echo", home=filled).stdout == b"1 sent to an agent that can echo\n"
+        assert b"no active agent has the capability 'ehco'" in run_via_node(*replay, "ehco", home=filled).stderr
+        assert run_via_node(*replay, "echo", home=filled).stdout == b"1 sent to an agent that can echo\n"
 
 
 def test_an_id_that_nobody_has_is_told(filled: Path) -> None:
     with node_here(filled, "--name", "desk"):
-        said = through_door("dead-letters", "replay", "1", "--to", "999888", "--node", "desk", home=filled)
+        said = run_via_node("dead-letters", "replay", "1", "--to", "999888", "--node", "desk", home=filled)
         assert said.stdout == b"1 sent to agent 999888\n"
         assert b"no agent has the id 999888 now" in said.stderr
 

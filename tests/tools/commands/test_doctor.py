@@ -23,8 +23,8 @@ from tests.tools.programs import (
     environment,
     node_here,
     run_here,
+    run_via_node,
     start_node,
-    through_door,
 )
 from zmesh import Incident
 from zmesh.security.crypto.certificates import why_revoked
@@ -79,7 +79,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 
 def test_a_node_that_is_alone_says_what_to_ask_on_the_other_machine(home: Path) -> None:
-    said = through_door("doctor", "--json", home=home).stdout
+    said = run_via_node("doctor", "--json", home=home).stdout
     assert advice_on(said, "has met no other node").startswith("on the other machine: zmesh doctor tcp://127.0.0.1:")
     assert "without --listen tcp://127.0.0.1" in advice_on(said, "only programs of this machine")
 
@@ -97,7 +97,7 @@ def test_a_program_that_has_ended_is_a_fault_only_if_it_did_not_say_so(tmp_path:
             dies.signal(signal.SIGKILL)
             desk.expect(partial(about, "node_left", "ends"))
             desk.expect(partial(about, "node_died", "dies"))
-        said = through_door("doctor", "--json", home=tmp_path).stdout
+        said = run_via_node("doctor", "--json", home=tmp_path).stdout
     faults = [text for text, (is_well, _) in findings(said).items() if not is_well]
     assert [text for text in faults if "ends" in text] == []
     assert "check that its machine is on and its node runs" in advice_on(said, "dies is disconnected")
@@ -109,7 +109,7 @@ def test_without_a_node_it_says_to_start_one(tmp_path: Path) -> None:
 
 
 def test_a_node_that_is_there_answers_at_all_ports(home: Path, tmp_path: Path) -> None:
-    member = json.loads(through_door("members", "--json", home=home).stdout.splitlines()[0])
+    member = json.loads(run_via_node("members", "--json", home=home).stdout.splitlines()[0])
     address = f"tcp://127.0.0.1:{member['port']}"
     said = run_here("zmesh", "doctor", address, "--json", home=tmp_path).stdout
     assert findings(said)[f"all ports of a node answer at {address}"] == (True, None)
@@ -119,13 +119,13 @@ def test_a_node_of_another_mesh_has_to_be_joined(home: Path, tmp_path: Path) -> 
     with node_here(tmp_path, "--name", "lamp") as lamp:
         (address,) = lamp.event("banner")["addresses"]
         for _ in range(2):  # asking leaves nothing behind that is taken for a further fault
-            asked = through_door("doctor", address, "--json", home=home)
+            asked = run_via_node("doctor", address, "--json", home=home)
             assert "zmesh-node --join STRING" in advice_on(asked.stdout, f"the node at {address} is of another mesh")
             assert [text for text in findings(asked.stdout) if "cannot join at" in text] == []
 
 
 def test_the_exit_code_says_whether_there_are_faults(home: Path, tmp_path: Path) -> None:
-    for asked in (through_door("doctor", home=home), run_here("zmesh", "doctor", home=tmp_path)):
+    for asked in (run_via_node("doctor", home=home), run_here("zmesh", "doctor", home=tmp_path)):
         faults = asked.stdout.count(b"!!")
         assert faults
         assert (asked.returncode, asked.stderr.startswith(b"zmesh: %d fault" % faults)) == (1, True)

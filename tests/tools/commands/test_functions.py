@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import zmesh
-from tests.tools.programs import node_here, run_here, through_door
+from tests.tools.programs import node_here, run_here, run_via_node
 from zmesh.functions.signatures import Signature
 from zmesh.tools.framework.value_parser import arguments_of, parse_assignment
 from zmesh.tools.node_agents import load_offers
@@ -62,7 +62,7 @@ def test_functions_of_a_module_are_listed_and_called_from_a_shell(tmp_path):
     (elsewhere / "notes.txt").write_text("the tide\r\nis high", encoding="utf-16")
 
     def shell(*words, stdin=b""):
-        done = through_door(*words, home=tmp_path, cwd=elsewhere, stdin=stdin)
+        done = run_via_node(*words, home=tmp_path, cwd=elsewhere, stdin=stdin)
         return done.stdout if done.returncode == 0 else (done.returncode, done.stderr.decode())
 
     with node_here(tmp_path, "--agent", "users_shop", "--name", "desk") as node:

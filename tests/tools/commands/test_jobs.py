@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.tools.programs import node_here, soon, through_door
+from tests.tools.programs import node_here, run_via_node, soon
 from zmesh import JobState
 from zmesh.tools.commands.jobs import STATES, answer_of
 
@@ -13,7 +13,7 @@ TEXT, COPIES = {"type": "string"}, {"type": "object", "properties": {"copies": {
 
 def test_a_job_is_started_answered_retried_and_read_from_a_shell(tmp_path):
     def shell(*words):
-        done = through_door(*words, home=tmp_path)
+        done = run_via_node(*words, home=tmp_path)
         return done.stdout.decode() if done.returncode == 0 else (done.returncode, done.stderr.decode())
 
     def until(state):

@@ -26,9 +26,9 @@ from tests.tools.programs import (
     environment,
     node_here,
     run_here,
+    run_via_node,
     slow,
     soon,
-    through_door,
 )
 from zmesh.testing import Place, Simulation
 from zmesh.tools.commands.mcp import Requests
@@ -142,7 +142,7 @@ def test_messages_come_again_if_the_assistant_gives_up_while_they_are_written() 
     async def talk(place: Place) -> None:
         async with place.network as network:
             assistant = zmesh.gateway.mcp.assistant.Assistant("ada")
-            ada = await assistant.enter(network)
+            ada = await assistant.register(network)
             await (await network.register_agent(7)).send(ada.agent_id, b"are you there?")
 
             def write(answer: dict[str, Any]) -> None:
@@ -309,7 +309,7 @@ def test_a_signal_ends_it_well(number: signal.Signals, tmp_path: Path) -> None:
     ],
 )
 def test_wrong_settings_are_said_at_once(tmp_path: Path, arguments: list[str], told: str) -> None:
-    ended = through_door("mcp", *arguments, home=tmp_path)
+    ended = run_via_node("mcp", *arguments, home=tmp_path)
     assert (ended.returncode, ended.stdout) == (2, b"")
     assert told in ended.stderr.decode()
 

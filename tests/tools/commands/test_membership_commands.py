@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.tools.programs import NodeHere, node_here, run_here, soon, through_door
+from tests.tools.programs import NodeHere, node_here, run_here, run_via_node, soon
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def zmesh(home: Path, *arguments: str) -> subprocess.CompletedProcess[bytes]:
 
 
 def authorities(home: Path) -> str:
-    return through_door("authority", "list", home=home).stdout.decode()
+    return run_via_node("authority", "list", home=home).stdout.decode()
 
 
 def test_a_machine_is_revoked_listed_and_reinstated(nodes: dict[str, NodeHere], tmp_path: Path) -> None:
@@ -50,16 +50,16 @@ def test_a_machine_is_revoked_listed_and_reinstated(nodes: dict[str, NodeHere], 
     assert again.returncode == 2
     assert b"laptop is revoked already" in again.stderr
     nodes["desk"].event("incident", kind="revoked", source="laptop")
-    assert b"laptop was taken out of the mesh" in through_door("doctor", home=desk).stdout
+    assert b"laptop was taken out of the mesh" in run_via_node("doctor", home=desk).stdout
     assert b"laptop may come back" in zmesh(desk, "reinstate", "laptop").stdout
     assert zmesh(desk, "revoked").stdout == b"nobody\n"
     nodes["desk"].event("incident", kind="reinstated", source="laptop")
     nodes["laptop"].event("incident", kind="reinstated", source="laptop")
     for home in (desk, tmp_path / "laptop"):
-        assert b"taken out of the mesh" not in through_door("doctor", home=home).stdout
+        assert b"taken out of the mesh" not in run_via_node("doctor", home=home).stdout
     zmesh(desk, "revoke", "laptop")
     nodes["desk"].event("incident", kind="revoked", source="laptop", count=2)
-    assert b"laptop was taken out of the mesh" in through_door("doctor", home=desk).stdout
+    assert b"laptop was taken out of the mesh" in run_via_node("doctor", home=desk).stdout
 
 
 @pytest.mark.slow

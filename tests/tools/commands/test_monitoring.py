@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.tools.programs import Program, command, node_here, through_door
+from tests.tools.programs import Program, command, node_here, run_via_node
 
 FAILING = ("--agent", "tests.tools.failing_agent:Failing")
 
@@ -23,56 +23,56 @@ def home(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_a_probe_asks_the_node_of_this_machine_and_nobody_else(home: Path, tmp_path: Path) -> None:
-    found = json.loads(through_door("ready", "--json", home=home).stdout)
+    found = json.loads(run_via_node("ready", "--json", home=home).stdout)
     assert (found["node_id"], found["mesh"], found["others"]) == ("desk", "default", 1)
-    nobody = through_door("ready", home=tmp_path)
+    nobody = run_via_node("ready", home=tmp_path)
     assert (nobody.returncode, b"no node of this mesh runs here" in nobody.stderr) == (4, True)
 
 
 def test_a_ping_goes_to_a_node_and_back(home: Path) -> None:
-    ended = through_door("ping", "desk/2", "--count", "2", "--json", home=home)
+    ended = run_via_node("ping", "desk/2", "--count", "2", "--json", home=home)
     answers = [json.loads(line) for line in ended.stdout.splitlines()]
     assert [(each["node_id"], each["took_ms"] > 0) for each in answers] == [("desk/2", True)] * 2
-    unknown = through_door("ping", "dsek", home=home)
+    unknown = run_via_node("ping", "dsek", home=home)
     assert (unknown.returncode, b"did you mean 'desk'?" in unknown.stderr) == (2, True)
 
 
 def test_a_benchmark_counts_answers_and_failures(home: Path) -> None:
-    ended = through_door("bench", "echo", "--seconds", "0.2", "--at-once", "5", "--json", home=home)
+    ended = run_via_node("bench", "echo", "--seconds", "0.2", "--at-once", "5", "--json", home=home)
     found = json.loads(ended.stdout)
     assert (found["per_second"] > 0, found["failed"]) == (True, 0)
     assert found["p50_ms"] <= found["p99_ms"] <= found["slowest_ms"]
 
 
 def test_a_lost_message_is_listed_with_its_cause(home: Path) -> None:
-    assert b"no message was lost" in through_door("losses", home=home).stdout
-    through_door("send", "fail", "this", home=home)
-    (loss,) = [json.loads(line) for line in through_door("losses", "--json", home=home).stdout.splitlines()]
+    assert b"no message was lost" in run_via_node("losses", home=home).stdout
+    run_via_node("send", "fail", "this", home=home)
+    (loss,) = [json.loads(line) for line in run_via_node("losses", "--json", home=home).stdout.splitlines()]
     assert (loss["cause"], loss["to_agent"], "cannot do this" in loss["detail"]) == ("handler_error", 9, True)
-    everywhere = json.loads(through_door("losses", "--all", "--json", home=home).stdout)
+    everywhere = json.loads(run_via_node("losses", "--all", "--json", home=home).stdout)
     assert everywhere["message_id"] == loss["message_id"]
 
 
 @pytest.mark.parametrize("node", [pytest.param((), marks=pytest.mark.slow), ("desk/2",)], ids=["asked", "another"])
 def test_rates_are_printed_each_second(home: Path, node: tuple[str, ...]) -> None:
-    rates = json.loads(through_door("top", *node, "--count", "1", "--json", home=home).stdout)
+    rates = json.loads(run_via_node("top", *node, "--count", "1", "--json", home=home).stdout)
     assert (rates["lost/s"], rates["late ms"] > 0) == (0, True)
 
 
 @pytest.mark.slow
 def test_rates_fit_a_terminal(home: Path) -> None:
-    lines = through_door("top", "--count", "1", home=home).stdout.splitlines()
+    lines = run_via_node("top", "--count", "1", home=home).stdout.splitlines()
     assert (len(lines), max(map(len, lines)) < 80) == (2, True)
 
 
 def test_a_node_that_nobody_knows_is_wrong_usage(home: Path) -> None:
     for act in ("top", "ping"):
-        ended = through_door(act, "desk/3", home=home)
+        ended = run_via_node(act, "desk/3", home=home)
         assert (ended.returncode, b"no node 'desk/3' is in the mesh" in ended.stderr) == (2, True)
 
 
 def test_nodes_that_were_there_before_are_not_called_new(home: Path) -> None:
-    said = through_door("events", "--count", "1", home=home).stdout
+    said = run_via_node("events", "--count", "1", home=home).stdout
     assert b"+ node desk" in said
     assert b" is there, at tcp://" in said
 
@@ -85,7 +85,7 @@ def test_events_are_printed_as_they_come(home: Path) -> None:
 
 
 def test_a_report_says_much_and_no_secret(home: Path) -> None:
-    report = json.loads(through_door("report", home=home).stdout)
+    report = json.loads(run_via_node("report", home=home).stdout)
     assert {node["node_id"] for node in report["members"]} >= {"desk", "desk/2"}
     assert report["statistics"]["messages_delivered"] >= 0
     assert "zmesh1." not in json.dumps(report), "a join string lets a machine in"
@@ -94,5 +94,5 @@ def test_a_report_says_much_and_no_secret(home: Path) -> None:
 
 
 def test_without_a_running_node_there_is_nothing_to_watch(home: Path) -> None:
-    ended = through_door("top", "--log-level", "info", home=home)  # this joins by itself
+    ended = run_via_node("top", "--log-level", "info", home=home)  # this joins by itself
     assert (ended.returncode, b"no node of the mesh runs on this machine" in ended.stderr) == (2, True)

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.tools.programs import NodeHere, Program, command, config_of, node_here, run_here, through_door
+from tests.tools.programs import NodeHere, Program, command, config_of, node_here, run_here, run_via_node
 from zmesh.base.sqlite.journal import Journal
 from zmesh.messaging.durable.tables import MESSAGES_FILE
 
@@ -52,7 +52,7 @@ def events(ended: tuple[int, bytes, str]) -> list[dict[str, Any]]:
 
 
 def test_what_is_put_is_there_for_the_next_command_byte_for_byte(home: Path, zmesh_run: Run) -> None:
-    put = through_door("state", "put", "photo", "-", home=home, stdin=b"\xff\n\x00")
+    put = run_via_node("state", "put", "photo", "-", home=home, stdin=b"\xff\n\x00")
     assert (put.returncode, put.stdout) == (0, b"written, as version 1\n")
     assert zmesh_run("state", "get", "photo") == (0, b"\xff\n\x00", "")
     (value,) = events(zmesh_run("state", "get", "photo", "--json"))

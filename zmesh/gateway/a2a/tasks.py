@@ -29,7 +29,7 @@ from zmesh.gateway.a2a.messages import (
 from zmesh.gateway.http.sse import Events
 from zmesh.gateway.limits import MIB
 from zmesh.gateway.mcp.job_tools import is_answered, status_text, timestamp
-from zmesh.gateway.services.authorization import Rights
+from zmesh.gateway.services.authorization import ClientRights
 from zmesh.gateway.services.functions import in_one_line
 from zmesh.gateway.services.jobs import OutsiderJob, OutsiderJobs
 
@@ -80,7 +80,7 @@ class TaskFilter(Params, frozen=True):
 class FunctionTasks:
     """The tasks of one token at one function. Its methods raise ``A2AError`` and ``NetworkError``."""
 
-    def __init__(self, rights: Rights, function: str) -> None:
+    def __init__(self, rights: ClientRights, function: str) -> None:
         self.function = function
         self._jobs = OutsiderJobs(rights, own_only=True)
 

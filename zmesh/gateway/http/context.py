@@ -15,8 +15,8 @@ from zmesh import Agent, AgentMessage, AgentNetwork, NetworkError, UsageError
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.tasks import Tasks
 from zmesh.gateway.limits import Limits, Load
-from zmesh.gateway.services.authorization import Caller, Door, Permit, ValidTokens
-from zmesh.gateway.services.mesh_view import Observer
+from zmesh.gateway.services.authorization import AuthorizedRequest, Caller, Frontend, ValidTokens
+from zmesh.gateway.services.mesh_view import MeshSampler
 from zmesh.security import Tokens
 
 MAX_SPEAKERS: Final = 1000  # callers with an agent of their own; all others share one
@@ -38,7 +38,7 @@ class Gateway:
         self.network = network
         self.tasks = Tasks(IncidentLog(lambda told: network.report_incident(told.kind, told.reason, told.source)))
         self.load = Load(limits)
-        self.observer = Observer(network)
+        self.observer = MeshSampler(network)
         self.held: Counter[int] = Counter()  # the number of sessions that use an agent, by its id
         self._speakers: dict[str, tuple[Caller, Agent]] = {}  # by the names of their tokens
         self._entering = asyncio.Lock()
@@ -131,7 +131,7 @@ class Gateway:
         found = self.network.registry.agent(agent.agent_id)
         return found is not None and found.node_id == self.network.node_id
 
-    def caller(self, token: str, door: Door = Door.WEBSOCKET, address: str = "") -> Caller:
+    def caller(self, token: str, door: Frontend = Frontend.WEBSOCKET, address: str = "") -> Caller:
         """The owner of a token. ``address`` is where it came from, for the audit log. Raises ``NotLetIn``."""
         return self._tokens.caller(token, door, address)
 
@@ -139,7 +139,7 @@ class Gateway:
         """Identify the sender of a request by its header. Raises ``NotLetIn``."""
         kind, _, token = connection.headers.get("authorization", "").partition(" ")
         path = connection.scope["path"].removeprefix(connection.scope.get("root_path", ""))
-        door = Door.MCP if path == "/mcp" else Door.A2A if path.startswith("/a2a/") else Door.HTTP
+        door = Frontend.MCP if path == "/mcp" else Frontend.A2A if path.startswith("/a2a/") else Frontend.HTTP
         return self.caller(token if kind.lower() == "bearer" else "", door, address_of(connection))
 
 
@@ -161,7 +161,7 @@ def caller_of(connection: HTTPConnection) -> Caller:
     return caller
 
 
-def permit_of(connection: HTTPConnection) -> Permit:
+def permit_of(connection: HTTPConnection) -> AuthorizedRequest:
     """The permit of a request that was let in."""
-    permit: Permit = connection.scope["state"]["permit"]
+    permit: AuthorizedRequest = connection.scope["state"]["permit"]
     return permit

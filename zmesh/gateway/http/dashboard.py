@@ -80,26 +80,26 @@ async def live(request: Request, _: NoTerms) -> Response:
 
 
 @operation("GET", "/v1/losses", CountTerms, list[Loss])
-async def losses(request: Request, terms: CountTerms) -> Response:
+async def losses(request: Request, params: CountTerms) -> Response:
     """The last messages that the nodes of the mesh have lost, and why, newest first."""
     _check_operator(request)
-    return answer((await gateway_of(request).network.all_losses())[: -terms.count - 1 : -1])
+    return answer((await gateway_of(request).network.all_losses())[: -params.count - 1 : -1])
 
 
 @operation("GET", "/v1/incidents", CountTerms, list[Incident])
-async def incidents(request: Request, terms: CountTerms) -> Response:
+async def incidents(request: Request, params: CountTerms) -> Response:
     """The last refusals and faults on this node, newest first."""
     _check_operator(request)
-    return answer(gateway_of(request).network.past_incidents()[: -terms.count - 1 : -1])
+    return answer(gateway_of(request).network.past_incidents()[: -params.count - 1 : -1])
 
 
 @operation("GET", "/v1/audit", CountTerms, list[AuditEntry])
-async def audit(request: Request, terms: CountTerms) -> Response:
+async def audit(request: Request, params: CountTerms) -> Response:
     """The last entries of this machine's audit log, newest first."""
     _check_operator(request)
     network = gateway_of(request).network
     files = Keystore(network.config.home, network.info().mesh).audit()  # the home directory may have other meshes
-    return answer((await asyncio.to_thread(files.last, terms.count))[::-1])
+    return answer((await asyncio.to_thread(files.last, params.count))[::-1])
 
 
 @operation("GET", "/v1/leaders", NoTerms, Leaders)

@@ -60,15 +60,17 @@ def _json_answer(request: Request, data: bytes) -> Response:
 
 
 @operation("GET", "/v1/jobs", JobsTerms, list[JobStatus])
-async def jobs(request: Request, terms: JobsTerms) -> Response:
+async def jobs(request: Request, params: JobsTerms) -> Response:
     """Your jobs, newest first; all jobs if you may administer the mesh."""
-    if terms.id is not None:
+    if params.id is not None:
         try:
-            status = (await _jobs(request).job(terms.id, terms.function)).found
+            status = (await _jobs(request).job(params.id, params.function)).found
         except UnknownJob:
             return answer([])
-        return answer([status] if terms.state in (None, status.state) else [])
-    return answer(await _jobs(request).list(terms.function, state=terms.state, limit=terms.count, before=terms.before))
+        return answer([status] if params.state in (None, status.state) else [])
+    return answer(
+        await _jobs(request).list(params.function, state=params.state, limit=params.count, before=params.before)
+    )
 
 
 @operation("GET", "/v1/job-counts", NoTerms, list[JobCounts])
@@ -78,11 +80,11 @@ async def job_counts(request: Request, _: NoTerms) -> Response:
 
 
 @operation("POST", "/v1/jobs/{function}", SpawnTerms, Spawned, status=202, takes_json=True)
-async def spawn(request: Request, terms: SpawnTerms) -> Response:
+async def spawn(request: Request, params: SpawnTerms) -> Response:
     """Start a job of a durable function, with its arguments as one JSON object."""
     function = request.path_params["function"]
     caller_of(request).check("ask", function)  # before the upload
-    job = await _jobs(request).spawn(function, await body_of(request), job_id=terms.id)
+    job = await _jobs(request).spawn(function, await body_of(request), job_id=params.id)
     response = answer(Spawned(job.function, job.id, job.is_new, job.found.state), 202)
     path = "/".join(quote(each, safe=":") for each in (job.function, job.id))
     response.headers["Location"] = f"{quote(request.scope.get('root_path', ''))}/v1/jobs/{path}"
@@ -109,9 +111,9 @@ async def job_events(request: Request, _: NoTerms) -> Response:
 
 
 @operation("GET", "/v1/jobs/{function}/{id}/result", ResultTerms, Any)
-async def job_result(request: Request, terms: ResultTerms) -> Response:
+async def job_result(request: Request, params: ResultTerms) -> Response:
     """Wait for the result of a job. If you disconnect, or the time is over, the job goes on."""
-    found, timeout_s = await _job(request), terms.timeout_s or gateway_of(request).network.config.request_timeout_s
+    found, timeout_s = await _job(request), params.timeout_s or gateway_of(request).network.config.request_timeout_s
     try:
         result = await while_wanted(request, found.result_json(None if found.found.has_ended else timeout_s))
     except RequestTimeout as error:
@@ -132,10 +134,10 @@ async def job_steps(request: Request, _: NoTerms) -> Response:
 
 
 @operation("POST", "/v1/jobs/{function}/{id}/answer", AnswerTerms, JobStatus, takes_json=True)
-async def answer_job(request: Request, terms: AnswerTerms) -> Response:
+async def answer_job(request: Request, params: AnswerTerms) -> Response:
     """Answer the question of a job, with a JSON value that fits the schema in its status."""
     found = await _job(request)
-    await found.answer_json(await body_of(request), terms.question_id)
+    await found.answer_json(await body_of(request), params.question_id)
     return answer(await found.status())
 
 

@@ -20,7 +20,7 @@ _TERMS: Final = ("timeout_s", "idempotent")  # of the operation ``request``, whi
 def add_functions(description: dict[str, Any], functions: Iterable[FunctionInfo]) -> None:
     """Add operations to the description of the gateway. OpenAPI prefers their paths to ``/v1/request/{to}``."""
     general = description["paths"]["/v1/request/{to}"]["post"]
-    terms = [each for each in general["parameters"] if each["name"] in _TERMS]
+    params = [each for each in general["parameters"] if each["name"] in _TERMS]
     schemas, names = _Schemas(description["components"]["schemas"]), set[str]()
     for info in functions:
         name = "_".join(["call", *re.findall(r"[A-Za-z0-9]+", info.name)])
@@ -30,7 +30,7 @@ def add_functions(description: dict[str, Any], functions: Iterable[FunctionInfo]
         with contextlib.suppress(RecursionError):  # any agent can describe itself as it likes
             operation = _operation(info, name, schemas, general["responses"]["default"]["content"])
             description["paths"][f"/v1/request/{quote(info.name, safe='')}"] = {
-                "post": operation | {"parameters": terms}
+                "post": operation | {"parameters": params}
             }
             if info.durable:
                 _add_jobs(description["paths"], info, name.removeprefix("call"), operation, schemas.of(info.result))

@@ -76,7 +76,7 @@ class Operation(msgspec.Struct, frozen=True):
 
     method: str
     path: str
-    terms: type[Terms]
+    params: type[Terms]
     answer: Any
     handler: Handler
     status: int = 200
@@ -87,7 +87,7 @@ class Operation(msgspec.Struct, frozen=True):
         """The Starlette route."""
 
         async def endpoint(request: Request) -> Response:
-            return await self.handler(request, terms_of(request, self.terms))
+            return await self.handler(request, terms_of(request, self.params))
 
         return Route(self.path, endpoint, methods=[self.method], name=self.handler.__name__)
 
@@ -96,7 +96,7 @@ OPERATIONS: Final[list[Operation]] = []
 
 
 def operation(
-    method: str, path: str, terms: type[Terms], answer: Any, *, status: int = 200, **body: bool
+    method: str, path: str, params: type[Terms], answer: Any, *, status: int = 200, **body: bool
 ) -> Callable[[HandlerT], HandlerT]:
     """Register the decorated function as an operation. Its docstring is the description in OpenAPI.
 
@@ -104,7 +104,7 @@ def operation(
     """
 
     def add(handler: HandlerT) -> HandlerT:
-        OPERATIONS.append(Operation(method, path, terms, answer, handler, status, **body))
+        OPERATIONS.append(Operation(method, path, params, answer, handler, status, **body))
         return handler
 
     return add
@@ -121,7 +121,7 @@ _COMPONENTS: Final = "#/components/schemas/{name}"
 def description(operations: Iterable[Operation]) -> dict[str, Any]:
     """Describe the operations in OpenAPI 3.1."""
     operations = list(operations)
-    types = dict.fromkeys([Problem, *(each.terms for each in operations)])
+    types = dict.fromkeys([Problem, *(each.params for each in operations)])
     for each in operations:
         types |= dict.fromkeys(each.answer.values() if isinstance(each.answer, Mapping) else [each.answer])
     schemas, components = msgspec.json.schema_components(tuple(types), ref_template=_COMPONENTS)
@@ -157,14 +157,14 @@ def _loosen_tuples(part: object) -> None:
 def _described(each: Operation, path: str, schema_of: Mapping[Any, Any], components: Mapping[str, Any]) -> object:
     text = inspect.getdoc(each.handler) or ""
     summary, _, more = text.partition("\n\n")
-    terms = components[each.terms.__name__]
+    params = components[each.params.__name__]
     parameters: list[object] = [
         {"name": name, "in": "path", "required": True, "schema": {"type": "string"}}
         for name in re.findall(r"\{(\w+)\}", path)
     ]
     parameters += [
         {"name": name, "in": "query", "description": schema.pop("description", ""), "schema": schema}
-        for name, schema in ((name, dict(schema)) for name, schema in terms["properties"].items())
+        for name, schema in ((name, dict(schema)) for name, schema in params["properties"].items())
     ]
     answers = {
         str(each.status): {"description": "done", "content": _content(each.answer, schema_of)},

@@ -136,9 +136,9 @@ async def nodes(request: Request, _: NoTerms) -> Response:
 
 
 @operation("GET", "/v1/agents", AgentsTerms, list[AgentNode])
-async def agents(request: Request, terms: AgentsTerms) -> Response:
+async def agents(request: Request, params: AgentsTerms) -> Response:
     """The agents of the mesh."""
-    found = gateway_of(request).network.registry.agents(capability=terms.capability)
+    found = gateway_of(request).network.registry.agents(capability=params.capability)
     return answer([agent for agent in found if not is_hidden(caller_of(request), agent)])
 
 
@@ -210,34 +210,34 @@ class Item(msgspec.Struct, frozen=True):
     encoding: Literal["utf-8", "base64"]
 
 
-def destination_of(request: Request, terms: ChoiceTerms) -> int | Capability:
+def destination_of(request: Request, params: ChoiceTerms) -> int | Capability:
     """The destination of a message, if the caller may send there. Raises ``Refused``, ``UsageError``."""
     to = destination(request.path_params["to"])
     if isinstance(to, int):
         caller_of(request).check(Act.SEND, to)
         return to
     caller_of(request).check(Act.ASK, to.name)
-    choice = terms.choice if "choice" in request.query_params else None
-    return chosen(gateway_of(request).network, to.name, choice, terms.key)
+    choice = params.choice if "choice" in request.query_params else None
+    return chosen(gateway_of(request).network, to.name, choice, params.key)
 
 
 @operation("POST", "/v1/request/{to:path}", RequestTerms, Payload, has_body=True)
-async def request(request: Request, terms: RequestTerms) -> Response:
+async def request(request: Request, params: RequestTerms) -> Response:
     """Send a request to an agent, and return its answer.
 
     ``to`` is the id of an agent, a capability, or the name of a function. If you disconnect, the handler is cancelled.
     """
-    to, payload = destination_of(request, terms), await body_of(request)
+    to, payload = destination_of(request, params), await body_of(request)
     network, caller = gateway_of(request).network, caller_of(request)
     agent, name = await gateway_of(request).agent_of(caller), function_at(network, to)
     if name is not None and is_json(payload):
         wants_events = EVENTS in request.headers.get("accept", "")
         for info in await network.functions(name):
             if info.stream or wants_events:
-                events = _call(request, agent, to, info, payload, terms)
+                events = _call(request, agent, to, info, payload, params)
                 return await (streamed if wants_events else streamed_lines)(request, events)
-    timeout_s = terms.timeout_s or network.config.request_timeout_s
-    options: RequestOptions = {"idempotent": True} if terms.idempotent else {}
+    timeout_s = params.timeout_s or network.config.request_timeout_s
+    options: RequestOptions = {"idempotent": True} if params.idempotent else {}
     with with_nearest(caller, to):
         reply = await while_wanted(request, agent.request(to, payload, timeout_s=timeout_s, **options))
     headers = {"Zmesh-Agent": str(reply.from_agent)}
@@ -247,19 +247,19 @@ async def request(request: Request, terms: RequestTerms) -> Response:
 
 
 async def _call(
-    request: Request, agent: Agent, to: int | Capability, info: FunctionInfo, arguments: bytes, terms: RequestTerms
+    request: Request, agent: Agent, to: int | Capability, info: FunctionInfo, arguments: bytes, params: RequestTerms
 ) -> Events:
     """A function's call as events. Without ``timeout_s`` it lasts as long as the function shows signs of work."""
-    idle_s = None if terms.timeout_s else gateway_of(request).network.config.request_timeout_s
+    idle_s = None if params.timeout_s else gateway_of(request).network.config.request_timeout_s
     call = partial(
         values_of,
         agent,
         to,
         info,
         arguments,
-        timeout_s=terms.timeout_s,
+        timeout_s=params.timeout_s,
         idle_timeout_s=idle_s,
-        idempotent=terms.idempotent,
+        idempotent=params.idempotent,
     )
     has_progress = EVENTS in request.headers.get("accept", "")
     with with_nearest(caller_of(request), to):
@@ -272,9 +272,9 @@ async def _call(
 
 
 @operation("POST", "/v1/stream/{to:path}", StreamTerms, {"item": Item}, has_body=True)
-async def stream(request: Request, terms: StreamTerms) -> Response:
+async def stream(request: Request, params: StreamTerms) -> Response:
     """Send a request to an agent, and return its answer as a stream of items."""
-    to, payload = destination_of(request, terms), await body_of(request)
+    to, payload = destination_of(request, params), await body_of(request)
     agent = await gateway_of(request).agent_of(caller_of(request))
 
     async def items() -> Events:
@@ -282,9 +282,9 @@ async def stream(request: Request, terms: StreamTerms) -> Response:
             async with agent.stream(
                 to,
                 payload,
-                timeout_s=terms.timeout_s,
-                idle_timeout_s=terms.idle_timeout_s,
-                idempotent=terms.idempotent,
+                timeout_s=params.timeout_s,
+                idle_timeout_s=params.idle_timeout_s,
+                idempotent=params.idempotent,
             ) as found:
                 async for item in found:
                     yield "item", payload_fields(item)
@@ -293,17 +293,17 @@ async def stream(request: Request, terms: StreamTerms) -> Response:
 
 
 @operation("POST", "/v1/send/{to:path}", SendTerms, Sent, status=202, has_body=True)
-async def send(request: Request, terms: SendTerms) -> Response:
+async def send(request: Request, params: SendTerms) -> Response:
     """Send a message to an agent."""
-    to, payload = destination_of(request, terms), await body_of(request)
+    to, payload = destination_of(request, params), await body_of(request)
     agent = await gateway_of(request).agent_of(caller_of(request))
-    priority = MessagePriority[terms.priority.upper()]
+    priority = MessagePriority[params.priority.upper()]
     with with_nearest(caller_of(request), to):
-        receipt = await agent.send(to, payload, priority=priority, ttl_ms=terms.ttl_ms, durable=terms.durable)
-    if terms.until == "delivered":
-        await while_wanted(request, receipt.delivered(terms.timeout_s))
-    elif terms.until == "handled":
-        await while_wanted(request, receipt.handled(terms.timeout_s))
+        receipt = await agent.send(to, payload, priority=priority, ttl_ms=params.ttl_ms, durable=params.durable)
+    if params.until == "delivered":
+        await while_wanted(request, receipt.delivered(params.timeout_s))
+    elif params.until == "handled":
+        await while_wanted(request, receipt.handled(params.timeout_s))
     return answer(Sent(receipt.message_id), 202)
 
 
@@ -342,22 +342,22 @@ class Missed(msgspec.Struct, frozen=True):
 
 
 @operation("POST", "/v1/publish/{group:path}", PublishTerms, Sent, status=202, has_body=True)
-async def publish(request: Request, terms: PublishTerms) -> Response:
+async def publish(request: Request, params: PublishTerms) -> Response:
     """Publish a message to a group."""
     group = request.path_params["group"]
     caller_of(request).check(Act.PUBLISH, group)
     payload, agent = await body_of(request), await gateway_of(request).agent_of(caller_of(request))
-    priority = MessagePriority[terms.priority.upper()]
-    receipt = await agent.publish(group, payload, key=terms.key, priority=priority, durable=terms.durable)
+    priority = MessagePriority[params.priority.upper()]
+    receipt = await agent.publish(group, payload, key=params.key, priority=priority, durable=params.durable)
     return answer(Sent(receipt.message_id), 202)
 
 
 @operation("GET", "/v1/listen/{group:path}", ListenTerms, {"message": Message, "missed": Missed})
-async def listen(request: Request, terms: ListenTerms) -> Response:
+async def listen(request: Request, params: ListenTerms) -> Response:
     """Receive the messages that are published to a group, or to all groups that match a pattern: ``sensors.>``."""
     group = request.path_params["group"]
     caller_of(request).check(Act.SUBSCRIBE, group)
-    return await streamed(request, _heard(request, group, terms))
+    return await streamed(request, _heard(request, group, params))
 
 
 class _Backlog:
@@ -402,12 +402,12 @@ class _Backlog:
         self._is_idle.set()
 
 
-async def _heard(request: Request, group: str, terms: ListenTerms) -> Events:
-    backlog = _Backlog(is_newest=terms.newest)
+async def _heard(request: Request, group: str, params: ListenTerms) -> Events:
+    backlog = _Backlog(is_newest=params.newest)
     agent = await gateway_of(request).network.register_agent(handler=backlog.add, metadata={"kind": "gateway"})
     try:
         agent.on_missed(backlog.miss)
-        await agent.join_group(group, last=terms.last, last_values=terms.last_values, newest=terms.newest)
+        await agent.join_group(group, last=params.last, last_values=params.last_values, newest=params.newest)
         while True:
             await backlog.news.wait()
             if backlog.missed:
@@ -493,32 +493,32 @@ def _shared(request: Request) -> OutsiderState:
 
 
 @operation("GET", "/v1/state", ListTerms, list[Value])
-async def state(request: Request, terms: ListTerms) -> Response:
+async def state(request: Request, params: ListTerms) -> Response:
     """The keys of shared state that you may read, with their values."""
-    return answer([_value(*item) for item in await _shared(request).items(terms.prefix, is_strong=terms.strong)])
+    return answer([_value(*item) for item in await _shared(request).items(params.prefix, is_strong=params.strong)])
 
 
 @operation("GET", "/v1/state/{key:path}", StrongTerms, Payload)
-async def value(request: Request, terms: StrongTerms) -> Response:
+async def value(request: Request, params: StrongTerms) -> Response:
     """The value of a key: bytes unchanged, everything else as JSON."""
     key, headers, found = request.path_params["key"], dict[str, str](), list[Any]()
-    if terms.strong:
+    if params.strong:
         if (item := await _shared(request).get_strong(key)) is not None:
             found, headers = [item[0]], {"ETag": f'"{item[1]}"'}
     else:
         kinds = await _shared(request).contents(key)
         found = [kinds["versioned"]] if "versioned" in kinds else list(kinds.values())  # the value that ``put`` wrote
     if not found:
-        raise NoSuchKey(f"there is nothing under {key!r}" + ("" if terms.strong else ", unless it is a strong key"))
+        raise NoSuchKey(f"there is nothing under {key!r}" + ("" if params.strong else ", unless it is a strong key"))
     return payload_answer(request, found[0], headers) if isinstance(found[0], bytes) else answer(for_json(found[0]))
 
 
-def _condition(request: Request, terms: StrongTerms) -> int | None:
+def _condition(request: Request, params: StrongTerms) -> int | None:
     """The revision that a strong key must still have; 0 means that it must not exist. Raises ``UsageError``."""
     unwanted, wanted = request.headers.get("if-none-match"), request.headers.get("if-match")
     if wanted is None and unwanted is None:
         return None
-    if not terms.strong:
+    if not params.strong:
         raise UsageError("only strong keys can be written on a condition: add ?strong=true")
     if unwanted == "*":
         return 0
@@ -531,7 +531,7 @@ def _condition(request: Request, terms: StrongTerms) -> int | None:
 
 
 @operation("PUT", "/v1/state/{key:path}", PutTerms, Written, has_body=True)
-async def put(request: Request, terms: PutTerms) -> Response:
+async def put(request: Request, params: PutTerms) -> Response:
     """Write bytes under a key.
 
     A strong key can be written only if nobody has changed it: send the ``ETag`` that it was read with as ``If-Match``,
@@ -540,32 +540,32 @@ async def put(request: Request, terms: PutTerms) -> Response:
     key, shared = request.path_params["key"], _shared(request)
     shared.check_write(key)
     payload = await body_of(request)
-    revision = _condition(request, terms)
-    if terms.strong:
-        written = await shared.put_strong(key, payload, ttl_s=terms.ttl_s, revision=revision)
+    revision = _condition(request, params)
+    if params.strong:
+        written = await shared.put_strong(key, payload, ttl_s=params.ttl_s, revision=revision)
     else:
-        written = await shared.replace(key, payload, ttl_s=terms.ttl_s)
+        written = await shared.replace(key, payload, ttl_s=params.ttl_s)
     return answer(Written(key, written.version))
 
 
 @operation("DELETE", "/v1/state/{key:path}", StrongTerms, Deleted)
-async def delete(request: Request, terms: StrongTerms) -> Response:
+async def delete(request: Request, params: StrongTerms) -> Response:
     """Remove a key. With ``If-Match``, a strong key is only removed if it has not changed."""
-    key, shared, revision = request.path_params["key"], _shared(request), _condition(request, terms)
-    was_there = await (shared.delete_strong(key, revision=revision) if terms.strong else shared.delete(key))
+    key, shared, revision = request.path_params["key"], _shared(request), _condition(request, params)
+    was_there = await (shared.delete_strong(key, revision=revision) if params.strong else shared.delete(key))
     return answer(Deleted(key, was_there))
 
 
 @operation("POST", "/v1/counter/{key:path}", AddTerms, int | None)
-async def counter(request: Request, terms: AddTerms) -> Response:
+async def counter(request: Request, params: AddTerms) -> Response:
     """Add to a counter, and return its value: null if you may write but not read it."""
-    return answer(await _shared(request).add(request.path_params["key"], terms.add))
+    return answer(await _shared(request).add(request.path_params["key"], params.add))
 
 
 @operation("GET", "/v1/watch", ListTerms, {"value": Value})
-async def watch(request: Request, terms: ListTerms) -> Response:
+async def watch(request: Request, params: ListTerms) -> Response:
     """List the keys with this prefix and their values, then report each change. A strong key must be named in full."""
-    return await streamed(request, (_strong_changes if terms.strong else _changes)(_shared(request), terms.prefix))
+    return await streamed(request, (_strong_changes if params.strong else _changes)(_shared(request), params.prefix))
 
 
 async def _changes(shared: OutsiderState, prefix: str) -> Events:

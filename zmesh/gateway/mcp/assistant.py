@@ -27,7 +27,7 @@ from zmesh.gateway.json_input import for_json
 from zmesh.gateway.mcp.function_tools import as_tools, described_tool, progress_to, result_of, structured, summary_of
 from zmesh.gateway.mcp.job_tools import AssistantJobs
 from zmesh.gateway.mcp.jsonrpc import INVALID_PARAMS, Message, RpcError, ToolRequest, ToolResult, as_text
-from zmesh.gateway.services.authorization import Door, Permit, Rights
+from zmesh.gateway.services.authorization import AuthorizedRequest, ClientRights, Frontend
 from zmesh.gateway.services.functions import about, chosen, function_named, functions_for, is_hidden, with_nearest
 from zmesh.gateway.services.state import OutsiderState
 from zmesh.gateway.services.subscriptions import OFFER, GroupPaused, Memberships
@@ -284,7 +284,7 @@ class Assistant:
         self.inbox = Inbox()
         self.tasks = Tasks(IncidentLog(self._report))
         self._name = name
-        self._entered: tuple[Rights, Memberships] | None = None
+        self._entered: tuple[ClientRights, Memberships] | None = None
         self._agent: asyncio.Future[Agent] = asyncio.get_running_loop().create_future()
 
     async def described(self, functions: Sequence[str] = ()) -> Sequence[dict[str, object]]:
@@ -350,7 +350,7 @@ class Assistant:
         await self.entered()
         self._agent.result()
         _call.set(call)
-        with Permit(self._rights), self._here[0].continue_trace(call.trace_headers):
+        with AuthorizedRequest(self._rights), self._here[0].continue_trace(call.trace_headers):
             self._rights.check_valid()
             yield
             self._rights.check_valid()
@@ -367,12 +367,12 @@ class Assistant:
         else:
             self._rights.network.report_incident(incident.kind, incident.reason, incident.source)
 
-    async def enter(self, network: AgentNetwork, rights: Rights | None = None) -> Agent:
+    async def register(self, network: AgentNetwork, rights: ClientRights | None = None) -> Agent:
         """Register the assistant's agent. Its id is derived from the names of the node and the assistant.
 
         ``rights`` are those of the token that the assistant has sent to a gateway. Without them, it has its own node.
         """
-        rights = rights or Rights(network, Door.MCP)
+        rights = rights or ClientRights(network, Frontend.MCP)
         agent_id = FIRST_ID + zlib.crc32(f"{network.node_id}\n{self._name}".encode()) % IDS
         able = [self._name] if rights.may(OFFER, self._name) else []
         metadata = {"kind": "assistant"} | ({"token": rights.name} if rights.name else {})
@@ -432,7 +432,7 @@ class Assistant:
         return self._rights.network, self._agent.result()
 
     @property
-    def _rights(self) -> Rights:
+    def _rights(self) -> ClientRights:
         return self._in_mesh[0]
 
     @property
@@ -440,7 +440,7 @@ class Assistant:
         return self._in_mesh[1]
 
     @property
-    def _in_mesh(self) -> tuple[Rights, Memberships]:
+    def _in_mesh(self) -> tuple[ClientRights, Memberships]:
         if self._entered is None:
             raise UsageError("the mesh is not joined yet")
         return self._entered

@@ -76,7 +76,7 @@ class Assistants:
                 known[1].close()
                 await known[2].close()
         assistant = Assistant(caller.name)
-        agent = await assistant.enter(caller.network, caller.copy())
+        agent = await assistant.register(caller.network, caller.copy())
         self._known[caller.name] = caller, assistant, agent
         self._gateway.leave_in_time(caller, agent, assistant.close)
         return assistant

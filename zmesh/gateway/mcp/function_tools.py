@@ -17,7 +17,7 @@ import msgspec
 from zmesh.errors import InvalidArguments, NetworkError, Refused, UsageError
 from zmesh.gateway.json_input import TOO_DEEP
 from zmesh.gateway.mcp.jsonrpc import ToolRequest
-from zmesh.gateway.services.authorization import Rights
+from zmesh.gateway.services.authorization import ClientRights
 from zmesh.gateway.services.functions import chosen, problem_of, values_of, with_nearest
 
 if TYPE_CHECKING:
@@ -98,7 +98,7 @@ def structured(info: FunctionInfo, result: object) -> object:
 
 
 async def result_of(
-    rights: Rights, agent: Agent, info: FunctionInfo, arguments: object, call: ToolRequest, timeout_s: float
+    rights: ClientRights, agent: Agent, info: FunctionInfo, arguments: object, call: ToolRequest, timeout_s: float
 ) -> object:
     """Call a function for an assistant. Returns its result, or the list of its items. Raises ``NetworkError``."""
     steps, to = itertools.count(1), chosen(rights.network, info.name)

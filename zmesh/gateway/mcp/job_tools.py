@@ -25,7 +25,7 @@ from zmesh.gateway.mcp.jsonrpc import (
     as_text,
     tool_outcome,
 )
-from zmesh.gateway.services.authorization import Rights
+from zmesh.gateway.services.authorization import ClientRights
 from zmesh.gateway.services.functions import in_one_line
 from zmesh.gateway.services.jobs import OutsiderJob, OutsiderJobs
 
@@ -70,7 +70,7 @@ def is_answered(status: JobStatus, question_id: str) -> bool:
 class AssistantJobs:
     """The jobs of one assistant. Its methods raise ``NetworkError``."""
 
-    def __init__(self, rights: Rights) -> None:
+    def __init__(self, rights: ClientRights) -> None:
         self._jobs = OutsiderJobs(rights, own_only=True)
 
     async def start(self, info: FunctionInfo, arguments: object, call: ToolRequest) -> ToolResult:

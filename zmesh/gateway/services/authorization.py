@@ -1,6 +1,6 @@
 """The one check for outsiders, at every door: HTTP, WebSocket, MCP, A2A and the commands of ``zmesh``.
 
-A door carries out each request inside ``with Permit(rights)``, and the code of the request calls ``rights.check``
+A door carries out each request inside ``with AuthorizedRequest(rights)``, and the code of the request calls ``rights.check``
 before it acts. The permit remembers these checks, makes them again when the policy or the token changes, and interrupts
 the request if one fails. What outlasts a request, such as a membership in a group, uses ``rights.listen``.
 
@@ -41,11 +41,11 @@ HOW_TO_GET_IN: Final = "type 'zmesh token' on the gateway's machine, and send 'A
 T = TypeVar("T")
 Listener = Callable[[], None]
 
-_permit: ContextVar[Permit | None] = ContextVar("permit", default=None)  # of the running request
+_permit: ContextVar[AuthorizedRequest | None] = ContextVar("permit", default=None)  # of the running request
 _noted: WeakSet[BaseException] = WeakSet()  # refusals that are counted already
 
 
-class Door(enum.StrEnum):
+class Frontend(enum.StrEnum):
     """The ways by which outsiders reach the mesh."""
 
     HTTP = "http"
@@ -59,14 +59,14 @@ class NotLetIn(Refused):
     """The caller sent no token, or an invalid one."""
 
 
-class Rights:
+class ClientRights:
     """The rights of the machine's own user: those of the node, which refuses by itself what it may not do.
 
     ``act`` is an ``Act``, or its word in the policy. ``target`` is a capability, a group or a key, depending on
     ``act``, or the id of the agent that receives a message.
     """
 
-    def __init__(self, network: AgentNetwork, door: Door) -> None:
+    def __init__(self, network: AgentNetwork, door: Frontend) -> None:
         self.network = network
         self.door = door
         self._listeners: dict[Listener, None] = {}
@@ -150,10 +150,10 @@ class Rights:
                     listener()
 
 
-class Caller(Rights):
+class Caller(ClientRights):
     """The rights of somebody who has sent a valid token: what its limits, its roles and the node all allow."""
 
-    def __init__(self, network: AgentNetwork, door: Door, tokens: ValidTokens, token: Token) -> None:
+    def __init__(self, network: AgentNetwork, door: Frontend, tokens: ValidTokens, token: Token) -> None:
         super().__init__(network, door)
         self._tokens = tokens
         self._token = token
@@ -274,7 +274,7 @@ def _why_invalid(token: Token) -> str:
     return "the token has expired" if now_ms() >= token.expires_ms else "the token was revoked"
 
 
-class Permit:
+class AuthorizedRequest:
     """One request while it is carried out, as a context manager in the request's task.
 
     If something that the request has checked is forbidden later, or its token becomes invalid, the task is cancelled,
@@ -283,7 +283,7 @@ class Permit:
 
     __slots__ = ("_is_cancelling", "_may_cancel", "_needs_token", "_task", "is_open", "loss", "needs", "rights")
 
-    def __init__(self, rights: Rights, *, needs_token: bool = True) -> None:
+    def __init__(self, rights: ClientRights, *, needs_token: bool = True) -> None:
         """Without ``needs_token`` the request goes on with an invalid token, while its door holds back the results."""
         self.rights = rights
         self.needs: dict[tuple[str, str | int], None] = {}  # acts and their targets
@@ -333,7 +333,7 @@ class Permit:
             self._is_cancelling = self._task.cancel()
 
 
-async def with_changes(rights: Rights, items: AsyncIterator[T]) -> AsyncGenerator[T | None]:
+async def with_changes(rights: ClientRights, items: AsyncIterator[T]) -> AsyncGenerator[T | None]:
     """Yield the items of a generator, and None between them whenever the rights may have changed. Closes it."""
     news, has_changed = asyncio.Event(), False
 
@@ -383,7 +383,7 @@ class ValidTokens:
             self._known, self._revoked = known, dict([*self._revoked.items(), *gone.items()][-MAX_REVOKED:])
         return known
 
-    def caller(self, text: str, door: Door, address: str = "") -> Caller:
+    def caller(self, text: str, door: Frontend, address: str = "") -> Caller:
         """The owner of a token, which may come from a file with a line end. Raises ``NotLetIn``, ``KeystoreError``."""
         text = text.strip()
         digest = hashlib.sha256(text.encode(errors="surrogateescape")).digest()

@@ -17,7 +17,7 @@ import msgspec
 import zmesh
 from zmesh.base.model import AgentNode, Capability, Choice, NodeStatus
 from zmesh.errors import HandlerFailed, InvalidArguments, NetworkError, UnknownAgent, UnknownFunction
-from zmesh.gateway.services.authorization import Rights, with_changes
+from zmesh.gateway.services.authorization import ClientRights, with_changes
 
 if TYPE_CHECKING:
     from zmesh import Agent, AgentNetwork, FunctionInfo, Progress, RegistryEvent, RequestOptions
@@ -34,13 +34,13 @@ MOST_NAMED: Final = 10  # functions in the text of an error
 # -- what a caller sees ------------------------------------------------------------------------------------------------
 
 
-def is_hidden(rights: Rights, agent: AgentNode | None) -> bool:
+def is_hidden(rights: ClientRights, agent: AgentNode | None) -> bool:
     """Whether lists leave an agent out, because it is a function that the caller may not ask."""
     name = _served_by(agent)
     return name is not None and not rights.may(ASK, name)
 
 
-async def visible_events(rights: Rights) -> AsyncGenerator[RegistryEvent]:
+async def visible_events(rights: ClientRights) -> AsyncGenerator[RegistryEvent]:
     """``registry.watch()`` without hidden agents. When rights change, those concerned are added or removed."""
     registry, kinds = rights.network.registry, zmesh.RegistryEventKind
     shown: set[tuple[str, int]] = set()  # by node and id
@@ -98,7 +98,7 @@ def chosen(network: AgentNetwork, name: str, choice: Choice | None = None, key: 
     return Capability(name, choice, key)
 
 
-async def functions_for(rights: Rights) -> list[FunctionInfo]:
+async def functions_for(rights: ClientRights) -> list[FunctionInfo]:
     """The functions that the caller may ask."""
     return [info for info in await rights.network.functions() if rights.may(ASK, info.name) and _is_sound(info)]
 
@@ -111,7 +111,7 @@ def _is_sound(info: FunctionInfo) -> bool:
     return all(isinstance(each, dict) for each in parameters.values()) and all(type(each) is str for each in required)
 
 
-async def function_named(rights: Rights, name: str) -> FunctionInfo:
+async def function_named(rights: ClientRights, name: str) -> FunctionInfo:
     """The description of a function. Raises ``Refused``, ``UnknownFunction``."""
     rights.check(ASK, name)
     for info in filter(_is_sound, await rights.network.functions(name)):
@@ -123,20 +123,20 @@ async def function_named(rights: Rights, name: str) -> FunctionInfo:
     raise unknown_function(rights, name)
 
 
-def unknown_function(rights: Rights, name: str) -> UnknownFunction:
+def unknown_function(rights: ClientRights, name: str) -> UnknownFunction:
     """The error for a name that nobody serves, with the nearest ones that the caller may ask."""
     advice = _advice(rights, name, _served(rights)) + _no_way(rights)
     return UnknownFunction(f"no node serves the function {name!r:.200}{advice}")
 
 
-def _no_way(rights: Rights) -> str:
+def _no_way(rights: ClientRights) -> str:
     """The problem's own text has names and addresses that the caller may not see."""
     kinds = {problem.kind for problem in rights.network.problems()}
     return NO_WAY if kinds & {"not_dialled", "one_sided"} else ""
 
 
 @contextlib.contextmanager
-def with_nearest(rights: Rights, to: int | Capability) -> Iterator[None]:
+def with_nearest(rights: ClientRights, to: int | Capability) -> Iterator[None]:
     """Around whatever sends for a caller: see ``explained``."""
     try:
         yield
@@ -144,7 +144,7 @@ def with_nearest(rights: Rights, to: int | Capability) -> Iterator[None]:
         raise error if isinstance(to, int) else explained(rights, to.name, error) from None
 
 
-def explained(rights: Rights, capability: str, error: NetworkError) -> NetworkError:
+def explained(rights: ClientRights, capability: str, error: NetworkError) -> NetworkError:
     """The error for a capability. If nobody has it, the node's own text lists names that the caller may not see."""
     if type(error) is not UnknownAgent or not rights.network.is_joined:
         return error
@@ -158,11 +158,11 @@ def explained(rights: Rights, capability: str, error: NetworkError) -> NetworkEr
     )
 
 
-def _served(rights: Rights) -> set[str]:
+def _served(rights: ClientRights) -> set[str]:
     return {name for name in map(_served_by, rights.network.registry.agents()) if name is not None}
 
 
-def _advice(rights: Rights, name: str, names: Collection[str]) -> str:
+def _advice(rights: ClientRights, name: str, names: Collection[str]) -> str:
     """The nearest of the names that the caller may ask, or else the first ones."""
     import difflib  # only errors need it
 

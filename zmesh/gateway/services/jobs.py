@@ -14,7 +14,7 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from zmesh.errors import NotJoined, UnknownFunction, UnknownJob, UsageError
-from zmesh.gateway.services.authorization import Rights
+from zmesh.gateway.services.authorization import ClientRights
 from zmesh.gateway.services.functions import ASK, unknown_function
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ OPERATE: Final = ("administer", "the mesh")  # the act and the target of an oper
 class OutsiderJobs:
     """The jobs of the mesh, as one caller has them. With ``own_only``, an operator too has only its own."""
 
-    def __init__(self, rights: Rights, *, own_only: bool = False) -> None:
+    def __init__(self, rights: ClientRights, *, own_only: bool = False) -> None:
         self.rights = rights
         self.owner = rights.owner
         self._own_only = own_only

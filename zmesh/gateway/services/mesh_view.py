@@ -1,4 +1,4 @@
-"""The present state of the mesh for the live page. ``Observer`` asks all nodes once a second while the page is open."""
+"""The present state of the mesh for the live page. ``MeshSampler`` asks all nodes once a second while the page is open."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ class _Sample(NamedTuple):
     activity: NodeActivity
 
 
-class Observer:
+class MeshSampler:
     """Samples the mesh while there are watchers, once for all of them."""
 
     def __init__(self, network: AgentNetwork) -> None:

@@ -15,7 +15,7 @@ import msgspec
 import zmesh
 from zmesh.base.model import ConsistencyLevel, DistributedState
 from zmesh.errors import ConcurrentWrites, LockLost, NetworkError, Refused
-from zmesh.gateway.services.authorization import Rights, with_changes
+from zmesh.gateway.services.authorization import ClientRights, with_changes
 
 T = TypeVar("T")
 
@@ -41,7 +41,7 @@ class Write(msgspec.Struct, frozen=True):
 class OutsiderState:
     """``network.state`` with the rights of one outsider. All methods raise ``Refused``."""
 
-    def __init__(self, rights: Rights, timeout_s: float | None = None) -> None:
+    def __init__(self, rights: ClientRights, timeout_s: float | None = None) -> None:
         """``timeout_s`` limits the waits for the strong store. Raises ``NotJoined``."""
         self._rights = rights
         self._state = rights.network.state

@@ -13,7 +13,7 @@ from zmesh.gateway.services.authorization import SUBSCRIBE
 if TYPE_CHECKING:
     from zmesh import Agent
     from zmesh.base.process.tasks import Tasks
-    from zmesh.gateway.services.authorization import Rights
+    from zmesh.gateway.services.authorization import ClientRights
 
 OFFER: Final = "offer"
 
@@ -37,7 +37,7 @@ class Memberships:
     One that is forbidden later pauses, and comes back by itself when it is allowed again.
     """
 
-    def __init__(self, rights: Rights, agent: Agent, tasks: Tasks, on_pause: Callable[[str], None]) -> None:
+    def __init__(self, rights: ClientRights, agent: Agent, tasks: Tasks, on_pause: Callable[[str], None]) -> None:
         """``on_pause`` is called with the reason, after it was added to ``paused``."""
         self.paused: dict[tuple[str, str], str] = {}  # the reasons, by act and target
         self._rights, self._agent, self._tasks, self._on_pause = rights, agent, tasks, on_pause
@@ -101,7 +101,7 @@ class Memberships:
         ways = [terms.newest for name, terms in self._groups.items() if terms.queue is None and matches(name, group)]
         return bool(ways) and all(ways)
 
-    def check_for(self, other: Rights) -> None:
+    def check_for(self, other: ClientRights) -> None:
         """Raise ``Refused`` unless other rights allow all that the agent has now."""
         for act, target in self._wanted():
             if (act, target) not in self.paused:

@@ -23,7 +23,7 @@ from starlette.types import Message, Receive, Scope, Send
 from zmesh import NetworkError, NotJoined, UsageError
 from zmesh.gateway.http.context import Gateway, address_of
 from zmesh.gateway.limits import MIB, TooMuch
-from zmesh.gateway.services.authorization import Door, NotLetIn
+from zmesh.gateway.services.authorization import Frontend, NotLetIn
 from zmesh.gateway.websocket.flow_control import BUFFER_BYTES, PublishedLines
 from zmesh.gateway.websocket.messages import (
     CODECS,
@@ -125,7 +125,7 @@ class SessionTable:
     async def _begin(self, hello: HelloOp, connection: Connection) -> HeldSession:
         session = None
         try:
-            caller = self._gateway.caller(hello.token, Door.WEBSOCKET, connection.address)
+            caller = self._gateway.caller(hello.token, Frontend.WEBSOCKET, connection.address)
             self._gateway.load.count(caller.name)
             self._make_room()
             speaker = await self._gateway.agent_of(caller)

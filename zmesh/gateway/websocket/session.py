@@ -35,7 +35,7 @@ from zmesh.base.model import destination, now_ms
 from zmesh.base.process.tasks import is_cancelled
 from zmesh.gateway.http.context import Gateway
 from zmesh.gateway.json_input import for_json, outline
-from zmesh.gateway.services.authorization import Caller, Permit
+from zmesh.gateway.services.authorization import AuthorizedRequest, Caller
 from zmesh.gateway.services.functions import chosen, explained, problem_of, visible_events
 from zmesh.gateway.services.state import OutsiderState
 from zmesh.gateway.services.subscriptions import GroupPaused, Memberships
@@ -261,7 +261,9 @@ class Session:
         if is_watch := type(request) in _WATCHES:
             self._watches.add(number)
         try:
-            with Permit(self.caller, needs_token=not is_watch):  # a watch waits with the session for a new token
+            with AuthorizedRequest(
+                self.caller, needs_token=not is_watch
+            ):  # a watch waits with the session for a new token
                 reply = await perform(self, request)
         except NetworkError as error:
             is_named = isinstance(request, op.ToAgentOp) and isinstance(request.to, str) and not request.to.isdigit()
