@@ -36,7 +36,7 @@ from zmesh.registry.protocol.messages import (
 )
 from zmesh.registry.protocol.ruling_gossip import RulingKeeper
 from zmesh.registry.protocol.view import ViewStore
-from zmesh.testing.environment import SimulatedNotary, SimulatedSignatures
+from zmesh.testing.environment import SimulatedSignatures, SimulatedSigner
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, Subject, names_of
 from zmesh.testing.world import Checker, Host, MachineProcess, World
 
@@ -196,9 +196,9 @@ class MembershipMesh:
             raise LookupError(f"{name} is down")
         return process
 
-    def notary(self, node_id: str) -> SimulatedNotary:
+    def notary(self, node_id: str) -> SimulatedSigner:
         """The key of a node."""
-        return SimulatedNotary(self.seals, node_id)
+        return SimulatedSigner(self.seals, node_id)
 
     def knock(self, host: Host, address: str) -> tuple[float, ProbeOutcome]:
         """What a bare connection from that host to an address comes to, and after how long."""

@@ -20,8 +20,8 @@ class NodeParts(Protocol):
     config: NetworkConfig
     plane: DataPlane
     registry: Registry
-    messenger: Messenger
-    startup_peers: StartupPeers
+    agent_manager: Messenger
+    initial_sync: StartupPeers
 
     @property
     def coordination(self) -> Coordination: ...

@@ -150,7 +150,7 @@ class BaseRemote(RemoteFunction):
         node, catalog = self._functions.node(), self._functions.catalog
         if (names := catalog.parameters(self.name)) is not None:
             return names
-        await node.startup_peers.wait_for_agent(Capability(self.name))
+        await node.initial_sync.wait_for_agent(Capability(self.name))
         node.plane.runtime.access.check_ask(self.name, self._functions.caller().agent_id)
         await catalog.describe(self.name, self._request_options.get("timeout_s", node.config.request_timeout_s))
         if (names := catalog.parameters(self.name)) is not None:
@@ -264,7 +264,7 @@ class BaseRemote(RemoteFunction):
             await _cancelled([feeder, *unread])
 
     async def _all(self, args: Positional, kwargs: dict[str, Any]) -> dict[str, Any]:
-        await self._functions.node().startup_peers.wait_for_news()
+        await self._functions.node().initial_sync.wait_for_news()
         catalog = self._functions.catalog
         await catalog.wait_for(self.name)
         workers = sorted(catalog.workers(self.name), key=lambda worker: (worker.node_id, worker.agent_id))

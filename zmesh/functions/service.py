@@ -47,7 +47,7 @@ class FunctionService:
         """The agent that this task's calls come from."""
         node, server = self.node(), SERVING.get()
         if self.agent is None:
-            self.agent = node.messenger.register(None, (), lambda _: None, None, None, 1)  # it ignores broadcasts
+            self.agent = node.agent_manager.register(None, (), lambda _: None, None, None, 1)  # it ignores broadcasts
         own = None if server is None else self._servers.get(server)
         return own if own is not None and own.agent_id in node.plane.mailboxes else self.agent
 
@@ -103,11 +103,11 @@ class FunctionService:
                 server.name,
             )
         handlers = node.config.handler_concurrency + (options.concurrency or 0)  # calls that wait count as handlers
-        agent = node.messenger.register(
+        agent = node.agent_manager.register(
             agent_id, [server.name], server.handler, server.metadata, health, 1, concurrency=handlers
         )
         if server.places is not None:
-            node.messenger.places.add(agent.agent_id, server.places)
+            node.agent_manager.places.add(agent.agent_id, server.places)
         for closed in [each for each, own in self._servers.items() if own.agent_id not in node.plane.mailboxes]:
             closed.close()
             del self._servers[closed]

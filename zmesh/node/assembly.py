@@ -41,7 +41,7 @@ from zmesh.node.admin.pairing import Greeting, NearbyMesh, Pairing, how_to_join
 from zmesh.node.admin.policy import MeshPolicy
 from zmesh.node.admin.propagation import ReachCheck
 from zmesh.node.admin.stall_detection import ProgressWatch
-from zmesh.node.environment import AuthorityHolder, NodeCredentials, Planes, Search
+from zmesh.node.environment import CertificateIssuer, DiscoveryService, Environment, NodeHome
 from zmesh.node.files.file_service import FileService
 from zmesh.node.peer_cache import PeerCache, take_later_number
 from zmesh.registry.control_events import ControlNotice, PeerNotice, RelaysNotice, RolesNotice
@@ -126,8 +126,8 @@ class Node:
     def __init__(
         self,
         config: NetworkConfig,
-        planes: Planes,
-        credentials: NodeCredentials,
+        planes: Environment,
+        credentials: NodeHome,
         report: Callable[[Incident], None],
         *,
         delays_state: bool = False,
@@ -155,11 +155,11 @@ class Node:
             self._planes.abort()
             raise
 
-    def _make_parts(self, config: NetworkConfig, credentials: NodeCredentials, *, is_late: bool) -> None:
+    def _make_parts(self, config: NetworkConfig, credentials: NodeHome, *, is_late: bool) -> None:
         self.control = self._planes.control
         self.record = self._planes.make_record()
         self.missing_ways = MissingWays(
-            self.record.node_id, self._planes.problems, credentials.neighbours, self._loop.time
+            self.record.node_id, self._planes.problems, credentials.local_nodes, self._loop.time
         )
         self.registry = Registry(
             self.control.last_heard_ms,
@@ -191,7 +191,7 @@ class Node:
             self.plane, self.registry, credentials.audit, self.rpc, lambda: self.reach.expected()
         )
         self._addresses: Sequence[str] = ()  # given to ``start``
-        self.startup_peers = StartupPeers(
+        self.initial_sync = StartupPeers(
             self.registry,
             self._count_expected,
             self.control.awaited,
@@ -202,7 +202,7 @@ class Node:
         self._files = FileService(credentials.directory, self.durable, self.registry, self.auditor, self._incidents)
         self._late_start: LateStart | None = None
         self._shared = None if is_late else self._make_shared()
-        self.messenger = self._make_messenger()
+        self.agent_manager = self._make_messenger()
         self._partitions = Partitions(self.plane.runtime, self.registry, self._has_majority)
         self._coordination = None if is_late else self._make_coordination()
         self.maintenance = self._make_maintenance()
@@ -213,22 +213,22 @@ class Node:
         self.reach = ReachCheck(
             self.plane, self.registry, credentials, self.control, self.rpc, self.problems, self._revocation_of
         )
-        self._progress = ProgressWatch(self.plane, self.registry, self.messenger.groups.subscriptions, self._ways)
+        self._progress = ProgressWatch(self.plane, self.registry, self.agent_manager.groups.subscriptions, self._ways)
         self._coordinator = MemberEventHandler(
             self._loop,
             self.plane,
             self.registry,
-            self.messenger,
+            self.agent_manager,
             config.effective_timings,
             self._take_incident,
-            self.renumber,
+            self.bump_incarnation,
             lambda order: self.policy.take(order),
             self._control_notice,
             self._partitions,
         )
-        self.policy = MeshPolicy(self.plane, self.registry, self.messenger, self.rpc, lambda: self._rulings)
+        self.policy = MeshPolicy(self.plane, self.registry, self.agent_manager, self.rpc, lambda: self._rulings)
         self.pairing = self._make_pairing()
-        self._search: Search | None = None
+        self._search: DiscoveryService | None = None
         self._peer_cache: PeerCache | None = None
         self._tasks = Tasks(self._incidents)  # they end as soon as the node begins to leave
 
@@ -237,7 +237,7 @@ class Node:
         return self.credentials.identity
 
     @property
-    def shared(self) -> StateHost:
+    def state_host(self) -> StateHost:
         return self._shared or self.begin_state()[0]
 
     @property
@@ -339,7 +339,7 @@ class Node:
             agents_changed=self._agents_changed,
             announce_publisher=lambda: self._change_record(publishes=True),
             control=self.control,
-            peers=self.startup_peers,
+            peers=self.initial_sync,
         )
 
     def _make_shared(self) -> StateHost:
@@ -352,7 +352,7 @@ class Node:
             self.config,
             self.rpc.link_to,
             announce=self._change_record,
-            peers=self.startup_peers,
+            peers=self.initial_sync,
         )
 
     def _count_expected(self) -> tuple[int, bool]:
@@ -362,7 +362,7 @@ class Node:
         if the mesh has other machines and this node searches for them.
         """
         own = self._identity.node_id
-        neighbours = sum(node.node_id != own for node in self.credentials.neighbours())
+        neighbours = sum(node.node_id != own for node in self.credentials.local_nodes())
         if neighbours:
             return min(neighbours, MAX_NEIGHBOURS), True
         try:
@@ -428,12 +428,12 @@ class Node:
         try:
             outcome = await in_thread(act)
         except UnknownNode:  # another holder of the authority may know it
-            await self.startup_peers.wait_for_news()
+            await self.initial_sync.wait_for_news()
             await self.inventory.listing(timeout_s)
             certificates = {record.node_id: record.certificate for record in self.registry.records_up()}
             outcome = await in_thread(act)
         self.control.refresh_rulings()
-        await self.startup_peers.wait_for_news()
+        await self.initial_sync.wait_for_news()
         reach = await self.reach.wait(timeout_s, concerns=outcome.concerns, ignored=outcome.ignored())
         return replace(outcome, reach=reach)
 
@@ -505,10 +505,10 @@ class Node:
         from zmesh.coordinator.coordination import Coordination
 
         return Coordination(
-            self.shared.strong.client,
+            self.state_host.strong.client,
             self.plane,
             self.registry,
-            self.messenger,
+            self.agent_manager,
             self.config.request_timeout_s,
             self.config.effective_timings.dead_after_s,
             self._partitions,
@@ -518,7 +518,7 @@ class Node:
         return Drainer(
             self.plane,
             self.registry,
-            self.messenger.local,
+            self.agent_manager.local,
             lambda: self.coordination,
             lambda: 0 if self._coordination is None else self._coordination.unfinished,
             self.rpc,
@@ -544,12 +544,12 @@ class Node:
         self._planes.start_control(self.record, self.plane.runtime.timers)
         self.plane.start()
         self.auditor.start()
-        self.messenger.groups.start()
+        self.agent_manager.groups.start()
         if self.config.client:
-            self.messenger.groups.trees.act_as_client()
+            self.agent_manager.groups.trees.act_as_client()
         await self.durable.start()
         if self._shared is None:
-            self._late_start = LateStart(self.plane, lambda: self.shared.channel)
+            self._late_start = LateStart(self.plane, lambda: self.state_host.channel)
         else:
             self._shared.start()
         self._files.start()
@@ -572,7 +572,7 @@ class Node:
             client=self.config.client,
             renewed=self._certificate_renewed,
             incidents=self._incidents,
-            holders=self._authority_holders,
+            issuers=self._authority_holders,
             timers=self.plane.runtime.timers,
         )
         self._tasks.supervise("renewal of the certificate", renew)
@@ -584,7 +584,7 @@ class Node:
             from zmesh.node.files.redaction import StoppedNodeCleaner  # see ``zmesh/state/lazy_start.py``
 
             cleaner = StoppedNodeCleaner(
-                identity.node_id, directory, self.shared, self.access, self._roles_of, self._incidents
+                identity.node_id, directory, self.state_host, self.access, self._roles_of, self._incidents
             )
             self._tasks.supervise("cleaning of stopped nodes' files", cleaner.keep)
 
@@ -620,13 +620,13 @@ class Node:
 
     def _dial_neighbours(self) -> None:
         """Connect to the other nodes of this key directory. They run on this machine, and need no discovery."""
-        neighbours = [node for node in self.credentials.neighbours() if node.node_id != self.record.node_id]
+        neighbours = [node for node in self.credentials.local_nodes() if node.node_id != self.record.node_id]
         for neighbour in neighbours[:MAX_NEIGHBOURS]:
             self.control.dial([parse_peer_address(address) for address in neighbour.addresses], persistent=False)
 
     async def meet_neighbours(self) -> None:
         """For a node that is alone: meet a node that has started on this machine since ``PeerCache`` has looked."""
-        if self.startup_peers.are_met() and self.credentials.neighbours():
+        if self.initial_sync.are_met() and self.credentials.local_nodes():
             self._dial_neighbours()
             with suppress(RequestTimeout):
                 await self.registry.wait_for_others(self.plane.runtime.patient(NEIGHBOUR_S))
@@ -673,7 +673,7 @@ class Node:
         except RequestTimeout:
             if not self.control.awaited():
                 raise
-            await self.startup_peers.wait()  # over a slow line, an introduction takes several seconds
+            await self.initial_sync.wait()  # over a slow line, an introduction takes several seconds
             await self.registry.wait_for_nodes(2, 0.0)
 
     async def _meet_listed(self) -> None:
@@ -682,7 +682,7 @@ class Node:
             return
         with suppress(TimeoutError, RequestTimeout):
             async with asyncio.timeout(self._join_wait_s):
-                if await self._search.look():
+                if await self._search.wait_for_listing():
                     await self.registry.wait_for_nodes(2, self._join_wait_s)
 
     async def _check_other_mesh(self, given: Sequence[str], *, allow_other_mesh: bool) -> None:
@@ -730,7 +730,7 @@ class Node:
         await self.durable.drain_and_transfer(drain_s)
         self.durable.stop_delivering()
         await self.plane.mailboxes.stop_handlers(leaving)  # their last writes still reach other nodes
-        await self.messenger.groups.leave_mesh(drain_s)
+        await self.agent_manager.groups.leave_mesh(drain_s)
         if self._shared is not None:
             await self._shared.leave()
         self.policy.leave()
@@ -769,10 +769,10 @@ class Node:
             self._coordinator.close,
             self._partitions.close,
             self.maintenance.close,
-            self.messenger.health.close,
-            partial(self.messenger.groups.close, farewell),
+            self.agent_manager.health.close,
+            partial(self.agent_manager.groups.close, farewell),
             partial(self.durable.leave, farewell),
-            partial(self.messenger.close, farewell),
+            partial(self.agent_manager.close, farewell),
             lambda: None if self._shared is None else self._shared.close(farewell),  # a client may create it until then
             None if self._late_start is None else self._late_start.close,
             partial(self.plane.close, leaving),
@@ -843,7 +843,7 @@ class Node:
         addresses = tuple(dict.fromkeys((*info.addresses, *inside)))
         self.credentials.announce(addresses, info.relays, self.missing_ways.own_reason())
 
-    def renumber(self, above: int) -> None:
+    def bump_incarnation(self, above: int) -> None:
         """Take a greater incarnation, because the mesh remembers a later start of this node."""
         if above < self.record.incarnation:
             return
@@ -873,22 +873,24 @@ class Node:
             ),
         ]
 
-    def _authority_holders(self) -> list[AuthorityHolder]:
+    def _authority_holders(self) -> list[CertificateIssuer]:
         """The other nodes that can certify this machine and whose addresses are known."""
         return [
-            AuthorityHolder(
+            CertificateIssuer(
                 address,
                 record.authority is AuthorityPart.FOUNDING,
                 None
                 if self.registry.table.direct_address_of(record.node_id)
-                else partial(self.control.stand_ins, record),
+                else partial(self.control.port_forwards, record),
             )
             for record in self.registry.records_up()
             if record.authority and (address := self.registry.address_of(record.node_id))
         ]
 
     def _change_record(self, **changes: Unpack[RecordChanges]) -> None:
-        changes.setdefault("agents", self.messenger.records())  # a change of the agents may be waiting to be announced
+        changes.setdefault(
+            "agents", self.agent_manager.records()
+        )  # a change of the agents may be waiting to be announced
         self.control.update_record(**changes)
         self.plane.runtime.timers.wake()
         before, self.record = self.record, self.record.changed(**changes)

@@ -1,6 +1,6 @@
 """The interfaces between a node and its surroundings: credentials, control plane, the data plane's carrier, discovery.
 
-``AgentNetwork`` uses the ``Planes`` that it is given, by default the ZeroMQ ones (``zmesh/node/real_environment.py``);
+``AgentNetwork`` uses the ``Environment`` that it is given, by default the ZeroMQ ones (``zmesh/node/real_environment.py``);
 the simulator has its own. ``Node`` and everything above it access sockets, threads, files and clocks only through these
 interfaces.
 """
@@ -29,15 +29,17 @@ from zmesh.state.storage import StateStorage, VoterMemory
 from zmesh.transport.interfaces import BroadcastSigning, Loads, Transports
 
 
-class AuthorityHolder(NamedTuple):
+class CertificateIssuer(NamedTuple):
     """A node that can issue certificates to others."""
 
     address: str  # "tcp://HOST:PORT"
     is_founding: bool  # it has the founding key, not only a share in the authority
-    stand_ins: Callable[[], Awaitable[Sequence[str]]] | None = None  # of ``Control``, if there is no direct way
+    port_forwards: Callable[[], Awaitable[Sequence[str]]] | None = (
+        None  # of ``ControlPlaneApi``, if there is no direct way
+    )
 
 
-class NodeCredentials(Protocol):
+class NodeHome(Protocol):
     """The keys of a node, and the files that belong to its name. The name is locked until ``release``."""
 
     @property
@@ -84,7 +86,7 @@ class NodeCredentials(Protocol):
         It is greater than those of all earlier starts of this node.
         """
 
-    def renumber(self, above: int) -> int:
+    def bump_incarnation(self, above: int) -> int:
         """Take an ``incarnation`` above both the present one and ``above``, and return it. Raises ``KeystoreError``."""
 
     def has_authority(self) -> bool:
@@ -108,7 +110,7 @@ class NodeCredentials(Protocol):
     def is_alone(self) -> bool:
         """Whether the mesh was founded on this machine, and no other machine has joined it. Blocks."""
 
-    def neighbours(self) -> Sequence[RunningNode]:
+    def local_nodes(self) -> Sequence[RunningNode]:
         """The nodes that are running on this machine, including this one; at times also one that has crashed."""
 
     def remembered(self) -> tuple[str, ...]:
@@ -129,10 +131,10 @@ class NodeCredentials(Protocol):
         client: bool,
         renewed: Callable[[], None],
         incidents: IncidentLog,
-        holders: Callable[[], Sequence[AuthorityHolder]],
+        issuers: Callable[[], Sequence[CertificateIssuer]],
         timers: Timers,
     ) -> None:
-        """Renew the certificate whenever it is due, until cancelled. ``holders`` returns the nodes that can renew it.
+        """Renew the certificate whenever it is due, until cancelled. ``issuers`` returns the nodes that can renew it.
 
         ``renewed`` is called after a change of ``identity`` or ``authority_part``.
         """
@@ -144,7 +146,7 @@ class NodeCredentials(Protocol):
         """Release the node's name. A second call does nothing."""
 
 
-class Control(Protocol):
+class ControlPlaneApi(Protocol):
     """The control plane, as ``Node`` uses it. Every method is safe on the event loop's thread."""
 
     def update_record(self, **changes: Unpack[RecordChanges]) -> None:
@@ -168,7 +170,7 @@ class Control(Protocol):
     async def ask_to_dial(self, node_id: str) -> str | None:
         """Ask a member to dial this node directly. Returns why it cannot; "" if it can, and None without an answer."""
 
-    async def stand_ins(self, record: NodeRecord) -> Sequence[str]:
+    async def port_forwards(self, record: NodeRecord) -> Sequence[str]:
         """Addresses on this machine that lead through a member's relays to its first port, for half a minute."""
 
     def report_loads(self, loads: Loads) -> None:
@@ -190,7 +192,7 @@ class Control(Protocol):
         """The counters."""
 
 
-class Search(Protocol):
+class DiscoveryService(Protocol):
     """Finds other nodes, and connects to them."""
 
     async def start(self) -> None:
@@ -199,7 +201,7 @@ class Search(Protocol):
     async def stop(self) -> None:
         """End."""
 
-    async def look(self) -> bool:
+    async def wait_for_listing(self) -> bool:
         """Wait until a server has listed other nodes, or all have answered or failed.
 
         Returns whether there are others.
@@ -212,7 +214,7 @@ class Search(Protocol):
         """The status of each way of discovery, as text for users."""
 
 
-class OpenPlanes(Protocol):
+class OpenEnvironment(Protocol):
     """The planes of one running node."""
 
     @property
@@ -220,7 +222,7 @@ class OpenPlanes(Protocol):
         """Carries the frames of the data plane."""
 
     @property
-    def control(self) -> Control:
+    def control(self) -> ControlPlaneApi:
         """The control plane."""
 
     @property
@@ -250,7 +252,7 @@ class OpenPlanes(Protocol):
         hosts_changed: Callable[[tuple[str, ...], tuple[tuple[str, int], ...]], None],
         incidents: IncidentLog,
         nearby: Callable[[Announcement], None],
-    ) -> Search:
+    ) -> DiscoveryService:
         """Search at these addresses, and in the configured ways. ``nearby`` is called for nodes of other meshes."""
 
     def start_control(self, record: NodeRecord, timers: Timers) -> None:
@@ -266,18 +268,18 @@ class OpenPlanes(Protocol):
         """Free everything, whatever has been started or closed so far. It never waits for a socket that is open."""
 
 
-class Planes(Protocol):
+class Environment(Protocol):
     """Creates the planes of a node."""
 
-    async def take_credentials(self, config: NetworkConfig) -> NodeCredentials:
+    async def take_credentials(self, config: NetworkConfig) -> NodeHome:
         """Become a member of the mesh as configured. If cancelled, this leaves nothing running.
 
         Raises ``InvitationError``, ``KeystoreError``, ``ConfigurationError``.
         """
 
     def open(
-        self, config: NetworkConfig, credentials: NodeCredentials, notify: Callable[[ControlNotice], None]
-    ) -> OpenPlanes:
+        self, config: NetworkConfig, credentials: NodeHome, notify: Callable[[ControlNotice], None]
+    ) -> OpenEnvironment:
         """Start listening. ``notify`` gets the control plane's notices, possibly on another thread.
 
         Raises ``ConfigurationError``, ``AddressInUse``, and then leaves nothing open.

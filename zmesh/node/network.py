@@ -61,7 +61,7 @@ from zmesh.node.admin.auditor import DoorRefusal
 from zmesh.node.admin.connectivity import DialCheck, check_dialling
 from zmesh.node.admin.pairing import JoinRequest, NearbyMesh
 from zmesh.node.assembly import AuthorityMember, NetworkInfo, Node
-from zmesh.node.environment import Planes
+from zmesh.node.environment import Environment
 from zmesh.registry.event_stream import EventStream
 from zmesh.registry.health import HealthCheck
 from zmesh.registry.registry import Registry
@@ -139,7 +139,7 @@ class AgentNetwork:
 
     _delays_state: ClassVar[bool] = False  # see ``Node``
 
-    def __init__(self, config: NetworkConfig | None = None, planes: Planes | None = None) -> None:
+    def __init__(self, config: NetworkConfig | None = None, planes: Environment | None = None) -> None:
         """``planes`` default to the ZeroMQ ones; simulations pass their own. Raises ``ConfigurationError``."""
         self._planes = planes
         # The settings of this node.
@@ -181,9 +181,9 @@ class AgentNetwork:
     async def _start(self, addresses: Sequence[str]) -> Node:
         if (planes := self._planes) is None:
             load("zmesh.node.real_environment")  # not at the top: a simulated network does not need sockets
-            from zmesh.node.real_environment import ZmqPlanes
+            from zmesh.node.real_environment import ZmqEnvironment
 
-            planes = ZmqPlanes()
+            planes = ZmqEnvironment()
         credentials = await planes.take_credentials(self.config)
         try:
             node = Node(self.config, planes, credentials, self._report, delays_state=self._delays_state)
@@ -325,7 +325,7 @@ class AgentNetwork:
         A function is left out while none of its workers describes it within a second. If workers serve different
         versions, the description is the one that most of them have, and of equals the oldest.
         """
-        peers = self._own.startup_peers
+        peers = self._own.initial_sync
         await (peers.wait_for_agent(Capability(name)) if name else peers.wait_for_news())
         return await self._functions.catalog.describe(name)
 
@@ -373,7 +373,7 @@ class AgentNetwork:
         (``bytes(message.payload)``): the sender has only 8 slots for payloads above 96 KiB, and uses a slower path when
         all are taken. Raises ``AgentExists``, ``ConfigurationError``, ``NotJoined``.
         """
-        agent = self._own.messenger.register(
+        agent = self._own.agent_manager.register(
             agent_id,
             capabilities,
             handler,
@@ -390,17 +390,17 @@ class AgentNetwork:
 
     async def unregister_agent(self, agent_id: int) -> None:
         """Remove an agent of this node from the mesh. Raises ``UnknownAgent``, ``NotJoined``."""
-        await self._own.messenger.unregister(agent_id)
+        await self._own.agent_manager.unregister(agent_id)
 
     async def send_message(self, message: AgentMessage) -> Receipt:
         """Send a message with its own id, timestamp, type, priority and ttl. Raises as ``Agent.send`` does."""
         if not isinstance(message, AgentMessage):
             raise UsageError(f"send_message takes a zmesh.AgentMessage, not {message!r:.100}")
-        return await self._own.messenger.send_message(message)
+        return await self._own.agent_manager.send_message(message)
 
     async def broadcast_message(self, payload: bytes) -> Receipt:
         """Send to every agent of the mesh, including those of this node. The sender is agent 0."""
-        return await self._own.messenger.groups.publish(SYSTEM_AGENT, None, payload)
+        return await self._own.agent_manager.groups.publish(SYSTEM_AGENT, None, payload)
 
     def retain(self, group: str, retention: Retention | None = _LAST_VALUE) -> None:
         """Retain messages that this node publishes to a group, or to all groups that match a pattern, for late joiners.
@@ -409,7 +409,7 @@ class AgentNetwork:
         the call are not retained. See ``Retention``, ``Agent.publish`` and ``Agent.join_group``. Raises ``UsageError``,
         ``NotJoined``.
         """
-        self._own.messenger.groups.retain(group, retention)
+        self._own.agent_manager.groups.retain(group, retention)
 
     # -- encryption for chosen nodes -----------------------------------------------------------------------------------
 
@@ -503,7 +503,7 @@ class AgentNetwork:
 
         Returns False, and logs a warning, if expected nodes have not answered in time: the registry may lack them.
         """
-        is_complete = await self._own.startup_peers.wait_for_news()
+        is_complete = await self._own.initial_sync.wait_for_news()
         if not is_complete:
             logger.warning("nodes that this one expects have not answered yet, so its registry may be incomplete")
         return is_complete
@@ -516,7 +516,7 @@ class AgentNetwork:
     @property
     def state(self) -> State:
         """The shared state of the mesh. Raises ``NotJoined``."""
-        return self._joined.shared.state
+        return self._joined.state_host.state
 
     @property
     def coordinator(self) -> Coordination:
@@ -535,7 +535,7 @@ class AgentNetwork:
 
         Raises ``NotJoined``.
         """
-        return self._joined.messenger.routes(capability)
+        return self._joined.agent_manager.routes(capability)
 
     @property
     def node_id(self) -> str:
@@ -911,7 +911,7 @@ class AgentNetwork:
 
     async def _own_with_news(self) -> Node:
         """The node. Just after the start, wait first until it has learned of the other nodes."""
-        await self._own.startup_peers.wait_for_news()
+        await self._own.initial_sync.wait_for_news()
         return self._own
 
     def _report(self, incident: Incident) -> None:

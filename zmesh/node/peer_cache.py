@@ -19,7 +19,7 @@ from zmesh.errors import (
     KeystoreError,
     RequestTimeout,
 )
-from zmesh.node.environment import NodeCredentials
+from zmesh.node.environment import NodeHome
 from zmesh.registry.registry import Registry
 
 logger = logging.getLogger("zmesh.coordinator.coordinator")
@@ -49,7 +49,7 @@ class PeerCache:
 
     def __init__(
         self,
-        credentials: NodeCredentials,
+        credentials: NodeHome,
         registry: Registry,
         *,
         node_id: str,
@@ -195,14 +195,14 @@ def _can_be_dialled(address: str) -> bool:
     return True
 
 
-def take_later_number(credentials: NodeCredentials, above: int, incidents: IncidentLog) -> None:
+def take_later_number(credentials: NodeHome, above: int, incidents: IncidentLog) -> None:
     """Give this node an incarnation above the one that the mesh remembers.
 
     If it could not be stored, ``credentials.incarnation`` stays as it was.
     """
     before, name = credentials.incarnation, credentials.identity.node_id
     try:
-        incarnation = credentials.renumber(above)
+        incarnation = credentials.bump_incarnation(above)
     except KeystoreError as error:
         reason = f"the mesh remembers a later start of {name}, and a later number could not be stored: {error}"
         incidents.report(IncidentKind.RENUMBERING_FAILED, source=name, reason=reason, always=True)

@@ -1,6 +1,6 @@
 """The planes of a real node: keys on disk, four ZeroMQ sockets, a control thread, and discovery on the network.
 
-``AgentNetwork`` uses ``ZmqPlanes`` unless it is given other planes. ``take_identity`` makes this machine a member of
+``AgentNetwork`` uses ``ZmqEnvironment`` unless it is given other planes. ``take_identity`` makes this machine a member of
 the mesh, and ``CertificateRenewal`` keeps its certificate valid.
 """
 
@@ -46,7 +46,7 @@ from zmesh.errors import AddressInUse, ConfigurationError, InvitationError, Keys
 from zmesh.messaging.durable.tables import MessageFile, MessageStorage
 from zmesh.node.control.handshake import RevokedKeys, enrol, renew
 from zmesh.node.control.thread import ControlPlane
-from zmesh.node.environment import AuthorityHolder, NodeCredentials
+from zmesh.node.environment import CertificateIssuer, NodeHome
 from zmesh.registry.control_events import ControlNotice
 from zmesh.registry.discovery.addresses import Announcement, OwnAddresses, machine_id, why_unusable
 from zmesh.registry.discovery.service import Discovery
@@ -92,10 +92,10 @@ ENOUGH_TO_ASK: Final = 2  # remembered members: with only one, there is no other
 MAX_SOCKETS: Final = 65_536  # ZeroMQ's default of 1,023 is enough for about 250 peers
 
 
-class ZmqPlanes:
-    """Implements ``Planes`` with ZeroMQ."""
+class ZmqEnvironment:
+    """Implements ``Environment`` with ZeroMQ."""
 
-    async def take_credentials(self, config: NetworkConfig) -> KeystoreCredentials:
+    async def take_credentials(self, config: NetworkConfig) -> KeystoreHome:
         """Runs on a thread, because it waits for disks and other machines."""
         abandoned = threading.Event()
         taking = asyncio.ensure_future(in_thread(take_identity, config, abandoned.is_set))
@@ -108,17 +108,15 @@ class ZmqPlanes:
             raise
 
     def open(
-        self, config: NetworkConfig, credentials: NodeCredentials, notify: Callable[[ControlNotice], None]
-    ) -> OpenZmqPlanes:
-        return OpenZmqPlanes(config, credentials, notify)
+        self, config: NetworkConfig, credentials: NodeHome, notify: Callable[[ControlNotice], None]
+    ) -> OpenZmqEnvironment:
+        return OpenZmqEnvironment(config, credentials, notify)
 
 
-class OpenZmqPlanes:
-    """Implements ``OpenPlanes`` with ZeroMQ."""
+class OpenZmqEnvironment:
+    """Implements ``OpenEnvironment`` with ZeroMQ."""
 
-    def __init__(
-        self, config: NetworkConfig, credentials: NodeCredentials, notify: Callable[[ControlNotice], None]
-    ) -> None:
+    def __init__(self, config: NetworkConfig, credentials: NodeHome, notify: Callable[[ControlNotice], None]) -> None:
         check_libzmq()
         raise_file_limit()
         keep_freed_memory()
@@ -133,9 +131,7 @@ class OpenZmqPlanes:
             self._opened.close()
             raise
 
-    def _open(
-        self, config: NetworkConfig, credentials: NodeCredentials, notify: Callable[[ControlNotice], None]
-    ) -> None:
+    def _open(self, config: NetworkConfig, credentials: NodeHome, notify: Callable[[ControlNotice], None]) -> None:
         self._context.set(zmq.MAX_SOCKETS, min(MAX_SOCKETS, int(self._context.get(zmq.SOCKET_LIMIT))))
         timeout_scale = timeout_scale_of(config.effective_timings)
         scale_handshake_timeout(self._context, timeout_scale)
@@ -211,7 +207,7 @@ class OpenZmqPlanes:
         """
         advertise, own = tuple(map(parse_advertised, self._config.advertise)), self._credentials.identity.node_id
         mapped = [endpoint(host, port) for host, port in advertise if port is not None]
-        others = [node for node in self._credentials.neighbours() if node.node_id != own] if mapped else []
+        others = [node for node in self._credentials.local_nodes() if node.node_id != own] if mapped else []
         base, why = self._bound.base_port, ""
         if rival := next((node for node in others if not set(mapped).isdisjoint(node.addresses)), None):
             why = f"node {rival.node_id} of this machine announces that already: give each node a mapping of its own"
@@ -293,7 +289,7 @@ class OpenZmqPlanes:
             is_alone=self._credentials.is_alone,
             nearby=nearby,
             least_wait_s=self._config.effective_timings.least_wait_s,
-            delays_mdns=self._config.mdns and self._may_be_brief() and bool(self._credentials.neighbours()),
+            delays_mdns=self._config.mdns and self._may_be_brief() and bool(self._credentials.local_nodes()),
         )
 
     def _may_be_brief(self) -> bool:
@@ -345,7 +341,7 @@ class OpenZmqPlanes:
             peer_endpoints.clear()
 
 
-def _authority_of(credentials: NodeCredentials) -> Authority | None:
+def _authority_of(credentials: NodeHome) -> Authority | None:
     try:
         return credentials.authority()
     except KeystoreError:
@@ -373,7 +369,7 @@ class CertificateRenewal:
     running node then finds the new certificate in its key directory.
 
     ``renewed`` is called on the event loop after the claim has a new certificate, or this machine's share in the
-    authority has changed. ``holders`` returns the reachable nodes that hold the authority.
+    authority has changed. ``issuers`` returns the reachable nodes that hold the authority.
     """
 
     def __init__(
@@ -385,9 +381,9 @@ class CertificateRenewal:
         renewed: Callable[[], None],
         incidents: IncidentLog,
         clock: Callable[[], int] = now_ms,
-        holders: Callable[[], Sequence[AuthorityHolder]] = lambda: (),
+        issuers: Callable[[], Sequence[CertificateIssuer]] = lambda: (),
     ) -> None:
-        self._holders = holders
+        self._holders = issuers
         self._part = keystore.authority_part()
         self._ruled = keystore.rulings().digest
         self._has_asked_founder = False
@@ -410,7 +406,7 @@ class CertificateRenewal:
         """
         await asyncio.sleep(min(interval_s, INVALID_INTERVAL_S))  # by then, this node has met those that can renew it
         while True:
-            await self.review()
+            await self.renew_if_due()
             review_at = time.monotonic() + interval_s
             while time.monotonic() < review_at:
                 await (rest() if rest and self._is_valid() else asyncio.sleep(min(interval_s, INVALID_INTERVAL_S)))
@@ -437,7 +433,7 @@ class CertificateRenewal:
         except KeystoreError:  # reported where rulings are used
             return self._ruled
 
-    async def review(self) -> None:
+    async def renew_if_due(self) -> None:
         """Renew the certificate if that is due and possible, and warn if it expires soon."""
         now, identity = self._clock(), self._claim.identity
         self._ruled = await in_thread(self._digest)
@@ -465,16 +461,16 @@ class CertificateRenewal:
 
         ``Keystore.renew`` then reads the new one.
         """
-        holders = sorted(self._holders(), key=lambda holder: not holder.is_founding)[:MAX_ASKED]
-        if self._client or not holders:
+        issuers = sorted(self._holders(), key=lambda holder: not holder.is_founding)[:MAX_ASKED]
+        if self._client or not issuers:
             return
         abandoned, node_id = threading.Event(), self._claim.identity.node_id
         try:
-            machine = await in_thread(self._keystore.to_renew, node_id, now, is_founder_there=holders[0].is_founding)
+            machine = await in_thread(self._keystore.to_renew, node_id, now, is_founder_there=issuers[0].is_founding)
             if machine is None:
                 return
-            for holder in holders:
-                addresses = await holder.stand_ins() if holder.stand_ins else (holder.address,)
+            for holder in issuers:
+                addresses = await holder.port_forwards() if holder.port_forwards else (holder.address,)
                 if not addresses:
                     continue
                 is_renewed = await in_thread(self._renew_at, addresses, machine, now, abandoned.is_set)
@@ -521,8 +517,8 @@ RENEW_TIMEOUT_S: Final = 5.0
 MAX_ASKED: Final = 4  # nodes that hold the authority, in each review
 
 
-class KeystoreCredentials(Struct, frozen=True):
-    """Implements ``NodeCredentials`` with a key directory."""
+class KeystoreHome(Struct, frozen=True):
+    """Implements ``NodeHome`` with a key directory."""
 
     keystore: Keystore
     claim: IdentityLock
@@ -571,7 +567,7 @@ class KeystoreCredentials(Struct, frozen=True):
         running = {self.identity.node_id, *(node.node_id for node in self.keystore.running())}
         return {name: path for name, path in self.keystore.journals().items() if name not in running}
 
-    def renumber(self, above: int) -> int:
+    def bump_incarnation(self, above: int) -> int:
         return self.claim.renumber(now_ms(), above)
 
     def open_rulings(self) -> Rulings:
@@ -592,7 +588,7 @@ class KeystoreCredentials(Struct, frozen=True):
     def authority(self) -> Authority:
         return self.keystore.authority()
 
-    def neighbours(self) -> Sequence[RunningNode]:
+    def local_nodes(self) -> Sequence[RunningNode]:
         return self.keystore._running_at_once()
 
     def remembered(self) -> tuple[str, ...]:
@@ -613,11 +609,11 @@ class KeystoreCredentials(Struct, frozen=True):
         client: bool,
         renewed: Callable[[], None],
         incidents: IncidentLog,
-        holders: Callable[[], Sequence[AuthorityHolder]],
+        issuers: Callable[[], Sequence[CertificateIssuer]],
         timers: Timers,
     ) -> None:
         renewal = CertificateRenewal(
-            self.keystore, self.claim, client=client, renewed=renewed, incidents=incidents, holders=holders
+            self.keystore, self.claim, client=client, renewed=renewed, incidents=incidents, issuers=issuers
         )
         await renewal.run(rest=lambda: timers.sleep_intervals(NEWS_PULSES))
 
@@ -628,7 +624,7 @@ class KeystoreCredentials(Struct, frozen=True):
         self.claim.release()
 
 
-def take_identity(config: NetworkConfig, is_abandoned: Callable[[], bool] = lambda: False) -> KeystoreCredentials:
+def take_identity(config: NetworkConfig, is_abandoned: Callable[[], bool] = lambda: False) -> KeystoreHome:
     """Make this machine a member as configured: found a mesh, enrol in one, or use the existing keys.
 
     Blocks on the disk and, when it enrols, on the network; that ends early if ``is_abandoned`` becomes true. Raises
@@ -656,7 +652,7 @@ def take_identity(config: NetworkConfig, is_abandoned: Callable[[], bool] = lamb
         node_id = None  # another node of this machine uses the same variable or file
     claim = keystore.claim(node_id, client=config.client, now_ms=now_ms())
     joined_at = (*invitation.addresses, *config.bootstrap) if invitation is not None else ()
-    return KeystoreCredentials(keystore, claim, joined_at)
+    return KeystoreHome(keystore, claim, joined_at)
 
 
 @contextlib.contextmanager

@@ -31,7 +31,7 @@ class StartupPeers:
     ) -> None:
         """``count_expected`` returns how many other nodes there should be, and whether they run on this machine.
 
-        It is only called when that matters. ``awaited`` is that of ``Control``.
+        It is only called when that matters. ``awaited`` is that of ``ControlPlaneApi``.
         """
         self._registry, self._count_expected, self._awaited, self._clock = registry, count_expected, awaited, clock
         self._began_at = clock()

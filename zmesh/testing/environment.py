@@ -24,7 +24,7 @@ from zmesh.base.records import Alive, AuthorityPart, Contact, NodeRecord, Record
 from zmesh.base.statistics import ControlStatistics
 from zmesh.errors import KeystoreError, ProtocolViolation, UsageError
 from zmesh.node.control.member_events import MemberNotices
-from zmesh.node.environment import AuthorityHolder, NodeCredentials
+from zmesh.node.environment import CertificateIssuer, NodeHome
 from zmesh.registry.control_events import ControlNotice, PolicyNotice, RenumberNotice
 from zmesh.registry.protocol.codec import decode_membership, encode_membership, encode_record
 from zmesh.registry.protocol.membership import Membership
@@ -51,7 +51,7 @@ from zmesh.security.rulings_file import Rulings
 from zmesh.state.storage import StateStorage, VoterMemory
 from zmesh.testing.authority import SimulatedRulings, administration_of, mesh_id_of, rulings_of
 from zmesh.testing.loop import VirtualLoop
-from zmesh.testing.storage import SimulatedMember, SimulatedMessages, SimulatedShards
+from zmesh.testing.storage import SimulatedMessages, SimulatedReplicaStorage, SimulatedShards
 from zmesh.testing.world import Host, MachineProcess, Stream
 from zmesh.transport.interfaces import ControlAddress, FrameReceiver, Loads, PeerAddress, SubscriberReceiver
 
@@ -406,7 +406,7 @@ class SimulatedSignatures:
         return is_sound
 
 
-class SimulatedNotary:
+class SimulatedSigner:
     """The ``Notary`` of a simulated node."""
 
     def __init__(self, seals: SimulatedSignatures, node_id: str) -> None:
@@ -439,7 +439,7 @@ class ControlProcess(MachineProcess):
         self.rulings = rulings
         self.record = replace(make_record(self.node_id, incarnation, host.address), client=client, zone=zone)
         own = Alive(contact_of(self.record), 0, self.record.version, b"", b"")
-        notary, chance = SimulatedNotary(SimulatedSignatures(), self.node_id), host.random("membership")
+        notary, chance = SimulatedSigner(SimulatedSignatures(), self.node_id), host.random("membership")
         data = encode_record(self.record)
         super().__init__(host, Membership(own, settings, notary, chance, record=data, rulings=rulings))
         self.incidents = IncidentLog(notify)
@@ -637,7 +637,7 @@ class SimulatedControl:
         """Simulated nodes know no such question."""
         return None
 
-    async def stand_ins(self, record: NodeRecord) -> Sequence[str]:
+    async def port_forwards(self, record: NodeRecord) -> Sequence[str]:
         return ()
 
     def statistics(self) -> ControlStatistics:
@@ -653,7 +653,7 @@ SEARCH_INTERVAL_S: Final = 1.0
 _VOTERS: Final[WeakKeyDictionary[object, Sequence[str]]] = WeakKeyDictionary()  # by the disk that remembers them
 
 
-class SimulatedCredentials:
+class SimulatedHome:
     """A simulated node's name and keys, and its storage."""
 
     addresses: tuple[str, ...] = ()
@@ -664,7 +664,7 @@ class SimulatedCredentials:
         self._host = host
         self.incarnation = host.new_incarnation()
         self.journal = None if is_client else SimulatedMessages(host)
-        self.state = None if is_client else StateStorage(SimulatedShards(host), SimulatedMember(host))
+        self.state = None if is_client else StateStorage(SimulatedShards(host), SimulatedReplicaStorage(host))
         self.voters = VoterMemory(lambda: _VOTERS.get(host.disk, ()), self._remember_voters)
         self._founder = next(iter(host.world.hosts.values())).identity
         self.identity = Identity(
@@ -680,7 +680,7 @@ class SimulatedCredentials:
             gate_secret=b"",
         )
 
-    def renumber(self, above: int) -> int:
+    def bump_incarnation(self, above: int) -> int:
         self.incarnation = self._host.new_incarnation(above)
         return self.incarnation
 
@@ -715,7 +715,7 @@ class SimulatedCredentials:
     def idle_journals(self) -> Mapping[str, Path]:
         return {}
 
-    def neighbours(self) -> Sequence[RunningNode]:
+    def local_nodes(self) -> Sequence[RunningNode]:
         """None, since every host is a machine of its own."""
         return ()
 
@@ -738,7 +738,7 @@ class SimulatedCredentials:
         client: bool,
         renewed: Callable[[], None],
         incidents: IncidentLog,
-        holders: Callable[[], Sequence[AuthorityHolder]],
+        issuers: Callable[[], Sequence[CertificateIssuer]],
         timers: Timers,
     ) -> None:
         await asyncio.get_running_loop().create_future()
@@ -773,7 +773,7 @@ class SimulatedSearch:
             self._searching.cancel()
             await asyncio.gather(self._searching, return_exceptions=True)
 
-    async def look(self) -> bool:
+    async def wait_for_listing(self) -> bool:
         return False
 
     async def update_pairing_port(self, port: int) -> None:
@@ -805,7 +805,7 @@ class SimulatedSeal:
         return signature == self._signatures.seal(node_id, published)
 
 
-class OpenSimulatedPlanes:
+class OpenSimulatedEnvironment:
     def __init__(
         self,
         host: Host,
@@ -874,21 +874,21 @@ class SimulatedPlanes:
     def __init__(self, host: Host, loop: VirtualLoop) -> None:
         self._host = host
         self._loop = loop
-        self._open: OpenSimulatedPlanes | None = None
+        self._open: OpenSimulatedEnvironment | None = None
 
-    async def take_credentials(self, config: NetworkConfig) -> SimulatedCredentials:
+    async def take_credentials(self, config: NetworkConfig) -> SimulatedHome:
         """Raises ``UsageError`` if the configuration names the node differently from its host."""
         if config.node_id not in (None, self._host.identity):
             raise UsageError(f"on the simulated host {self._host.identity} a node has that name, not {config.node_id}")
-        return SimulatedCredentials(self._host, config.mesh_name, is_client=config.client)
+        return SimulatedHome(self._host, config.mesh_name, is_client=config.client)
 
     def open(
-        self, config: NetworkConfig, credentials: NodeCredentials, notify: Callable[[ControlNotice], None]
-    ) -> OpenSimulatedPlanes:
+        self, config: NetworkConfig, credentials: NodeHome, notify: Callable[[ControlNotice], None]
+    ) -> OpenSimulatedEnvironment:
         """Raises ``UsageError`` if this host has joined a network already."""
         if self._open is not None and self._open.is_open:
             raise UsageError(f"a network is joined on the simulated host {self._host.identity} already")
-        self._open = OpenSimulatedPlanes(self._host, self._loop, config, credentials.incarnation, notify)
+        self._open = OpenSimulatedEnvironment(self._host, self._loop, config, credentials.incarnation, notify)
         return self._open
 
     # -- for the process -----------------------------------------------------------------------------------------------

@@ -127,11 +127,11 @@ def inspect_node(network: AgentNetwork) -> NodeSnapshot:
             for agent_id, mailbox in plane.mailboxes.items()
         },
         links={link.node_id: _queue(link) for link in plane.links.all()},
-        local=_queue(node.messenger.local),
+        local=_queue(node.agent_manager.local),
         awaited_outcomes=len(plane.runtime.losses.watched),
         open_streams=plane.requests.followed_count,
-        groups=_groups(node.messenger.groups),
-        state=_state(node.shared.weak),
+        groups=_groups(node.agent_manager.groups),
+        state=_state(node.state_host.weak),
     )
 
 

@@ -358,7 +358,7 @@ class SimulatedMemberDisk:
     }
 
 
-class SimulatedMember:
+class SimulatedReplicaStorage:
     """The ``MemberStorage`` of a host."""
 
     def __init__(self, host: Host) -> None:

@@ -322,7 +322,7 @@ class Host:
         self.name = self.identity = self.address = name
         self.clock = Clock()  # its clocks
         self.process: Process | None = None  # None while it is down
-        self.links: dict[str, Link] = {}  # by address
+        self.links: dict[str, SimulatedLink] = {}  # by address
         self.streams: list[Stream] = []  # of the present process
         self.chance = random_stream(world.seed, "network", name).random
         self.is_open = False  # up, and takes inputs at once
@@ -764,7 +764,7 @@ BELOW_QUANTILES: Final = QUANTILES - 2.0**-30  # a chance of nearly 1 must not b
 REMEMBERED: Final = 1024  # rules that are over: a checker asks about the last seconds
 
 
-class Link:
+class SimulatedLink:
     """From one host to another, in one direction."""
 
     __slots__ = (
@@ -909,13 +909,13 @@ class Network:
                 link.arrives_at = at
             heappush(queue, (at, next_order(), deliver, link.target, identity, message))
 
-    def link(self, source: Host, address: str) -> Link | None:
+    def link(self, source: Host, address: str) -> SimulatedLink | None:
         """The link to an address; None if no host is there."""
         return source.links.get(address) or self._new_link(source, address)
 
     # -- the rest ------------------------------------------------------------------------------------------------------
 
-    def _send_badly(self, source: Host, link: Link, message: Any, size: int) -> None:
+    def _send_badly(self, source: Host, link: SimulatedLink, message: Any, size: int) -> None:
         conditions, chance = link.conditions, source.chance
         if conditions.is_cut or (conditions.loss and chance() < conditions.loss):
             self.lost += 1
@@ -928,7 +928,7 @@ class Network:
             self.duplicated += 1
             self._schedule(source, link, message, size)
 
-    def _schedule(self, source: Host, link: Link, message: Any, size: int) -> None:
+    def _schedule(self, source: Host, link: SimulatedLink, message: Any, size: int) -> None:
         conditions, chance, world = link.conditions, source.chance, self._world
         leaves_at = world.now
         if conditions.bytes_per_s:
@@ -957,15 +957,17 @@ class Network:
             return NEVER
         return max((ended_at for ended_at, rule in self._ended if concerns(rule)), default=-NEVER)
 
-    def _new_link(self, source: Host, address: str) -> Link | None:
+    def _new_link(self, source: Host, address: str) -> SimulatedLink | None:
         target = self.at_address.get(address)
         if target is None:
             return None
-        link = source.links[address] = Link(target, self._base.get((source.name, target.name), self.conditions))
+        link = source.links[address] = SimulatedLink(
+            target, self._base.get((source.name, target.name), self.conditions)
+        )
         self._judge(source, link)
         return link
 
-    def _judge(self, source: Host, link: Link) -> None:
+    def _judge(self, source: Host, link: SimulatedLink) -> None:
         conditions = self._base.get((source.name, link.target.name), self.conditions)
         for rule in self._rules:
             if rule.covers(source.name, link.target.name):
@@ -985,7 +987,7 @@ class Network:
             for link in source.links.values() if rule.targets is None else self._links_to(source, rule.targets):
                 self._judge(source, link)
 
-    def _links_to(self, source: Host, targets: tuple[str, ...]) -> list[Link]:
+    def _links_to(self, source: Host, targets: tuple[str, ...]) -> list[SimulatedLink]:
         hosts = self._world.hosts
         addresses = [hosts[name].address for name in targets if name in hosts]
         return [source.links[address] for address in addresses if address in source.links]

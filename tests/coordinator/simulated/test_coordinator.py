@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from zmesh import AgentMessage, AgentNetwork, NetworkConfig, NodeStatus, NotJoined, PeerLost
 from zmesh.base.config import Timings
 from zmesh.testing import Place, Simulation, direct, inspect_node
-from zmesh.testing.environment import SimulatedCredentials
+from zmesh.testing.environment import SimulatedHome
 
 RESUME_S, FORGET_S = 30.0, 60.0
 CONFIG = NetworkConfig(mesh="simulated", timings=Timings(resume_window_s=RESUME_S, forget_after_s=FORGET_S))
@@ -185,7 +185,7 @@ def test_work_that_comes_again_after_maintenance_is_drained_again() -> None:
 
 
 def test_a_renewed_certificate_is_told_to_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def renew_once(credentials: SimulatedCredentials, *, renewed: Callable[[], None], **_: object) -> None:
+    async def renew_once(credentials: SimulatedHome, *, renewed: Callable[[], None], **_: object) -> None:
         await asyncio.sleep(5.0)
         credentials.identity = replace(credentials.identity, certificate=b"new")
         renewed()
@@ -197,7 +197,7 @@ def test_a_renewed_certificate_is_told_to_the_others(monkeypatch: pytest.MonkeyP
         assert certificates() == {b""}
         await simulation.until(lambda: certificates() == {b"new"}, 10.0)
 
-    monkeypatch.setattr(SimulatedCredentials, "keep_renewed", renew_once)
+    monkeypatch.setattr(SimulatedHome, "keep_renewed", renew_once)
     run(scenario)
 
 

@@ -55,7 +55,7 @@ async def offer_singleton(
     network: AgentNetwork, work: Callable[[], Coroutine[Any, Any, None]], is_gone: Callable[[str], bool]
 ) -> Singleton:
     """Offer the work as a singleton."""
-    store = node_of(network).shared.strong.client
+    store = node_of(network).state_host.strong.client
     incidents = IncidentLog(print)
     attempts = CrashBackoff("w", store, lambda: network.node_id, lambda _process: False, lambda: 0, incidents)
     duty = singletons.ContinuousWork(lambda _term: work(), store, attempts, incidents)
@@ -73,7 +73,7 @@ async def offer_agent(
         async def handle(self, _message: AgentMessage) -> None:
             await work()
 
-    store, runtime = node_of(network).shared.strong.client, node_of(network).plane.runtime
+    store, runtime = node_of(network).state_host.strong.client, node_of(network).plane.runtime
     agents = KeyedAgents(
         "w",
         lambda _key, _state: Worker(),

@@ -50,7 +50,7 @@ async def test_a_node_that_may_ask_has_the_jobs_of_that_function_and_no_others(m
 async def test_a_caller_forges_no_result_step_or_name_and_reads_no_other_function(mesh):
     hub, phone = await pair(mesh, phone_may('may.ask = ["greet"]'))
     await hub.serve(greet)
-    job, store = await phone.remote(greet).spawn(), node_of(phone).shared.strong.client
+    job, store = await phone.remote(greet).spawn(), node_of(phone).state_host.strong.client
     status = f"~job/greet/status/{job.id}"
     token = read_record((await store.value(status, 5.0)).value).token
     for operation in (

@@ -220,5 +220,5 @@ async def test_of_what_was_published_it_is_told_to_whom_it_has_come(home: Path, 
         assert (await a.why(receipt.message_id[:-1] + "f")).state == "unknown"
         await a.leave_network()
         give_up_peer(b, "a")
-        node_of(b).messenger.groups.forget_peer("a")
+        node_of(b).agent_manager.groups.forget_peer("a")
         assert (await b.why(receipt.message_id)).state == "delivered"

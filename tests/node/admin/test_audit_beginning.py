@@ -71,7 +71,7 @@ async def test_witnesses_accept_a_beginning_only_from_an_administrator_and_notic
         with pytest.raises(Refused, match="administer"):
             await lamp.accept_audit_log("by itself")
         ended = [Keystore(tmp_path / "lamp", "default").audit().log_id()]
-        own = sign_log_reset(node_of(lamp).credentials.identity, "lamp", ended, "by itself", now_ms())
+        own = sign_log_reset(node_of(lamp).home.identity, "lamp", ended, "by itself", now_ms())
         assert "administer" in (await node_of(lamp).auditor.witness.tell("desk", own)).detail
         with pytest.raises(UsageError, match="is sound"):
             await desk.accept_audit_log("no need")

@@ -14,7 +14,7 @@ from zmesh.base.model import now_ms
 from zmesh.base.records import MemberEvent, MemberEventKind, NodeRecord
 from zmesh.errors import KeystoreError
 from zmesh.node.peer_cache import DIALLED_AT_ONCE, LOOK_INTERVAL_S, MAX_REMEMBERED, SAVE_INTERVAL_S, PeerCache
-from zmesh.node.real_environment import KeystoreCredentials, take_identity
+from zmesh.node.real_environment import KeystoreHome, take_identity
 from zmesh.registry.registry import Registry
 from zmesh.testing import World, direct
 
@@ -32,7 +32,7 @@ class Case:
 
     def __init__(self, home: Path, *, has_bootstrap: bool = False, invited_at: tuple[str, ...] = ()) -> None:
         taken = take_identity(NetworkConfig(home=home, mesh="lab", node_id="self"))
-        self.credentials = KeystoreCredentials(taken.keystore, taken.claim, invited_at)
+        self.credentials = KeystoreHome(taken.keystore, taken.claim, invited_at)
         self.file = home / "lab" / "nodes" / "self" / "addresses"
         self.registry = Registry(lambda name: None, now_ms)
         self.registry.table.add_self(_record("self"), "10.0.0.1", "")

@@ -33,7 +33,7 @@ from zmesh.errors import InvitationError
 from zmesh.node.control import handshake as introduction
 from zmesh.node.control.connections import Resolver
 from zmesh.node.control.handshake import enrol, renew
-from zmesh.node.environment import AuthorityHolder
+from zmesh.node.environment import CertificateIssuer
 from zmesh.node.real_environment import INVALID_INTERVAL_S, CertificateRenewal
 from zmesh.registry.protocol.codec import decode_answer
 from zmesh.security import Invitation, Keystore, NodeKeys, make_request, open_answer, parse_join_string
@@ -166,7 +166,7 @@ def test_another_mesh_does_not_answer(mesh: Mesh, tmp_path: Path, monkeypatch: p
 class Member:
     """The running node of an enrolled machine, as far as its certificate is concerned."""
 
-    def __init__(self, mesh: Mesh, founder: Node, home: Path, days_old: int, stand_ins=None) -> None:
+    def __init__(self, mesh: Mesh, founder: Node, home: Path, days_old: int, port_forwards=None) -> None:
         keys, issued_ms = NodeKeys.generate(), now_ms() - days_old * DAY_MS
         invitation = parse_join_string(
             mesh.authority.create_invitation(issued_ms, HOUR_MS, [f"tcp://127.0.0.1:{free_port()}"])
@@ -176,7 +176,7 @@ class Member:
         self.keystore.save_enrolled(open_answer(invitation, keys, answer, now_ms()))
         self.claim = self.keystore.claim("laptop", client=False, now_ms=now_ms())
         self.incidents: list[str] = []
-        holder = AuthorityHolder(f"tcp://127.0.0.1:{founder.port}", is_founding=True, stand_ins=stand_ins)
+        holder = CertificateIssuer(f"tcp://127.0.0.1:{founder.port}", is_founding=True, port_forwards=port_forwards)
         self.has_met_founder = True
         self.renewal = CertificateRenewal(
             self.keystore,
@@ -184,12 +184,12 @@ class Member:
             client=False,
             renewed=lambda: None,
             incidents=IncidentLog(lambda incident: self.incidents.append(incident.kind)),
-            holders=lambda: [holder] if self.has_met_founder else [],
+            issuers=lambda: [holder] if self.has_met_founder else [],
         )
 
     def days_left(self) -> int:
         """After a review of its certificate."""
-        asyncio.run(self.renewal.review())
+        asyncio.run(self.renewal.renew_if_due())
         self.claim.release()
         return round((self.claim.identity.period_ms[1] - now_ms()) / DAY_MS)
 
@@ -210,8 +210,8 @@ def test_a_holder_that_cannot_be_dialled_renews_through_its_relay(mesh: Mesh, tm
     ):
         hidden.dial(server)
         wait_until_all_see_all(hidden, server)
-        stand_ins = partial(server.plane.stand_ins, hidden.plane.loop.members.record)
-        assert Member(mesh, server, tmp_path / "laptop", 200, stand_ins).days_left() == 365
+        port_forwards = partial(server.plane.port_forwards, hidden.plane.loop.members.record)
+        assert Member(mesh, server, tmp_path / "laptop", 200, port_forwards).days_left() == 365
 
 
 @in_loop

@@ -223,7 +223,7 @@ class Running:
 
     def review(self, since_start_ms: int) -> None:
         self.now = NOW + since_start_ms
-        asyncio.run(self._renewal.review())
+        asyncio.run(self._renewal.renew_if_due())
 
     @property
     def good_until(self) -> int:
@@ -360,7 +360,7 @@ def test_a_node_lists_its_neighbours_without_waiting_for_another_process(keystor
     try:
         credentials.announce(["tcp://127.0.0.1:7650"])
         assert guard.try_acquire()
-        assert [node.node_id for node in credentials.neighbours()] == ["first"]
+        assert [node.node_id for node in credentials.local_nodes()] == ["first"]
     finally:
         guard.release()
         credentials.release()

@@ -121,9 +121,9 @@ async def test_what_a_transaction_raises_by_itself_is(home: Path) -> None:
 async def test_a_mesh_that_is_gone_is_not_waited_for_again(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
-        await until(lambda: node_of(a).startup_peers.are_met(), "both have met")
+        await until(lambda: node_of(a).initial_sync.are_met(), "both have met")
         await b.leave_network()
-        assert node_of(a).startup_peers.are_met()
+        assert node_of(a).initial_sync.are_met()
         await asyncio.wait_for(a.state.counter("key").add(), PATIENCE_S)
 
 

@@ -49,7 +49,7 @@ async def test_nodes_find_each_other_and_leave_nothing_behind(server: CatalogSer
             await until(lambda: a.state == "registered, 1 other node listed", "the state says so")
         await a.sees()
     async with Member("c", server.address) as c:
-        assert not await c.discovery.look()
+        assert not await c.discovery.wait_for_listing()
         assert c.failed == []
 
 

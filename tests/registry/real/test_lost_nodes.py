@@ -17,7 +17,7 @@ import zmesh
 from tests.support.real_meshes import PATIENCE_S, Mesh, agents, in_loop
 from zmesh.base.config import Timings
 from zmesh.base.records import NodeRecord
-from zmesh.node.real_environment import OpenZmqPlanes
+from zmesh.node.real_environment import OpenZmqEnvironment
 
 
 @pytest.mark.slow
@@ -25,15 +25,15 @@ from zmesh.node.real_environment import OpenZmqPlanes
 async def test_what_is_sent_to_a_node_whose_data_port_nobody_reaches_is_reported(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    make_record = OpenZmqPlanes.make_record
+    make_record = OpenZmqEnvironment.make_record
     with closing(socket.socket()) as deaf:
         deaf.bind(("127.0.0.1", 0))  # and nobody listens
 
-        def elsewhere(planes: OpenZmqPlanes) -> NodeRecord:
+        def elsewhere(planes: OpenZmqEnvironment) -> NodeRecord:
             record = make_record(planes)
             return replace(record, data_port=deaf.getsockname()[1]) if record.node_id == "b" else record
 
-        monkeypatch.setattr(OpenZmqPlanes, "make_record", elsewhere)
+        monkeypatch.setattr(OpenZmqEnvironment, "make_record", elsewhere)
         async with Mesh(home) as mesh:
             timings = Timings(suspect_after_s=20.0, dead_after_s=30.0, resume_window_s=1.0)
             a, b = await mesh.pair(timings=timings, unix_sockets=False, tls=False)

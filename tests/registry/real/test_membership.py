@@ -470,7 +470,7 @@ async def test_a_node_among_others_is_not_alone(home: Path) -> None:
 async def test_a_proxy_whose_server_has_not_started_is_no_other_mesh(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zmesh.node.assembly.JOIN_PATIENCE_S", 1.0)
+    monkeypatch.setattr("zmesh.node.joining.JOIN_TIMEOUT_S", 1.0)
     proxy = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
     async with proxy, Mesh(home) as mesh:
         a = mesh.network("a", timings=USUAL_WAITS)
@@ -492,7 +492,7 @@ async def told_by_one_that_is_turned_away(mesh: Mesh, homes: Path) -> list[str]:
     addresses = a.info().addresses
     node_of(b).control.dial([parse_peer_address(address) for address in addresses], persistent=True)
     await until(lambda: inspect_node(b).incidents_of("foreign_mesh"), "the refusal is told")
-    await node_of(b).wait_until_found([*addresses, f"tcp://127.0.0.1:{free_port()}"], allow_other_mesh=True)
+    await node_of(b).joiner.wait_until_found([*addresses, f"tcp://127.0.0.1:{free_port()}"], allow_other_mesh=True)
     return [incident.kind for incident in inspect_node(b).incidents]
 
 
@@ -500,15 +500,15 @@ async def told_by_one_that_is_turned_away(mesh: Mesh, homes: Path) -> list[str]:
 async def test_where_somebody_answers_with_a_refusal_nobody_is_said_to_have_been_silent(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zmesh.node.assembly.JOIN_PATIENCE_S", 0.01)
+    monkeypatch.setattr("zmesh.node.joining.JOIN_TIMEOUT_S", 0.01)
     async with Mesh(home) as mesh:
         assert "nobody_answered" not in await told_by_one_that_is_turned_away(mesh, home)
 
 
 @in_loop
 async def test_without_the_rule_it_is_said_all_the_same(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.node.assembly.JOIN_PATIENCE_S", 0.01)
-    monkeypatch.setattr("zmesh.node.assembly.ANSWERS", frozenset())
+    monkeypatch.setattr("zmesh.node.joining.JOIN_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("zmesh.node.joining.PROOFS_OF_ANSWER", frozenset())
     async with Mesh(home) as mesh:
         assert "nobody_answered" in await told_by_one_that_is_turned_away(mesh, home)
 

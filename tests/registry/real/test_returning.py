@@ -22,7 +22,7 @@ from tests.support.real_meshes import (
     until,
 )
 from zmesh.errors import KeystoreError
-from zmesh.node.real_environment import KeystoreCredentials
+from zmesh.node.real_environment import KeystoreHome
 from zmesh.testing import inspect_node
 
 DAY_MS = 86_400_000
@@ -80,12 +80,12 @@ async def test_a_node_with_a_lost_number_is_let_in_at_once_and_whole(home: Path)
 async def test_where_the_number_cannot_be_stored_the_node_stays_out_and_says_so(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def full(credentials: KeystoreCredentials, above: int) -> int:
+    def full(credentials: KeystoreHome, above: int) -> int:
         raise KeystoreError("the disk is full; make room")
 
     async with Mesh(home) as mesh:
         await _remembered_with_a_later_start(mesh)
-        monkeypatch.setattr(KeystoreCredentials, "renumber", full)
+        monkeypatch.setattr(KeystoreHome, "bump_incarnation", full)
         b = zmesh.AgentNetwork(config(home, "b"))
         async with b:
             await until(lambda: _incidents(b, "renumbering_failed"), "it says so")
@@ -102,8 +102,8 @@ async def test_a_member_that_takes_a_later_number_goes_on_whole(home: Path) -> N
         await _is_whole(a, b)
         node = node_of(b)
         before = b.info().incarnation
-        node.renumber(before + DAY_MS)
-        node.renumber(before)  # an answer that was under way: old news
+        node.bump_incarnation(before + DAY_MS)
+        node.bump_incarnation(before)  # an answer that was under way: old news
         incarnation = b.info().incarnation
         assert incarnation > before + DAY_MS
         await until(lambda: a.registry.incarnation_of("b") == incarnation, "a knows the later start")

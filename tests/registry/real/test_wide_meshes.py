@@ -30,7 +30,7 @@ from zmesh.messaging.groups.publisher import Groups, PublishedTopic, Publisher
 from zmesh.messaging.groups.subscriber import topic_of
 from zmesh.messaging.links.link import LinkTable
 from zmesh.messaging.protocol.topics import PublisherEffect
-from zmesh.node import assembly as node_module
+from zmesh.node import peer_finder
 from zmesh.node.control.thread import ControlPlane
 from zmesh.registry.protocol import view
 from zmesh.testing import inspect_node
@@ -45,7 +45,7 @@ STATED = (NOBODY, "127.0.0.1")
 def every_mesh_is_wide(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """And has one ring, so that a node watches two others; they find each other by the first alone."""
     near_size(monkeypatch, 1)
-    monkeypatch.setattr(node_module, "MAX_NEIGHBOURS", 0)
+    monkeypatch.setattr(peer_finder, "MAX_LOCAL_NODES", 0)
     view.places.cache_clear()
     with monkeypatch.context() as patch:
         patch.setattr(view, "RINGS", 1)
@@ -121,7 +121,7 @@ async def test_an_idle_node_hears_nobody_and_its_links_to_its_neighbours_sleep(h
         assert [heard_by(node) for node in mesh.nodes] == [[]] * NODES
 
         def all_have_those_beside_them() -> bool:
-            found = [sorted(node_of(node).messenger.groups.trees.neighbours) for node in mesh.nodes]
+            found = [sorted(node_of(node).agent_manager.groups.trees.neighbours) for node in mesh.nodes]
             return found == [beside(mesh, node) for node in mesh.nodes]
 
         await until(all_have_those_beside_them, "each has the two beside it on the one ring", 3 * PATIENCE_S)
@@ -230,7 +230,7 @@ async def test_without_the_wait_nobody_hears_the_first_message(home: Path, monke
         with monkeypatch.context() as patch:
             patch.setattr(Publisher, "wait_for_subscribers", at_once)
             await mesh.agents[3].publish("lab", b"first")
-        lab = node_of(mesh.nodes[3]).messenger.groups.publisher.topic("lab").machine
+        lab = node_of(mesh.nodes[3]).agent_manager.groups.publisher.topic("lab").machine
         await until(lambda: all(lab.is_subscribed(f"n{number}") for number in range(3)), "all have subscribed since")
         await (await mesh.agents[3].publish("lab", b"second")).delivered(PATIENCE_S)
         await mesh.all_hear(3, b"second")
@@ -274,7 +274,7 @@ async def test_a_publisher_is_told_not_to_wait_after_the_groups_are_confirmed(
 ) -> None:
     async with wide_mesh(home, 3) as mesh:
         await mesh.agents[1].join_group("lab")
-        publisher = node_of(mesh.nodes[2]).messenger.groups.publisher
+        publisher = node_of(mesh.nodes[2]).agent_manager.groups.publisher
         answer, asked = PublishedTopic.tell_subscribers, []
 
         def silently(topic: PublishedTopic, effects: tuple[PublisherEffect, ...]) -> None:
@@ -290,7 +290,7 @@ async def test_a_publisher_is_told_not_to_wait_after_the_groups_are_confirmed(
         monkeypatch.setattr(PublishedTopic, "tell_subscribers", answer)
         await sending
         await until(lambda: mesh.ears[1].heard == [b"hello"], "once the group is confirmed all goes on")
-        assert node_of(mesh.nodes[1]).messenger.groups.subscriptions.feed("n2", topic_of("lab"))
+        assert node_of(mesh.nodes[1]).agent_manager.groups.subscriptions.feed("n2", topic_of("lab"))
 
 
 @pytest.mark.slow

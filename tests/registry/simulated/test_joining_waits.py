@@ -36,7 +36,7 @@ async def before_the_first_news(mesh: SimulatedMesh) -> AsyncIterator[zmesh.Agen
     async with asyncio.timeout(AT_ONCE_S):
         await until(lambda: network.is_joined, "it has started")
         yield network
-    assert not node_of(network).startup_peers.are_met()
+    assert not node_of(network).initial_sync.are_met()
     await joining
 
 

@@ -32,7 +32,7 @@ may.publish-to = ["news"]
 
 @pytest.fixture
 def _often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(auditor, "REVIEW_S", 0.05)
+    monkeypatch.setattr(auditor, "SUMMARY_INTERVAL_S", 0.05)
     monkeypatch.setattr(auditor, "FIRST_CHECKPOINT_S", 0.1)
 
 

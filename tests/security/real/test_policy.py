@@ -464,7 +464,7 @@ async def test_the_commands_for_shared_state_ask_only_for_what_they_need(home: P
     async with Mesh(home) as mesh:
         hub, phone = await hub_and_phone(mesh)
         await hub.state.put("mail.phone", b"read by the hub alone")
-        await until(lambda: "mail.phone" in node_of(phone).shared.weak.keys(""), "the phone has a copy")
+        await until(lambda: "mail.phone" in node_of(phone).state_host.weak.keys(""), "the phone has a copy")
         await apply(hub, HOUSEHOLD.replace(b'["rooms.kitchen.*"]', b'["mail.phone"]'))
         context = CommandContext(phone, PATIENCE_S, lambda report: None, agent=await phone.register_agent())
         for line in ("state put doors.front open", "state delete doors.front"):
@@ -569,10 +569,10 @@ async def test_who_may_not_keep_the_strong_store_has_no_say_in_it(home: Path) ->
         hub, phone = await hub_and_phone(mesh)
         await apply(hub, NO_STATE)
         await hub.state.strong("doors.front").put(b"locked")
-        member = node_of(hub).shared.strong.member
+        member = node_of(hub).state_host.strong.member
         assert member is not None
         request = VoteRequest(member.machine.replica.group_id, 1000, 1000, 1000, is_pre_vote=False, is_transfer=True)
-        node_of(phone).shared.channel.send("hub", Service.RAFT, encode_raft(request), is_urgent=True)
+        node_of(phone).state_host.channel.send("hub", Service.RAFT, encode_raft(request), is_urgent=True)
         await _until_heard(hub, phone)
         assert (await hub.state.strong_status()).term < 1000
 
@@ -585,7 +585,7 @@ async def test_who_may_use_no_state_cannot_make_others_wait_for_writes(home: Pat
         causal = zmesh.ConsistencyLevel.CAUSAL
         await hub.state.put("doors.front", b"locked", consistency=causal)
         for note in notes_of({shard_of("doors.front"): {"phone~1": 7}}):  # a write that will never come
-            node_of(phone).shared.channel.send("hub", Service.CAUSES, note, is_urgent=True)
+            node_of(phone).state_host.channel.send("hub", Service.CAUSES, note, is_urgent=True)
         await _until_heard(hub, phone)
         found = await hub.state.get("doors.front", consistency=causal, timeout_s=10.0)
         assert found is not None

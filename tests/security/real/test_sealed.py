@@ -196,7 +196,7 @@ async def test_the_memory_of_a_relay_shows_nothing_of_what_is_sealed(home: Path)
         try:
             async with asyncio.timeout(PATIENCE_S):
                 assert await relay.stdout.readline() == b"ready\n"
-                topic = node_of(desk).messenger.groups.publisher.topic("news")
+                topic = node_of(desk).agent_manager.groups.publisher.topic("news")
                 await until(lambda: {"lamp", "relay"} <= set(topic.readers()), "both have subscribed")
                 await desk.registry.wait_for_nodes(3, PATIENCE_S)
                 sealed = desk.seal(SECRET, ["lamp"], "news")
@@ -387,7 +387,7 @@ async def test_a_sealed_message_to_a_group_is_read_by_its_members_and_not_after_
             assert (message.message_id, message.message_type) == (receipt.message_id, zmesh.MessageType.BROADCAST)
 
         await by_pattern.leave_group("news.>")
-        readers = node_of(desk).messenger.groups.publisher.topic("news.today").readers()
+        readers = node_of(desk).agent_manager.groups.publisher.topic("news.today").readers()
         assert set(readers) == {"desk", "lamp"}
         await agent.publish("news.today", b"without relay", sealed=True)
         async with asyncio.timeout(PATIENCE_S):

@@ -8,7 +8,7 @@ from tests.support.directed import directed, knows
 from zmesh.state.protocol.anti_entropy import AntiEntropy
 from zmesh.state.protocol.crdt import SHARDS
 from zmesh.state.weak.access_check import HAND_OVER_S
-from zmesh.testing.storage import SimulatedMember, SimulatedShardsDisk
+from zmesh.testing.storage import SimulatedReplicaStorage, SimulatedShardsDisk
 
 HUB = b'[hubs]\nnodes = ["hub"]\nmay.do = "everything"\n'
 OPEN = b'[everyone]\nmay.do = "everything"\n'
@@ -124,12 +124,12 @@ async def test_the_only_voter_keeps_the_strong_store_until_another_has_it_and_ca
     await hub.leave()
     await phone.call(phone.network.apply_policy, HUB)
     await asyncio.sleep(3.0)
-    assert SimulatedMember(phone.host).exists()
+    assert SimulatedReplicaStorage(phone.host).exists()
     await hub.start()
-    await mesh.until(lambda: not SimulatedMember(phone.host).exists(), 20.0, "the phone has deleted its copy")
+    await mesh.until(lambda: not SimulatedReplicaStorage(phone.host).exists(), 20.0, "the phone has deleted its copy")
     assert await hub.call(hub.network.state.strong("safe").get) == b"gold"
     await phone.call(phone.network.apply_policy, OPEN)
     await asyncio.sleep(8.0)
     status = await hub.call(hub.network.state.strong_status)
     assert "phone" in [each.node_id for each in (*status.voters, *status.learners)]
-    assert (SimulatedMember(phone.host).exists(), phone.network.problems()) == (True, [])
+    assert (SimulatedReplicaStorage(phone.host).exists(), phone.network.problems()) == (True, [])

@@ -46,6 +46,6 @@ async def test_a_write_counts_when_it_is_on_the_disk(home: Path) -> None:
         await a.state.put("k", b"1")
         found = await a.state.get("k", consistency=QUORUM)
         assert found is not None
-        store = node_of(a).shared.weak
+        store = node_of(a).state_host.weak
         shard = store.shard(store.use_of("k"))
         assert list(shard.committed_items("k")) == list(shard.items("k"))

@@ -96,7 +96,7 @@ async def test_two_nodes_write_one_document(home: Path) -> None:
                 here += f"a{word} "
                 there += f"b{word} "
             await until(lambda: str(here) == str(there) and len(str(here).split()) == 200, "both have all words")
-        shard = node_of(a).shared.weak.use_of("notes").shard
+        shard = node_of(a).state_host.weak.use_of("notes").shard
         assert len(shard.items("notes")) < 100, "updates become one from time to time"
 
 
@@ -241,7 +241,7 @@ async def again_until(operation: Callable[[], Awaitable[object]]) -> None:
 
 async def until_three_vote(node: zmesh.AgentNetwork) -> None:
     def three_vote() -> bool:
-        member = node_of(node).shared.strong.member
+        member = node_of(node).state_host.strong.member
         configuration = member.status().configuration if member is not None else None
         return configuration is not None and len(configuration.voters) == 3 and not configuration.is_joint
 

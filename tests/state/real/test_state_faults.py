@@ -62,7 +62,7 @@ async def child(
 
 def strong(node: zmesh.AgentNetwork) -> RaftStatus | None:
     """What a node knows of the group, if it is in it."""
-    member = node_of(node).shared.strong.member
+    member = node_of(node).state_host.strong.member
     return None if member is None else member.status()
 
 
@@ -265,7 +265,7 @@ async def test_a_damaged_copy_comes_back_from_the_others(home: Path) -> None:
         a, b = await mesh.pair()
         await a.state.put("k", NEEDLE)
         await b.state.counter("jobs").add(5)
-        await until(lambda: "k" in node_of(b).shared.weak.keys("k"), "the other one has it")
+        await until(lambda: "k" in node_of(b).state_host.weak.keys("k"), "the other one has it")
         await b.state.flushed()
         await b.leave_network()
         damage(home, "b", "state.sqlite")

@@ -34,7 +34,7 @@ async def test_a_client_sees_all_keys_of_every_kind(home: Path) -> None:
         await a.state.strong("boss").put(b"ann")
         keys = ["colour", "crew", "desk", "guess", "jobs", "night", "plan"]
         for node in (a, b):  # the client copies each shard from either of them
-            await until(lambda node=node: {*keys} <= {*node_of(node).shared.weak.keys("")}, "it has all keys")
+            await until(lambda node=node: {*keys} <= {*node_of(node).state_host.weak.keys("")}, "it has all keys")
             await node.state.flushed()
         client = await mesh.node(None, client=True)
         assert await client.state.keys() == keys
@@ -64,7 +64,7 @@ async def test_a_client_sees_that_a_value_was_deleted(home: Path) -> None:
         await node.state.put("plan", b"go home")
         await node.state.flushed()
         await node.state.delete("plan")
-        store = node_of(node).shared.weak
+        store = node_of(node).state_host.weak
         await until(lambda: store.shard(store.use_of("plan")).is_clean, "the node has stored that by itself")
         client = await mesh.node(None, client=True)
         assert await client.state.get("plan") is None
@@ -117,7 +117,7 @@ async def test_the_strong_store_reports_its_status_and_changes_its_leader(
         assert sorted(voter.node_id for voter in before.voters) == ["a", "b", "c"]
 
         assert (await client.state.strong_snapshot(timeout_s=PATIENCE_S)).snapshot_index >= before.commit_index
-        members = [node_of(node).shared.strong.member for node in nodes]
+        members = [node_of(node).state_host.strong.member for node in nodes]
         assert all(member.status().snapshot_index >= before.commit_index for member in members)
 
         heir = next(name for name in "abc" if name != before.leader)
@@ -204,7 +204,7 @@ async def test_a_node_that_loses_its_place_in_a_lock_queue_takes_another(home: P
         async with node.coordinator.lock("door") as held:
             acquiring = asyncio.create_task(waiting.acquire())
             await until(lambda: waiting.fencing_token > held.fencing_token, "it waits")
-            place, store = waiting.fencing_token, node_of(node).shared.strong.client
+            place, store = waiting.fencing_token, node_of(node).state_host.strong.client
             (_, last), _ = await store.items("~lock/door/", PATIENCE_S)
             await store.revoke(last.lease, PATIENCE_S)
         async with asyncio.timeout(PATIENCE_S):

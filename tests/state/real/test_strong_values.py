@@ -163,7 +163,7 @@ async def test_a_holder_that_stands_still_has_lost_the_lock(home: Path, strong: 
     """The holder's node renews no more, as when its process is stopped; the other one gets the lock, and knows it."""
     async with pair(home, strong) as (a, b):
         first = await a.coordinator.lock("door", ttl_s=1.0).acquire()
-        store = node_of(a).shared.strong.client
+        store = node_of(a).state_host.strong.client
         places, _ = await store.items("~lock/door/", PATIENCE_S)
         for place in places:  # none, if this process has really stood still meanwhile
             store.held_leases.stop_renewing(place.lease)  # the holder is not told of anything either
@@ -181,7 +181,7 @@ async def test_a_late_write_of_the_earlier_holder_is_refused(home: Path, strong:
         first = await a.coordinator.lock("door", ttl_s=PATIENCE_S).acquire()
         ours, theirs = a.state.strong("k"), b.state.strong("k")
         await ours.put(b"first", fence=first.fence)
-        store = node_of(a).shared.strong.client
+        store = node_of(a).state_host.strong.client
         (place,), _ = await store.items("~lock/door/", PATIENCE_S)
         await store.revoke(place.lease, PATIENCE_S)  # as if its time were over; the holder is not told
         async with b.coordinator.lock("door", timeout_s=PATIENCE_S) as second:
@@ -240,7 +240,7 @@ from tests.support.real_meshes import Mesh, node_of
 async def main():
     async with Mesh(pathlib.Path(sys.argv[1])) as mesh:
         node = node_of(await mesh.node("a"))
-        print(int(node.shared.strong.client.clock() - node.plane.runtime.clock() + 0.5))
+        print(int(node.state_host.strong.client.clock() - node.plane.runtime.clock() + 0.5))
 
 asyncio.run(main())
 """
@@ -298,6 +298,6 @@ async def test_a_node_with_an_etcd_says_so_to_one_without(home: Path, etcd: Etcd
         a, b = await mesh.node("a"), await mesh.node("b", strong=etcd.address)
         assert not (await a.state.strong_status()).voters
         assert "strong_store_differs" not in {one.kind for one in inspect_node(b).incidents}, "it has only asked"
-        node_of(a).shared.channel.send("b", Service.RAFT, b"from the leader")
+        node_of(a).state_host.channel.send("b", Service.RAFT, b"from the leader")
         await until(lambda: "strong_store_differs" in {one.kind for one in inspect_node(b).incidents}, "it was told")
         assert await b.state.strong("k").put(b"1")

@@ -29,7 +29,7 @@ async def test_a_client_keeps_the_causal_history_that_arrives_before_it_uses_sta
     client = await late_client(mesh, a)
     await (await client.register_agent()).request(7, b"")
     assert mesh.now - began < DELAY_S
-    assert node_of(client).shared.past.vectors == node_of(a).shared.past.vectors != {}
+    assert node_of(client).state_host.past.vectors == node_of(a).state_host.past.vectors != {}
 
 
 @simulated

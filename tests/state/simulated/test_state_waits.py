@@ -115,7 +115,7 @@ async def read_as_a_client(mesh: SimulatedMesh) -> int:
             found = await client.state.get(key, consistency=ConsistencyLevel.QUORUM, timeout_s=PATIENCE_S)
             assert found is not None
             assert found.data == b"data"
-        return node_of(client).shared.weak.epochs.number - 1
+        return node_of(client).state_host.weak.epochs.number - 1
 
 
 @simulated
@@ -170,7 +170,7 @@ async def _seen_after_a_drop(mesh: SimulatedMesh) -> tuple[int, int]:
     async with aclosing(client.state.counter("watched").watch()) as watch:
         assert await anext(watch) == 0
         assert await client.state.counter(read).value() == 0
-        held = await node_of(client).shared.weak.open()
+        held = await node_of(client).state_host.weak.open()
         await until(lambda: held.shard(shard_of(read)) is None, "the copy that nobody uses is dropped", 3 * PATIENCE_S)
         await node.state.counter(read).add()
         await node.state.counter("watched").add()

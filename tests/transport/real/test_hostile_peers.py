@@ -77,7 +77,7 @@ class Hostile:
     def __init__(self, node: control_mesh.Node, victim: zmesh.AgentNetwork) -> None:
         self._node = node
         self._port = int(victim.info().addresses[0].rpartition(":")[2]) + 2
-        self._server_key = node_of(victim).credentials.identity.curve_public
+        self._server_key = node_of(victim).home.identity.curve_public
 
     async def next_frame(self) -> list[Any]:
         """What the victim has sent next."""

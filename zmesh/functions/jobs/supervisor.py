@@ -81,7 +81,7 @@ class WorkerSupervisor:
             worker.close()  # the end of its lease was refused too
 
     def _is_well(self, agent_id: int) -> bool:
-        return agent_id in self._node.plane.mailboxes and self._node.messenger.health.is_well(agent_id)
+        return agent_id in self._node.plane.mailboxes and self._node.agent_manager.health.is_well(agent_id)
 
     async def _follow_agents(self) -> None:
         async for event in self._node.registry.watch():

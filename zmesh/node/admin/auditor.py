@@ -25,7 +25,7 @@ from zmesh.errors import KeystoreError, Refused, UsageError
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.node.admin.witness import Witness
-from zmesh.node.environment import NodeCredentials
+from zmesh.node.environment import NodeHome
 from zmesh.registry.control_events import ControlNotice, ExpelledNotice, PeerNotice, PolicyNotice
 from zmesh.registry.registry import Registry
 from zmesh.security.auditing.log import MAX_TEXT, AuditEntry, AuditEvent, AuditFiles, AuditLog, LogEnd
@@ -41,7 +41,7 @@ from zmesh.security.protocol.rulings import Ruling, Standing
 
 logger = logging.getLogger("zmesh.audit")
 
-REVIEW_S: Final = 5.0  # between two reviews of the counters and of the authority's rulings
+SUMMARY_INTERVAL_S: Final = 5.0  # between two reviews of the counters and of the authority's rulings
 REVIEW_PULSES: Final = 5  # the same at rest: other threads and processes change them
 FIRST_CHECKPOINT_S: Final = 60.0  # from the first new entry to its checkpoint
 CHECKPOINT_S: Final = 600.0  # between two checkpoints; entries since the last one could be cut off unnoticed
@@ -85,7 +85,7 @@ class Auditor:
         self,
         plane: DataPlane,
         registry: Registry,
-        credentials: NodeCredentials,
+        credentials: NodeHome,
         rpc: NodeRpc,
         counted: Callable[[], Mapping[str, int]],
         *,
@@ -227,7 +227,7 @@ class Auditor:
         if now < self._review_at:
             return self._review_at
         at_rest = self._runtime.timers.next_idle_check(now, REVIEW_PULSES)
-        self._review_at = min(now + REVIEW_S, at_rest)
+        self._review_at = min(now + SUMMARY_INTERVAL_S, at_rest)
         self.summarize()
         self._summarize_doors()
         if not self._is_looking:  # on a busy machine, reading them can take longer than the interval
@@ -359,7 +359,7 @@ class Auditor:
     async def _remembered(
         self, among: Sequence[str] | None = None, log: str | None = None
     ) -> tuple[list[Checkpoint], list[str]]:
-        names = {machine_of(self._runtime.node_id), *(node.node_id for node in self._credentials.neighbours())}
+        names = {machine_of(self._runtime.node_id), *(node.node_id for node in self._credentials.local_nodes())}
         found = [await self.witness.remembered(name, among, log) for name in sorted(names)]
         asked = sorted({name for _, answered in found for name in answered})
         return [checkpoint for checkpoints, _ in found for checkpoint in checkpoints], asked

@@ -13,7 +13,7 @@ from msgspec import Struct
 from zmesh.base.incidents import Incident, IncidentKind
 from zmesh.base.records import NodeRecord, RelayPart
 from zmesh.errors import KeystoreError
-from zmesh.node.environment import Control
+from zmesh.node.environment import ControlPlaneApi
 from zmesh.security.keystore import RunningNode
 
 MAX_ASKED: Final = 3  # machines
@@ -29,7 +29,7 @@ class DialCheck(Struct, frozen=True, kw_only=True):
 
 
 async def check_dialling(
-    own: NodeRecord, members: Sequence[NodeRecord], control: Control, timeout_s: float
+    own: NodeRecord, members: Sequence[NodeRecord], control: ControlPlaneApi, timeout_s: float
 ) -> DialCheck:
     """This node's relays are asked first, since they are likely to be outside its network."""
     others = [record for record in members if record.machine != own.machine and not record.client]

@@ -22,7 +22,7 @@ from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, AskInventory, InventoryNews, InventoryPage
-from zmesh.node.environment import NodeCredentials
+from zmesh.node.environment import NodeHome
 from zmesh.registry.control_events import ControlNotice, PeerNotice
 from zmesh.registry.registry import Registry
 from zmesh.security.ca.administration import holders
@@ -44,7 +44,7 @@ MAX_ANSWERING: Final = 32  # questions that wait for the disk
 class MeshInventory:
     """Used on the event loop's thread."""
 
-    def __init__(self, plane: DataPlane, registry: Registry, credentials: NodeCredentials, rpc: NodeRpc) -> None:
+    def __init__(self, plane: DataPlane, registry: Registry, credentials: NodeHome, rpc: NodeRpc) -> None:
         self._runtime, self._registry, self._credentials, self._rpc = plane.runtime, registry, credentials, rpc
         self._heard: dict[str, tuple[NodeRecord, int]] = {}  # by machine: contacts that are not stored yet
         self._certificates: dict[str, bytes] = {}  # by node that is here: the one that was noted

@@ -18,7 +18,7 @@ from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.frames import AskRulings, RulingsReport
-from zmesh.node.environment import Control, NodeCredentials
+from zmesh.node.environment import ControlPlaneApi, NodeHome
 from zmesh.registry.registry import Registry
 from zmesh.security.ca.inventory import Machine
 from zmesh.security.policy.enforcer import machine_of
@@ -40,8 +40,8 @@ class ReachCheck:
         self,
         plane: DataPlane,
         registry: Registry,
-        credentials: NodeCredentials,
-        control: Control,
+        credentials: NodeHome,
+        control: ControlPlaneApi,
         rpc: NodeRpc,
         problems: Callable[[], list[Incident]],
         revocation_of: Callable[[str], str],
@@ -112,7 +112,7 @@ class ReachCheck:
         running: set[str] = set()  # on this machine, the others are known to have ended
         if silent:
             with suppress(KeystoreError):
-                running = {each.node_id for each in await in_thread(self._credentials.neighbours)}
+                running = {each.node_id for each in await in_thread(self._credentials.local_nodes)}
         return {name for name in silent if name in running or machine_of(name) in machines}
 
     async def _until_own_applied(self) -> None:

@@ -27,7 +27,7 @@ from zmesh.messaging.protocol.frames import (
     CheckpointReport,
     NodeNote,
 )
-from zmesh.node.environment import NodeCredentials
+from zmesh.node.environment import NodeHome
 from zmesh.registry.registry import Registry
 from zmesh.security.auditing.log import AuditEvent, AuditFiles, LogEnd
 from zmesh.security.auditing.reset import LogReset, SignedLogReset, log_reset_of, read_log_reset
@@ -60,7 +60,7 @@ class Witness:
         self,
         plane: DataPlane,
         registry: Registry,
-        credentials: NodeCredentials,
+        credentials: NodeHome,
         files: AuditFiles | None,
         rpc: NodeRpc,
         note: Note,

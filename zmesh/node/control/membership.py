@@ -254,7 +254,7 @@ class Members:
         return heard_ms
 
     def awaited(self) -> set[str]:
-        """See ``Control.awaited``. Safe on any thread."""
+        """See ``ControlPlaneApi.awaited``. Safe on any thread."""
         return self._notices.awaited().union(self.machine.hosts(), self._crowd.held() if len(self.view) == 1 else ())
 
     def records(self) -> Iterator[NodeRecord]:

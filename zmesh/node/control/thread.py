@@ -165,7 +165,7 @@ class ControlPlane:
         self.call(lambda loop: loop.members.refresh_rulings())
 
     def rulings_digest(self, node_id: str) -> int:
-        """See ``zmesh.node.environment.Control``."""
+        """See ``zmesh.node.environment.ControlPlaneApi``."""
         if self.loop is None:
             return 0
         members = self.loop.members
@@ -180,15 +180,15 @@ class ControlPlane:
         self.call(lambda loop: loop.members.disconnected(node_id))
 
     async def ask_to_dial(self, node_id: str) -> str | None:
-        """See ``zmesh.node.environment.Control``."""
+        """See ``zmesh.node.environment.ControlPlaneApi``."""
         answer: Future[DialBack | None] = Future()
         answer.set_running_or_notify_cancel()  # so that it takes a late result
         self.call(lambda loop: loop.own_reach.ask_to_dial(node_id, answer.set_result))
         told = await asyncio.wrap_future(answer)
         return None if told is None else told.trouble
 
-    async def stand_ins(self, record: NodeRecord) -> Sequence[str]:
-        """See ``zmesh.node.environment.Control``."""
+    async def port_forwards(self, record: NodeRecord) -> Sequence[str]:
+        """See ``zmesh.node.environment.ControlPlaneApi``."""
         opened: Future[list[str]] = Future()
         opened.set_running_or_notify_cancel()
 
@@ -223,7 +223,7 @@ class ControlPlane:
         return self.loop.members.last_heard_ms(node_id) if self.loop is not None else None
 
     def awaited(self) -> set[str]:
-        """See ``zmesh.node.environment.Control``."""
+        """See ``zmesh.node.environment.ControlPlaneApi``."""
         loop = self.loop
         if loop is None:
             return set()

@@ -254,7 +254,7 @@ class Discovery:
             stopping.append(self._mdns.stop())
         await asyncio.gather(*stopping)
 
-    async def look(self) -> bool:
+    async def wait_for_listing(self) -> bool:
         """Wait until a way has found other nodes, or all have answered or failed. Returns whether there are others."""
         looking = [asyncio.ensure_future(method.look()) for method in self._methods.values()]
         try:

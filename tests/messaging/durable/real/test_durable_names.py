@@ -40,7 +40,7 @@ async def test_one_with_a_name_does_not_nor_of_nodes_that_run(home: Path) -> Non
         other = await mesh.node("other")
         await (await other.register_agent(7)).send(9, b"x", durable=True)
         unnamed = await mesh.node(None)
-        assert [name for name, _ in node_of(unnamed).credentials.idle_journals().items()] == []
+        assert [name for name, _ in node_of(unnamed).home.idle_journals().items()] == []
         assert told(unnamed) == []
     async with Mesh(home) as mesh:
         assert told(await mesh.node("named")) == []

@@ -27,7 +27,7 @@ def every_mesh_is_wide(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def trees_of(network: zmesh.AgentNetwork) -> BroadcastTrees:
-    return node_of(network).messenger.groups.trees
+    return node_of(network).agent_manager.groups.trees
 
 
 async def broadcast(agent: zmesh.Agent, payloads: Iterable[bytes]) -> None:

@@ -30,7 +30,7 @@ from zmesh.transport.zeromq import NoMoreFiles, SubSocket
 
 
 def groups_at(network: zmesh.AgentNetwork) -> Groups:
-    return node_of(network).messenger.groups
+    return node_of(network).agent_manager.groups
 
 
 async def counts_as_subscriber(publisher: zmesh.AgentNetwork, subscriber: str, group: str | None) -> None:
@@ -170,7 +170,7 @@ async def test_nothing_is_lost_when_a_publisher_moves(home: Path, caplog: pytest
         seven, nine = await agents(a, b, b_handler=ear)
         await nine.join_group("lab")
         places = [f"tcp://127.0.0.{number}:{node_of(a).record.publish_port}" for number in (2, 3, 4)]
-        curve_public = node_of(a).credentials.identity.curve_public
+        curve_public = node_of(a).home.identity.curve_public
 
         def known() -> NodeRecord:
             return next(record for record in b.registry.records_up() if record.node_id == "a")

@@ -44,7 +44,7 @@ from zmesh.registry.protocol.messages import (
 )
 from zmesh.registry.protocol.view import MissingRecord, RecordStore, View, ViewStore, record_hash_of
 from zmesh.registry.protocol.view_change import LAST_TURN, Proposals, ViewSteward
-from zmesh.testing.environment import SimulatedNotary
+from zmesh.testing.environment import SimulatedSigner
 
 FOREVER = float("inf")
 LATE_AT = 5.0  # when a machine that was called at 0 is called again
@@ -53,7 +53,7 @@ LATE_AT = 5.0  # when a machine that was called at 0 is called again
 def late_machine(kind: type[Membership] = Membership, members: int = 20) -> Membership:
     """A machine n0 in a view that was called at 0 for the last time."""
     store = ViewStore(SETTINGS.near_size)
-    machine = kind(alive("n0"), SETTINGS, SimulatedNotary(SEALS, "n0"), random.Random(1), store)
+    machine = kind(alive("n0"), SETTINGS, SimulatedSigner(SEALS, "n0"), random.Random(1), store)
     machine.handle_timeout(0.0)
     machine.start_in(store.changed(view_of(members, store), [machine.own], []))
     return machine
@@ -158,7 +158,7 @@ def after_delay(kind: type[Membership], statement: Alive | Left) -> Membership:
 
 def test_a_late_steward_keeps_joins_and_goodbyes() -> None:
     """One that is always late would else never let anybody in."""
-    left = signed(Left("n5", 1), SimulatedNotary(SEALS, "n5"))
+    left = signed(Left("n5", 1), SimulatedSigner(SEALS, "n5"))
     assert "new" in after_delay(Membership, alive("new")).view.members
     assert "n5" not in after_delay(Membership, left).view.members
     assert "new" not in after_delay(ForgetsAll, alive("new")).view.members
@@ -248,7 +248,7 @@ class LetIn:
     """A newcomer, and n0 of a view of 20 that has asked for it and does not watch it."""
 
     def __init__(self) -> None:
-        self.newcomer = Membership(alive("joiner"), SETTINGS, SimulatedNotary(SEALS, "joiner"), random.Random(1))
+        self.newcomer = Membership(alive("joiner"), SETTINGS, SimulatedSigner(SEALS, "joiner"), random.Random(1))
         self.newcomer.handle_timeout(0.0)
         self.member = late_machine()
         self.asked = self.member.receive(0.1, "joiner", Hello(self.newcomer.own, 0, 0))
@@ -335,7 +335,7 @@ def test_a_wide_view_asks_a_neighbour_before_the_owner() -> None:
 
 def lone(name: str) -> Membership:
     """A machine in no view but its own."""
-    machine = Membership(alive(name), SETTINGS, SimulatedNotary(SEALS, name), random.Random(1))
+    machine = Membership(alive(name), SETTINGS, SimulatedSigner(SEALS, name), random.Random(1))
     machine.handle_timeout(0.0)
     return machine
 
@@ -458,7 +458,7 @@ def test_who_is_alone_does_not_look_for_those_that_have_left() -> None:
     for name in ("n1", "n2"):
         machine.meet(0.1, alive(name).contact)
     machine.receive(0.1, "n1", Proposal(0, (alive("n1"),)))
-    machine.receive(0.1, "n1", Proposal(0, (signed(Left("n1", 1), SimulatedNotary(SEALS, "n1")),)))
+    machine.receive(0.1, "n1", Proposal(0, (signed(Left("n1", 1), SimulatedSigner(SEALS, "n1")),)))
     assert targets(machine.handle_timeout(0.2), Hello) == ["n2"]
 
 

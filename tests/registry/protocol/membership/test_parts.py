@@ -33,7 +33,7 @@ from zmesh.registry.protocol.messages import (
 from zmesh.registry.protocol.self_state import OwnMembership
 from zmesh.registry.protocol.view import View, ViewStore
 from zmesh.registry.protocol.view_change import Proposals, ViewSteward
-from zmesh.testing.environment import SimulatedNotary, SimulatedSignatures
+from zmesh.testing.environment import SimulatedSignatures, SimulatedSigner
 
 SEALS = SimulatedSignatures()
 SETTINGS = MembershipSettings(near_size=4)
@@ -41,12 +41,12 @@ SETTINGS = MembershipSettings(near_size=4)
 
 def alive(name: str, incarnation: int = 1, life: int = 0, version: int = 1) -> Alive:
     contact = Contact(name, incarnation, (name,), 7650, "")
-    return signed(Alive(contact, life, version, b"", b""), SimulatedNotary(SEALS, name))
+    return signed(Alive(contact, life, version, b"", b""), SimulatedSigner(SEALS, name))
 
 
 def accusation(accuser: str, accused: Alive, charge: Charge = Charge.SILENT) -> Accusation:
     unsigned = Accusation(accuser, accused.node_id, accused.incarnation, accused.life, charge)
-    return signed(unsigned, SimulatedNotary(SEALS, accuser))
+    return signed(unsigned, SimulatedSigner(SEALS, accuser))
 
 
 def view_of(count: int, store: ViewStore | None = None) -> View:
@@ -55,7 +55,7 @@ def view_of(count: int, store: ViewStore | None = None) -> View:
 
 
 def machine_in(view: View, store: ViewStore, name: str = "n0") -> Membership:
-    machine = Membership(alive(name), SETTINGS, SimulatedNotary(SEALS, name), random.Random(1), store)
+    machine = Membership(alive(name), SETTINGS, SimulatedSigner(SEALS, name), random.Random(1), store)
     machine.handle_timeout(0.0)
     machine.start_in(store.changed(view, [machine.own], []))
     return machine
@@ -181,10 +181,10 @@ def test_one_accuser_counts_once_however_often_it_says_so() -> None:
 def test_a_goodbye_counts_only_from_the_node_itself() -> None:
     store = ViewStore(SETTINGS.near_size)
     machine = machine_in(view_of(20, store), store)
-    forged = signed(Left("n5", 1), SimulatedNotary(SEALS, "n6"))
+    forged = signed(Left("n5", 1), SimulatedSigner(SEALS, "n6"))
     machine.receive(0.1, "n6", ViewUpdate(machine.view.digest, 77, (), (forged,)))
     assert "n5" in machine.view.members
-    real = signed(Left("n5", 1), SimulatedNotary(SEALS, "n5"))
+    real = signed(Left("n5", 1), SimulatedSigner(SEALS, "n5"))
     machine.receive(0.2, "n6", ViewUpdate(machine.view.digest, 78, (), (real,)))
     assert "n5" not in machine.view.members
 
@@ -203,7 +203,7 @@ def test_a_later_start_is_taken_for_a_second_node_unless_the_first_said_goodbye(
     store = ViewStore(SETTINGS.near_size)
     machine = machine_in(view_of(20, store), store)
     if has_left:
-        machine.receive(0.1, "n5", Proposal(0, (signed(Left("n5", 1), SimulatedNotary(SEALS, "n5")),)))
+        machine.receive(0.1, "n5", Proposal(0, (signed(Left("n5", 1), SimulatedSigner(SEALS, "n5")),)))
     effects = machine.receive(0.11, "n6", Proposal(0, (alive("n5", 2),)))
     asked = [e.to.node_id for e in effects if isinstance(e, SendToNode) and isinstance(e.message, SuspectQuery)]
     assert asked == ([] if has_left else ["n5"])
@@ -314,7 +314,7 @@ def test_who_has_said_goodbye_is_not_suspected_for_what_is_read_late() -> None:
     store = ViewStore(SETTINGS.near_size)
     machine = machine_in(view_of(4, store), store)
     machine.handle_timeout(0.1)
-    machine.receive(0.1, "n1", Proposal(0, (signed(Left("n1", 1), SimulatedNotary(SEALS, "n1")),)))
+    machine.receive(0.1, "n1", Proposal(0, (signed(Left("n1", 1), SimulatedSigner(SEALS, "n1")),)))
     machine.heard(0.1, ["n1"])
     machine.disconnected(0.1, "n1")
     machine.port_probed(0.1, "n1", ProbeOutcome.REFUSED)
@@ -356,7 +356,7 @@ def accusations(effects: Sequence[MembershipEffect]) -> set[str]:
 # -- a view that was there before: who came last has left again -------------------------------------------------------
 
 
-LEFT = signed(Left("late", 1), SimulatedNotary(SEALS, "late"))
+LEFT = signed(Left("late", 1), SimulatedSigner(SEALS, "late"))
 
 
 def joined_late(machine: Membership) -> tuple[int, int]:
@@ -463,7 +463,7 @@ def test_presets_are_ordered_from_fast_to_patient() -> None:
 
 def test_what_a_node_said_of_itself_while_alone_is_in_the_views_that_follow() -> None:
     """Nobody heard it then, and the hello that tells of it may be lost: a seed of a storm over agents found it."""
-    machine = Membership(alive("n0"), SETTINGS, SimulatedNotary(SEALS, "n0"), random.Random(1), record=b"one")
+    machine = Membership(alive("n0"), SETTINGS, SimulatedSigner(SEALS, "n0"), random.Random(1), record=b"one")
     machine.handle_timeout(0.0)
     machine.restate(0.0, record=b"two")
     machine.receive(0.0, "n1", Hello(alive("n1"), 0, 0))

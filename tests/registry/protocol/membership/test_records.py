@@ -28,7 +28,7 @@ from zmesh.registry.protocol.messages import (
 )
 from zmesh.registry.protocol.view import MAX_ASKED, MAX_WAITING, RecordStore, record_hash_of
 from zmesh.testing.conditions import LAN, Conditions
-from zmesh.testing.environment import SimulatedNotary, SimulatedSignatures
+from zmesh.testing.environment import SimulatedSignatures, SimulatedSigner
 
 SEALS = SimulatedSignatures()
 PATIENT = HeartbeatTimings(500.0, 1000.0, 2000.0)  # nobody is missed while a test looks at records
@@ -37,14 +37,14 @@ NEW = b"the new record"
 
 def alive(name: str, record: bytes, version: int = 1) -> Alive:
     contact = Contact(name, 1, (name,), 7650, "")
-    return signed(Alive(contact, 0, version, record_hash_of(record), b""), SimulatedNotary(SEALS, name))
+    return signed(Alive(contact, 0, version, record_hash_of(record), b""), SimulatedSigner(SEALS, name))
 
 
 class Pair:
     """A machine n0 in a view with some others, whose records it has, and what it is told by n1."""
 
     def __init__(self, others: int = 5, machine: type[Membership] = Membership) -> None:
-        notary = SimulatedNotary(SEALS, "n0")
+        notary = SimulatedSigner(SEALS, "n0")
         self.machine = machine(
             alive("n0", b"own"), MembershipSettings(PATIENT, PATIENT), notary, random.Random(1), record=b"own"
         )
@@ -193,7 +193,7 @@ def test_a_record_that_nobody_would_take_is_refused_here() -> None:
 def test_a_member_that_is_gone_is_not_asked_for() -> None:
     pair = Pair()
     pair.tell(alive("n2", NEW, 2))
-    left = signed(Left("n2", 1), SimulatedNotary(SEALS, "n2"))
+    left = signed(Left("n2", 1), SimulatedSigner(SEALS, "n2"))
     pair.take("n1", ViewUpdate(pair.machine.view.digest, 99, (), (left,)))
     assert "n2" not in pair.machine.view.members
     assert told(pair.take("n1", Records((("n2", NEW),)))) == []

@@ -18,7 +18,7 @@ from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import MembershipEffect, Renumber, ViewUpdate, signed
 from zmesh.registry.protocol.self_state import MAX_INCARNATION, MAX_UNPROVED, OwnMembership, Renumbering
 from zmesh.registry.protocol.view import MembershipState, ViewStore
-from zmesh.testing.environment import SimulatedNotary, SimulatedSignatures
+from zmesh.testing.environment import SimulatedSignatures, SimulatedSigner
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, draw_scenario, run_trial
 from zmesh.testing.world import World
 
@@ -257,13 +257,13 @@ SEALS = SimulatedSignatures()
 
 
 def alive(name: str, incarnation: int) -> Alive:
-    return signed(Alive(Contact(name, incarnation, (name,), 7650, ""), 0, 1, b"", b""), SimulatedNotary(SEALS, name))
+    return signed(Alive(Contact(name, incarnation, (name,), 7650, ""), 0, 1, b"", b""), SimulatedSigner(SEALS, name))
 
 
 def _machine(others: int, kind: type[Membership] = Membership) -> Membership:
     """The node n0, in incarnation 10, in a view with so many others."""
     store = ViewStore(NEAR.near_size)
-    machine = kind(alive("n0", 10), NEAR, SimulatedNotary(SEALS, "n0"), random.Random(1), store)
+    machine = kind(alive("n0", 10), NEAR, SimulatedSigner(SEALS, "n0"), random.Random(1), store)
     machine.handle_timeout(0.0)
     machine.start_in(store.changed(None, [machine.own, *(alive(f"n{n}", 10) for n in range(1, others + 1))], []))
     return machine
@@ -275,7 +275,7 @@ def _asked(effects: object) -> list[int]:
 
 
 def left(incarnation: int, signer: str = "n0") -> Left:
-    return signed(Left("n0", incarnation), SimulatedNotary(SEALS, signer))
+    return signed(Left("n0", incarnation), SimulatedSigner(SEALS, signer))
 
 
 def _told(machine: Membership, gone: Departure) -> list[int]:
@@ -342,7 +342,7 @@ def test_the_number_is_told_of_a_name_that_has_ended_alone() -> None:
     n2 = alive("n2", 5)
     assert machine.refuses(n2.contact) == "superseded"
     assert machine.ended_in(n2.contact) == 0
-    gone = signed(Left("n2", 10), SimulatedNotary(SEALS, "n2"))
+    gone = signed(Left("n2", 10), SimulatedSigner(SEALS, "n2"))
     machine.receive(1.0, "n1", ViewUpdate(0, 1, (), (gone,)))
     assert machine.refuses(n2.contact) == "superseded"
     assert machine.ended_in(n2.contact) == 10
