@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from tests.subjects.membership import MembershipMesh, MembershipProcess
 from zmesh.base.config import PRESETS, MembershipSettings
-from zmesh.base.records import Accusation, Alive, Charge, Departure, MemberEventKind
+from zmesh.base.records import Accusation, AccusationReason, Alive, Departure, MemberEventKind
 from zmesh.registry.protocol.codec import encode_membership
 from zmesh.registry.protocol.failure_detector import FailureDetector
 from zmesh.registry.protocol.membership import Membership
@@ -158,7 +158,7 @@ class _PlainWatching(FailureDetector):
     def forgive(self, late_s: float) -> None:
         """One's own pause counts as the others' silence."""
 
-    def _patience(self, silent: int) -> float:
+    def _timeout_factor(self, silent: int) -> float:
         return 1.0
 
 
@@ -341,14 +341,14 @@ def liars(nodes: int, seed: int, scale: float, settings: MembershipSettings) -> 
 
 def _accuse_all(swarm: Swarm, name: str) -> None:
     node = swarm.mesh.node(name)
-    view, notary = node.machine.view, swarm.mesh.notary(name)
+    view, signer = node.machine.view, swarm.mesh.signer(name)
     accusations = tuple(
-        signed(Accusation(name, alive.node_id, alive.incarnation, alive.life, Charge.SILENT), notary)
+        signed(Accusation(name, alive.node_id, alive.incarnation, alive.life, AccusationReason.SILENT), signer)
         for alive in view.members.values()
         if alive.node_id != name
     )
-    for steward in view.stewards():
-        node.perform(SendToNode(view.members[steward].contact, Proposal(0, accusations)))
+    for leader in view.leaders():
+        node.perform(SendToNode(view.members[leader].contact, Proposal(0, accusations)))
     swarm.world.after(5.0, _accuse_all, swarm, name)
 
 

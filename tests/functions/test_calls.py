@@ -13,7 +13,7 @@ import pytest
 import zmesh
 from tests.support.directed import directed
 from tests.support.real_meshes import node_of
-from zmesh.base.records import Via
+from zmesh.base.records import RelayAddress
 from zmesh.functions.catalog import hash_of
 
 ANNOUNCED_S = 1.0
@@ -161,7 +161,7 @@ async def test_a_function_of_a_node_that_has_just_started_is_found_and_a_mistake
     assert mesh.now - began < 0.01
 
 
-@pytest.mark.parametrize("via", [(), (Via("server", 8, 1),)])
+@pytest.mark.parametrize("via", [(), (RelayAddress("server", 8, 1),)])
 @directed
 async def test_only_a_young_node_waits_for_a_silent_worker_and_only_for_a_relayed_one(mesh, via):
     b = await mesh.node("b")

@@ -12,7 +12,7 @@ from tests.support.meshes import simulated
 from tests.support.real_meshes import until
 from zmesh.base.model import Capability
 from zmesh.errors import NotJoined, RequestTimeout, UnknownAgent, UsageError
-from zmesh.registry.initial_sync import MEETING_S, PATIENCE_S, StartupPeers
+from zmesh.registry.initial_sync import MEETING_S, SLOW_PEER_TIMEOUT_S, InitialSync
 from zmesh.registry.registry import Registry
 
 
@@ -80,7 +80,7 @@ def test_waiting_ends_when_the_node_leaves() -> None:
 
 @pytest.mark.parametrize(
     ("neighbours", "awaited", "until_s"),
-    [(0, set(), MEETING_S), (0, {"tcp://10.0.0.5:7650"}, PATIENCE_S), (1, set(), PATIENCE_S)],
+    [(0, set(), MEETING_S), (0, {"tcp://10.0.0.5:7650"}, SLOW_PEER_TIMEOUT_S), (1, set(), SLOW_PEER_TIMEOUT_S)],
     ids=["nobody answers", "one answers over a slow line", "one runs on this machine"],
 )
 def test_a_new_node_waits_for_others_as_long_as_they_may_come(
@@ -89,7 +89,7 @@ def test_a_new_node_waits_for_others_as_long_as_they_may_come(
     async def wait() -> None:
         now = 0.0
         registry = alone()
-        peers = StartupPeers(registry, lambda: (1, neighbours > 0), lambda: awaited, lambda: now)
+        peers = InitialSync(registry, lambda: (1, neighbours > 0), lambda: awaited, lambda: now)
         for now in (0.0, until_s - 0.1, until_s + 0.1):
             assert peers.are_met() is (now > until_s)
 
@@ -100,7 +100,7 @@ def test_one_that_leaves_meanwhile_is_not_waited_for() -> None:
     async def wait() -> None:
         now, running = 0.0, {"worker"}
         new_registry()  # this node is in it
-        peers = StartupPeers(alone(), lambda: (len(running) - 1, bool(running)), set, lambda: now)
+        peers = InitialSync(alone(), lambda: (len(running) - 1, bool(running)), set, lambda: now)
         assert not peers.are_met()
         running.clear()
         now = 1.0
@@ -112,14 +112,14 @@ def test_one_that_leaves_meanwhile_is_not_waited_for() -> None:
 def test_news_of_a_node_that_never_comes_are_not_waited_for_for_ever() -> None:
     async def wait() -> None:
         now, awaited = 0.0, {"b"}
-        peers = StartupPeers(alone(), lambda: (-1, True), lambda: awaited, lambda: now)
+        peers = InitialSync(alone(), lambda: (-1, True), lambda: awaited, lambda: now)
         assert peers.are_met()
         now = 1.0
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.01):
-                await peers.wait_for_news()
-        now = PATIENCE_S
-        assert await peers.wait_for_news() is False
+                await peers.wait_until_complete()
+        now = SLOW_PEER_TIMEOUT_S
+        assert await peers.wait_until_complete() is False
 
     asyncio.run(asyncio.wait_for(wait(), 60.0))
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 
 import pytest
 
-from zmesh.base.records import Tenure
+from zmesh.base.records import VoterPreference
 from zmesh.security.policy.rules import ANYTHING, Act
 from zmesh.state.protocol.kv_store import Put, Txn
 from zmesh.state.protocol.raft import Configuration
@@ -23,7 +23,12 @@ from zmesh.state.strong.voters import (
     refusal_of,
 )
 
-MARKS = {"!": Tenure.STAYS, "?": Tenure.UNNAMED, "~": Tenure.WORKER, "-": Tenure.NO_VOTE}
+MARKS = {
+    "!": VoterPreference.STAYS,
+    "?": VoterPreference.UNNAMED,
+    "~": VoterPreference.WORKER,
+    "-": VoterPreference.NO_VOTE,
+}
 
 
 def nodes_of(text: str, counts: Mapping[str, int] = {}) -> list[AvailableNode]:
@@ -33,7 +38,9 @@ def nodes_of(text: str, counts: Mapping[str, int] = {}) -> list[AvailableNode]:
     """
     words = [(word.strip("^" + "".join(MARKS)), word) for word in text.split()]
     return [
-        AvailableNode(name, "", age, name[0], MARKS.get(word[-1], Tenure.NAMED), counts.get(name, 0), word[0] == "^")
+        AvailableNode(
+            name, "", age, name[0], MARKS.get(word[-1], VoterPreference.NAMED), counts.get(name, 0), word[0] == "^"
+        )
         for age, (name, word) in enumerate(words)
     ]
 

@@ -11,6 +11,7 @@ from zmesh.base.config import MembershipSettings
 from zmesh.base.records import Accusation, Alive, Contact, Left, MemberEventKind, Removal
 from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import (
+    BumpIncarnation,
     Heartbeat,
     HeartbeatAnswer,
     Hello,
@@ -24,9 +25,8 @@ from zmesh.registry.protocol.messages import (
     RecordRequest,
     Records,
     Refutation,
-    Renumber,
     ReportIncident,
-    RulingNews,
+    RulingUpdate,
     SendToAll,
     SendToNode,
     SuspectQuery,
@@ -115,7 +115,7 @@ _SIZES: Final[dict[type, Callable[[Any], int]]] = {
     ViewRequest: lambda pull: FRAME + WIDE + (NARROW if pull.alive is None else _alive(pull.alive)),
     ViewUpdate: _body,
     JoinRefusal: lambda refusal: FRAME + _text(refusal.code) + WIDE,
-    RulingNews: lambda news: FRAME + WIDE + ARRAY + sum(map(_bytes, news.rulings)),
+    RulingUpdate: lambda news: FRAME + WIDE + ARRAY + sum(map(_bytes, news.rulings)),
     RecordRequest: lambda fetch: _pairs(fetch.wanted),
     Records: lambda records: _pairs(records.records),
 }
@@ -196,7 +196,7 @@ class MembershipMesh:
             raise LookupError(f"{name} is down")
         return process
 
-    def notary(self, node_id: str) -> SimulatedSigner:
+    def signer(self, node_id: str) -> SimulatedSigner:
         """The key of a node."""
         return SimulatedSigner(self.seals, node_id)
 
@@ -227,10 +227,10 @@ class MembershipProcess(MachineProcess):
         self.incarnation = host.new_incarnation()
         contact = Contact(self.node_id, self.incarnation, (host.address,), MESH_PORT, "")
         own = Alive(contact, 0, 1, b"", mesh.certificate_of(self.node_id))
-        notary, record = mesh.notary(self.node_id), mesh.record_of(self.node_id)
+        signer, record = mesh.signer(self.node_id), mesh.record_of(self.node_id)
         self.rulings = mesh.rulings_of(host)
         chance = host.random("membership")
-        super().__init__(host, mesh.machine_class(own, mesh.settings, notary, chance, mesh.store, record, self.rulings))
+        super().__init__(host, mesh.machine_class(own, mesh.settings, signer, chance, mesh.store, record, self.rulings))
         self.records: dict[str, bytes] = {}  # as told of, by node
         self._seeds = tuple(seeds)
         self._placed: tuple[tuple[Contact, ...], int, list[str]] = ((), 0, [])
@@ -264,7 +264,7 @@ class MembershipProcess(MachineProcess):
             self.records[effect.alive.node_id] = effect.record
         elif isinstance(effect, ReportIncident):
             self.mesh.reports.append((self.node_id, effect))
-        elif isinstance(effect, Renumber):
+        elif isinstance(effect, BumpIncarnation):
             self.host.after(STORED_S, self._renumber, effect.above)
 
     def _renumber(self, above: int) -> None:

@@ -22,8 +22,8 @@ from zmesh.registry.protocol.handshake import AdmissionDelay
 from zmesh.registry.protocol.messages import (
     MembershipEffect,
     NotifyMember,
-    RulingNews,
     RulingsChanged,
+    RulingUpdate,
     SendToAll,
     SendToNode,
 )
@@ -97,7 +97,7 @@ class JudgedProcess(MembershipProcess):
             self.perform(effect)
 
     def perform(self, effect: MembershipEffect) -> None:
-        if isinstance(effect, SendToNode) and not isinstance(effect.message, RulingNews):  # which tell it why
+        if isinstance(effect, SendToNode) and not isinstance(effect.message, RulingUpdate):  # which tell it why
             self._judge("writes to", effect.to.node_id)
         elif isinstance(effect, SendToAll):
             for to in effect.to:

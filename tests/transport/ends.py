@@ -172,7 +172,7 @@ class End:
         self._review()
 
     def _review(self) -> None:
-        self.zap.review()
+        self.zap.reconcile()
         self._reviewing = self.loop.call_later(HOLD_S, self._review)
 
     def owning(self, opened):

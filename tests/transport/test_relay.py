@@ -19,7 +19,7 @@ from tests.transport.ends import turns
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.forks import direct_descriptors
 from zmesh.base.process.tasks import Tasks
-from zmesh.base.records import Contact, Via
+from zmesh.base.records import Contact, RelayAddress
 from zmesh.security.crypto.handshake import PROOF_BYTES
 from zmesh.transport.interfaces import ControlAddress
 from zmesh.transport.relay import pipes
@@ -153,7 +153,7 @@ async def test_bytes_arrive_whole_in_both_directions_and_the_end_comes_after_the
     async with scene() as made:
         await made.guest()
         caller = made.members.get(caller_name) or made.add(caller_name)
-        host, port = relayed_address(Contact("guest", INCARNATION, (), 1, ""), Via("relay", made.offset, 1))
+        host, port = relayed_address(Contact("guest", INCARNATION, (), 1, ""), RelayAddress("relay", made.offset, 1))
         stand_in = caller.thread.path_to(host).proxy.endpoint_for(host, port)
         reader, writer = await asyncio.open_connection(HOST, int(stand_in.rpartition(":")[2]))
         data = random.Random(1).randbytes(6 << 20)

@@ -56,7 +56,7 @@ class StrongPart(enum.IntEnum):
     MEMBER = 2  # belongs to that group
 
 
-class Tenure(enum.IntEnum):
+class VoterPreference(enum.IntEnum):
     """How likely a node is to stay, which decides whether it votes in the strong store."""
 
     UNKNOWN = 0  # it is of an earlier version
@@ -83,12 +83,12 @@ class RelayPart(enum.IntEnum):
     OFFERS = 2
 
 
-class Via(Struct, array_like=True, frozen=True):
+class RelayAddress(Struct, array_like=True, frozen=True):
     """A member that relays for a node."""
 
     relay: Name
     offset: Annotated[int, Meta(ge=0, le=9)]  # the relay's port, counted from its first one
-    turn: Count  # grows with each new line to a relay
+    serial: Count  # grows with each new line to a relay
 
 
 class AgentRecord(Struct, array_like=True, frozen=True):
@@ -126,15 +126,19 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     authority: AuthorityPart = AuthorityPart.NONE  # tells other nodes where to ask for a new certificate
     has_policies: bool = False  # it enforces the mesh's policy, and answers AskPolicy
     tls_port: Annotated[int, Meta(ge=0, le=65535)] = 0  # for frames over TLS; 0 if it has none
-    tells_activity: bool = False  # it answers AskActivity
-    tells_audit: bool = False  # it answers AskAudit
-    tenure: Count = 0  # a ``Tenure``; a number, so that later versions can add values
+    supports_activity: bool = False  # it answers AskActivity
+    supports_audit: bool = False  # it answers AskAudit
+    voter_preference: Count = 0  # a ``VoterPreference``; a number, so that later versions can add values
     voter_count: Annotated[int, Meta(ge=0, le=MAX_VOTERS)] = 0  # the voters that it asks for; 0 for the default
     voters: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] = ()  # of the strong store, while it leads that
-    tells_rulings: bool = False  # it follows amendments, and answers AskRulings and AskInventory
-    parcel_bytes: Count = 0  # it takes published messages up to this size over links, and keeps the newest for viewers
+    supports_rulings: bool = False  # it follows amendments, and answers AskRulings and AskInventory
+    max_unicast_bytes: Count = (
+        0  # it takes published messages up to this size over links, and keeps the newest for viewers
+    )
     relay_part: Count = 0  # a ``RelayPart``
-    via: Annotated[tuple[Via, ...], Meta(max_length=MAX_RELAYS)] = ()  # its relays, if some member cannot dial it
+    via: Annotated[
+        tuple[RelayAddress, ...], Meta(max_length=MAX_RELAYS)
+    ] = ()  # its relays, if some member cannot dial it
     # Further hosts, each with its own first port. The other ports keep their distances from the first.
     more_addresses: Annotated[tuple[tuple[Host, Port], ...], Meta(max_length=MAX_HOSTS)] = ()
 
@@ -153,11 +157,11 @@ class RecordChanges(TypedDict, total=False):
     publishes: bool
     incarnation: int
     strong: StrongPart
-    tenure: int
+    voter_preference: int
     voter_count: int
     voters: tuple[str, ...]
     authority: AuthorityPart
-    via: tuple[Via, ...]
+    via: tuple[RelayAddress, ...]
     more_addresses: tuple[tuple[str, int], ...]
 
 
@@ -179,7 +183,7 @@ _AT: Final = re.compile(r"at\.\.([0-9]{1,5})\.(.+)")
 
 def contact_of(record: NodeRecord) -> Contact:
     """The part of a record that peers pass on to third nodes."""
-    relays = [f"via..{via.turn}.{via.offset}.{via.relay.replace('/', ':')}" for via in record.via]
+    relays = [f"via..{via.serial}.{via.offset}.{via.relay.replace('/', ':')}" for via in record.via]
     more = [f"at..{port}.{host}"[:255] for host, port in record.more_addresses]
     hosts = (*(*record.hosts, *more)[: MAX_HOSTS - len(relays)], *relays)
     return Contact(record.node_id, record.incarnation, hosts, record.introduction_port, record.machine)
@@ -196,10 +200,10 @@ def addresses_of(contact: Contact) -> list[tuple[str, int]]:
     return addresses
 
 
-def relays_of(contact: Contact) -> list[Via]:
+def relays_of(contact: Contact) -> list[RelayAddress]:
     """The members through which a node can be called."""
     found = [match for host in contact.hosts if ".." in host and (match := _VIA.fullmatch(host))]
-    return [Via(match[3].replace(":", "/"), int(match[2]), int(match[1])) for match in found[:MAX_RELAYS]]
+    return [RelayAddress(match[3].replace(":", "/"), int(match[2]), int(match[1])) for match in found[:MAX_RELAYS]]
 
 
 class MemberEventKind(enum.Enum):
@@ -226,7 +230,7 @@ class MemberEvent(Struct, frozen=True):
 # -- statements --------------------------------------------------------------------------------------------------------
 #
 # Other nodes forward statements, so each carries its author's signature: nobody can make another node join, leave or
-# move, or accuse in its name. The core holds no key: a ``Notary`` signs for this node and checks other signatures.
+# move, or accuse in its name. The core holds no key: a ``Signer`` signs for this node and checks other signatures.
 
 TOKEN_BYTES: Final = 8
 
@@ -286,7 +290,7 @@ class Left(Struct, array_like=True, frozen=True, tag=2):
         return f"left\0{self.node_id}\0{self.incarnation}".encode()
 
 
-class Charge(enum.IntEnum):
+class AccusationReason(enum.IntEnum):
     """The reason for an accusation."""
 
     SILENT = 0  # refuted by any sign of life
@@ -301,7 +305,7 @@ class Accusation(Struct, array_like=True, frozen=True, tag=3):
     node_id: Name
     incarnation: Count
     life: Count
-    charge: Charge
+    charge: AccusationReason
     signature: _Signature = b""
 
     def payload(self) -> bytes:
@@ -323,7 +327,7 @@ Departure = Removal | Left
 Statement = Alive | Left | Accusation
 
 
-class Notary(Protocol):
+class Signer(Protocol):
     """Signs for this node, and checks signatures."""
 
     def sign(self, payload: bytes) -> bytes:

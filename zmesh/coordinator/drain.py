@@ -147,7 +147,7 @@ class Drainer:
         check_timeout(timeout_s, is_optional=False)
         if node_id not in self._registry.names():
             raise UsageError(f"no node {node_id!r} is in the mesh{nearest(node_id, self._registry.names())}")
-        if not self._registry.table.tells_activity(node_id):
+        if not self._registry.table.supports_activity(node_id):
             raise UsageError(
                 f"node {node_id} runs an earlier version of zmesh: drain it at its own prompt, or by drain() in its "
                 "program"

@@ -27,10 +27,10 @@ from zmesh.messaging.links.link import Link
 from zmesh.registry.control_events import (
     ControlNotice,
     ExpelledNotice,
+    IncarnationNotice,
     PeerNotice,
     PolicyNotice,
     RelaysNotice,
-    RenumberNotice,
     RolesNotice,
 )
 from zmesh.registry.registry import Registry
@@ -122,7 +122,7 @@ class MemberEventHandler:
         self._note(notice)
         if isinstance(notice, PeerNotice):
             self._take_peer(notice)
-        elif isinstance(notice, RenumberNotice):
+        elif isinstance(notice, IncarnationNotice):
             self._renumber(notice.above)
         elif isinstance(notice, ExpelledNotice):
             self._expel(notice.node_id, notice.reason)

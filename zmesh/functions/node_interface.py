@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Protocol
 from zmesh.base.config import NetworkConfig
 from zmesh.messaging.agent import Messenger
 from zmesh.messaging.links.data_plane import DataPlane
-from zmesh.registry.initial_sync import StartupPeers
+from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 
 if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
@@ -21,7 +21,7 @@ class NodeParts(Protocol):
     plane: DataPlane
     registry: Registry
     agent_manager: Messenger
-    initial_sync: StartupPeers
+    initial_sync: InitialSync
 
     @property
     def coordination(self) -> Coordination: ...

@@ -264,7 +264,7 @@ class BaseRemote(RemoteFunction):
             await _cancelled([feeder, *unread])
 
     async def _all(self, args: Positional, kwargs: dict[str, Any]) -> dict[str, Any]:
-        await self._functions.node().initial_sync.wait_for_news()
+        await self._functions.node().initial_sync.wait_until_complete()
         catalog = self._functions.catalog
         await catalog.wait_for(self.name)
         workers = sorted(catalog.workers(self.name), key=lambda worker: (worker.node_id, worker.agent_id))

@@ -62,7 +62,7 @@ from zmesh.messaging.validation import (
     checked_payload,
 )
 from zmesh.registry.health import HealthCheck, HealthMonitor
-from zmesh.registry.initial_sync import StartupPeers
+from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.sealing import purpose_of_message
 from zmesh.transport.interfaces import BroadcastSigning
@@ -540,7 +540,7 @@ class Messenger:
         agents_changed: Callable[[tuple[AgentRecord, ...]], None],
         announce_publisher: Callable[[], None],
         control: LoadCarrier,
-        peers: StartupPeers,
+        peers: InitialSync,
     ) -> None:
         self._runtime = runtime = plane.runtime
         self.tracing = runtime.tracing
@@ -655,7 +655,7 @@ class Messenger:
         Returns the seconds that it waited. Raises like ``check_open`` if ``agent`` was closed meanwhile.
         """
         check_destination(to)
-        if self._peers.have_told or to in self._newcomers:
+        if self._peers.is_synced or to in self._newcomers:
             return 0.0
         began = self._runtime.clock()
         await self._peers.wait_for_agent(to, timeout_s)
@@ -789,7 +789,7 @@ class Messenger:
     ) -> Receipt:
         """Send a message that the hot path cannot: the first to its agent, a large one, or one without credit."""
         data = checked_payload(payload, self._runtime.max_message_bytes)
-        if not self._peers.have_told:
+        if not self._peers.is_synced:
             check_terms(agent.agent_id, message_type, priority, ttl_ms)
             ttl_ms = await self._ttl_once_known(agent, to, ttl_ms)
         if isinstance(to, Capability):
@@ -927,7 +927,7 @@ class Messenger:
                 f"nothing can be sealed for agent {to_agent}, because no node has it now: "
                 f"wait for it with network.registry.wait_for_agent({to_agent}), and send again"
             )
-        if self._runtime.sealer is None or not self._registry.table.is_current(node_id):
+        if self._runtime.sealer is None or not self._registry.table.supports_policies(node_id):
             raise UsageError(f"node {node_id} runs an earlier version of zmesh, which cannot open sealed messages")
         data = checked_payload(payload, self._runtime.max_message_bytes)
         data = self._runtime.sealer.seal(data, [node_id], purpose_of_message(from_agent, to_agent))
@@ -984,7 +984,7 @@ class Messenger:
         if receipt := self._labelled.set_no_delay(from_agent, to, data, priority, ttl_ms, message_type, trace, label):
             return receipt
         data = checked_payload(data, self.max_message_bytes)
-        if not self._peers.have_told:
+        if not self._peers.is_synced:
             check_terms(from_agent, message_type, priority, ttl_ms)
             check_destination(to)
             await self._peers.wait_for_agent(to, ttl_ms / 1000 if ttl_ms else inf)

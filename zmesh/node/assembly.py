@@ -20,7 +20,7 @@ from zmesh.base.process.loop import LoopThread, do_all
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread
 from zmesh.base.process.timers import idle_interval_s
-from zmesh.base.records import AgentRecord, AuthorityPart, RecordChanges, StrongPart, Tenure
+from zmesh.base.records import AgentRecord, AuthorityPart, RecordChanges, StrongPart, VoterPreference
 from zmesh.base.statistics import Statistics
 from zmesh.coordinator.drain import Drainer, flush_links
 from zmesh.coordinator.member_events import MemberEventHandler
@@ -46,7 +46,7 @@ from zmesh.node.files.file_service import FileService
 from zmesh.node.peer_cache import PeerCache, take_later_number
 from zmesh.registry.control_events import ControlNotice, PeerNotice, RelaysNotice, RolesNotice
 from zmesh.registry.discovery.addresses import is_loopback
-from zmesh.registry.initial_sync import StartupPeers
+from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 from zmesh.security import Identity, PolicyStatus, Verifier
 from zmesh.security.ca.administration import Administration, Outcome, UnknownNode, holders
@@ -109,15 +109,15 @@ ANSWERS: Final = (  # incidents that prove that a node answered
 )
 
 
-def _tenure_of(config: NetworkConfig, *, is_worker: bool) -> Tenure:
+def _tenure_of(config: NetworkConfig, *, is_worker: bool) -> VoterPreference:
     """What a node says of itself."""
     if config.client or config.voter is False:
-        return Tenure.NO_VOTE
+        return VoterPreference.NO_VOTE
     if config.voter:
-        return Tenure.STAYS
+        return VoterPreference.STAYS
     if is_worker:
-        return Tenure.WORKER
-    return Tenure.UNNAMED if config.node_id is None else Tenure.NAMED
+        return VoterPreference.WORKER
+    return VoterPreference.UNNAMED if config.node_id is None else VoterPreference.NAMED
 
 
 class Node:
@@ -191,7 +191,7 @@ class Node:
             self.plane, self.registry, credentials.audit, self.rpc, lambda: self.reach.expected()
         )
         self._addresses: Sequence[str] = ()  # given to ``start``
-        self.initial_sync = StartupPeers(
+        self.initial_sync = InitialSync(
             self.registry,
             self._count_expected,
             self.control.awaited,
@@ -428,12 +428,12 @@ class Node:
         try:
             outcome = await in_thread(act)
         except UnknownNode:  # another holder of the authority may know it
-            await self.initial_sync.wait_for_news()
+            await self.initial_sync.wait_until_complete()
             await self.inventory.listing(timeout_s)
             certificates = {record.node_id: record.certificate for record in self.registry.records_up()}
             outcome = await in_thread(act)
         self.control.refresh_rulings()
-        await self.initial_sync.wait_for_news()
+        await self.initial_sync.wait_until_complete()
         reach = await self.reach.wait(timeout_s, concerns=outcome.concerns, ignored=outcome.ignored())
         return replace(outcome, reach=reach)
 
@@ -534,10 +534,10 @@ class Node:
         identity, self._addresses = self._identity, addresses
         self.record = self.record.changed(
             strong=StrongPart.NONE if self._shared is None else self._shared.part,
-            tenure=_tenure_of(self.config, is_worker=self.record.tenure == Tenure.WORKER),
+            voter_preference=_tenure_of(self.config, is_worker=self.record.voter_preference == VoterPreference.WORKER),
             voter_count=self.config.voter_count or 0,
         )
-        self.record = replace(self.record, tells_rulings=True, parcel_bytes=self.config.max_message_bytes)
+        self.record = replace(self.record, supports_rulings=True, max_unicast_bytes=self.config.max_message_bytes)
         self.registry.table.add_self(
             self.record, self.record.hosts[0] if self.record.hosts else "", identity.fingerprint
         )

@@ -326,7 +326,7 @@ class AgentNetwork:
         versions, the description is the one that most of them have, and of equals the oldest.
         """
         peers = self._own.initial_sync
-        await (peers.wait_for_agent(Capability(name)) if name else peers.wait_for_news())
+        await (peers.wait_for_agent(Capability(name)) if name else peers.wait_until_complete())
         return await self._functions.catalog.describe(name)
 
     @property
@@ -503,7 +503,7 @@ class AgentNetwork:
 
         Returns False, and logs a warning, if expected nodes have not answered in time: the registry may lack them.
         """
-        is_complete = await self._own.initial_sync.wait_for_news()
+        is_complete = await self._own.initial_sync.wait_until_complete()
         if not is_complete:
             logger.warning("nodes that this one expects have not answered yet, so its registry may be incomplete")
         return is_complete
@@ -858,7 +858,7 @@ class AgentNetwork:
         """
         check_seconds(timeout_s=timeout_s)
         node = await self._own_with_news()
-        return await check_dialling(node.record, node.registry.table.records_here(), node.control, timeout_s)
+        return await check_dialling(node.record, node.registry.table.present_records(), node.control, timeout_s)
 
     async def ask_to_join(self, mesh: NearbyMesh, show: Callable[[str], None]) -> str:
         """Ask a nearby mesh for a join string, which makes this machine a member (``NetworkConfig(join=...)``).
@@ -911,7 +911,7 @@ class AgentNetwork:
 
     async def _own_with_news(self) -> Node:
         """The node. Just after the start, wait first until it has learned of the other nodes."""
-        await self._own.initial_sync.wait_for_news()
+        await self._own.initial_sync.wait_until_complete()
         return self._own
 
     def _report(self, incident: Incident) -> None:

@@ -40,7 +40,7 @@ from zmesh.base.process.open_files import raise_file_limit
 from zmesh.base.process.portability import try_lock
 from zmesh.base.process.threads import in_thread
 from zmesh.base.process.timers import Timers
-from zmesh.base.records import AuthorityPart, NodeRecord, RelayPart, Tenure
+from zmesh.base.records import AuthorityPart, NodeRecord, RelayPart, VoterPreference
 from zmesh.base.version import __version__
 from zmesh.errors import AddressInUse, ConfigurationError, InvitationError, KeystoreError, NetworkError
 from zmesh.messaging.durable.tables import MessageFile, MessageStorage
@@ -145,7 +145,7 @@ class OpenZmqEnvironment:
         self._opened.callback(self._forget_ports)
         self._opened.callback(self._bound.close)
         self._listening, self._why_unmapped = self._own_addresses(port)
-        self.local_address = self._listening.here
+        self.local_address = self._listening.local_address
         takes_tls = config.tls and not config.client  # a client ends before a TLS listener would pay off
         self._tls_socket = tls_socket(self._bound.data, self._bound.base_port) if takes_tls else None
         self._opened.callback(self._close_tls_socket)
@@ -244,9 +244,9 @@ class OpenZmqEnvironment:
             software=f"zmesh-agents {__version__}",
             zone=self._config.zone,
             has_policies=True,
-            tells_activity=True,
-            tells_audit=True,
-            tenure=Tenure.WORKER if is_worker() else Tenure.UNKNOWN,
+            supports_activity=True,
+            supports_audit=True,
+            voter_preference=VoterPreference.WORKER if is_worker() else VoterPreference.UNKNOWN,
             authority=self._credentials.authority_part(),
             tls_port=tls_port if tls_port <= LAST_PORT else 0,
             relay_part=RelayPart.OFFERS if self._config.relay and not self._config.client else RelayPart.DECLINES,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from zmesh.base.incidents import Incident
-from zmesh.base.records import MemberEvent, Via
+from zmesh.base.records import MemberEvent, RelayAddress
 from zmesh.security.policy.signed import PolicyOrder
 from zmesh.security.protocol.amendments import RoleChanges
 from zmesh.transport.interfaces import DIRECT, NetworkPath
@@ -24,7 +24,7 @@ class PeerNotice(Struct, frozen=True):
     path: NetworkPath = DIRECT
 
 
-class RenumberNotice(Struct, frozen=True):
+class IncarnationNotice(Struct, frozen=True):
     """The mesh remembers a later start of this node: it needs a greater incarnation, set by ``update_record``."""
 
     above: int
@@ -52,7 +52,7 @@ class RolesNotice(Struct, frozen=True):
 class RelaysNotice(Struct, frozen=True):
     """The control plane has put these relays into this node's record."""
 
-    via: tuple[Via, ...]
+    via: tuple[RelayAddress, ...]
 
 
-ControlNotice = PeerNotice | RolesNotice | RelaysNotice | Incident | RenumberNotice | ExpelledNotice | PolicyNotice
+ControlNotice = PeerNotice | RolesNotice | RelaysNotice | Incident | IncarnationNotice | ExpelledNotice | PolicyNotice

@@ -12,13 +12,15 @@ from zmesh.errors import RequestTimeout
 from zmesh.registry.registry import Registry
 
 MEETING_S: Final = 2.0  # after this node's start; expected nodes that have not even answered by then count as absent
-PATIENCE_S: Final = 15.0  # the same for nodes that have answered, or run on this machine: the line or the node is slow
+SLOW_PEER_TIMEOUT_S: Final = (
+    15.0  # the same for nodes that have answered, or run on this machine: the line or the node is slow
+)
 TELLING_S: Final = 0.1  # for the nodes that were met to name all others
 COUNT_S: Final = 0.25  # between two looks at how many nodes are expected
 LOOK_S: Final = 0.05  # between two looks at who has answered
 
 
-class StartupPeers:
+class InitialSync:
     """The nodes that a new node should meet before it decides anything as if it were alone."""
 
     def __init__(
@@ -35,12 +37,12 @@ class StartupPeers:
         """
         self._registry, self._count_expected, self._awaited, self._clock = registry, count_expected, awaited, clock
         self._began_at = clock()
-        self._patient_until = self._began_at + max(PATIENCE_S, least_wait_s)
+        self._patient_until = self._began_at + max(SLOW_PEER_TIMEOUT_S, least_wait_s)
         self._expected, self._are_neighbours, self._count_at = 0, False, 0.0
         self._are_met = False
         self._told_at = 0.0
         self._unreported: set[str] | None = None  # the nodes that those that were met have named
-        self.have_told = False  # whether they have named all others, as ``wait_for_agent`` found last
+        self.is_synced = False  # whether they have named all others, as ``wait_for_agent`` found last
 
     def are_met(self) -> bool:
         """Whether the expected nodes have been met, or have had enough time."""
@@ -59,7 +61,7 @@ class StartupPeers:
     def _may_come(self, now: float) -> bool:
         return self._are_neighbours or now < self._began_at + MEETING_S or bool(self._awaited())
 
-    def has_news(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether the nodes that were met have named all others, and those are in the registry."""
         now = self._clock()
         if not self.are_met() or now < self._told_at:
@@ -73,9 +75,9 @@ class StartupPeers:
         """Wait until the expected nodes have been met, or have had enough time."""
         await self._wait(self.are_met, inf)
 
-    async def wait_for_news(self) -> bool:
+    async def wait_until_complete(self) -> bool:
         """Wait until the expected nodes have named all others, too. Returns False if time ran out before that."""
-        await self._wait(self.has_news, inf)
+        await self._wait(self.is_complete, inf)
         return self._has_met_all()
 
     def _has_met_all(self) -> bool:
@@ -85,8 +87,8 @@ class StartupPeers:
 
     async def wait_for_agent(self, to: int | Capability, timeout_s: float = inf) -> None:
         """Wait until the agent is known, the expected nodes have named all that they know, or the timeout is over."""
-        await self._wait(lambda: self._is_known(to) or self.has_news(), timeout_s)
-        self.have_told = self.has_news()
+        await self._wait(lambda: self._is_known(to) or self.is_complete(), timeout_s)
+        self.is_synced = self.is_complete()
 
     async def _wait(self, condition: Callable[[], bool], timeout_s: float) -> None:
         """Wait until the condition is true. Not only the registry's changes can make it true."""

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from zmesh.base.model import AgentNode, NodeInfo, NodeStatus, check_timeout
 from zmesh.base.process.loop import LoopThread
-from zmesh.base.records import AgentRecord, MemberEvent, MemberEventKind, NodeRecord, Tenure
+from zmesh.base.records import AgentRecord, MemberEvent, MemberEventKind, NodeRecord, VoterPreference
 from zmesh.errors import NotJoined, RequestTimeout
 from zmesh.registry.agent_index import AgentIndex
 from zmesh.registry.event_stream import EventStream
@@ -203,7 +203,7 @@ class MemberTable:
             self._up = [node.record for node in self.nodes.values() if node.liveness is NodeStatus.ACTIVE]
         return list(self._up)
 
-    def records_here(self) -> list[NodeRecord]:
+    def present_records(self) -> list[NodeRecord]:
         """As ``records_up``, with suspected nodes: a report on the whole mesh must not leave those out."""
         return [node.record for node_id, node in self.nodes.items() if self.is_here(node_id)]
 
@@ -251,25 +251,25 @@ class MemberTable:
     def _is_up(self, node_id: str) -> bool:
         return self.nodes[node_id].liveness is NodeStatus.ACTIVE
 
-    def is_current(self, node_id: str) -> bool:
+    def supports_policies(self, node_id: str) -> bool:
         """Whether the node's version has policies, notes about them, and sealed messages."""
         node = self.nodes.get(node_id)
         return node is not None and node.record.has_policies
 
-    def is_without_tenure(self, node_id: str) -> bool:
+    def lacks_voter_preference(self, node_id: str) -> bool:
         """Whether the node is known to run a version up to 0.3.0."""
         node = self.nodes.get(node_id)
-        return node is not None and node.record.tenure == Tenure.UNKNOWN
+        return node is not None and node.record.voter_preference == VoterPreference.UNKNOWN
 
-    def tells_activity(self, node_id: str) -> bool:
+    def supports_activity(self, node_id: str) -> bool:
         """Whether the node can be asked for its activity."""
         node = self.nodes.get(node_id)
-        return node is not None and node.record.tells_activity
+        return node is not None and node.record.supports_activity
 
-    def tells_audit(self, node_id: str) -> bool:
+    def supports_audit(self, node_id: str) -> bool:
         """Whether the node can be asked for the audit log of its machine."""
         node = self.nodes.get(node_id)
-        return node is not None and node.record.tells_audit
+        return node is not None and node.record.supports_audit
 
     def heard(self, node: ListedNode) -> int:
         if node.is_self:

@@ -23,7 +23,7 @@ from zmesh.base.model import (
 from zmesh.errors import NetworkError, Refused, UsageError
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import Link
-from zmesh.registry.initial_sync import StartupPeers
+from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.sealing import FOR_DATA, Sealer, purpose_of_value, sealed_purpose
 from zmesh.security.policy.rules import Act
@@ -86,7 +86,7 @@ class State:
         versioned: Versioned,
         levels: Mapping[ConsistencyLevel, Level],
         sealer: Sealer | None,
-        peers: StartupPeers,
+        peers: InitialSync,
     ) -> None:
         self._store, self._strong, self._versioned, self._levels = store, strong, versioned, levels
         self._sealer, self._peers = sealer, peers
@@ -156,7 +156,7 @@ class State:
         if not is_agent_id(agent_id):
             raise UsageError(f"agent_id is an agent's number, or 0 for nobody's, not {agent_id!r}")
         if readers is not None:
-            await self._peers.wait_for_news()  # a node that has just joined does not know the readers yet
+            await self._peers.wait_until_complete()  # a node that has just joined does not know the readers yet
             data = self._sealed(check_state_key(key), data, readers)
         self._store.guard.check_sealed(check_state_key(key), data)
         given = DistributedState(
@@ -277,7 +277,7 @@ class State:
         """The state of the group of nodes that holds the strong store. Raises ``MinorityPartition`` if none answers."""
         check_timeout(timeout_s, is_optional=False)
         # a node that has just joined does not know the members yet, and would report that there is no store
-        await self._peers.wait_for_news()
+        await self._peers.wait_until_complete()
         return await self._strong.report(timeout_s)
 
     async def strong_snapshot(self, *, timeout_s: float = TIMEOUT_S) -> StrongStatus:
@@ -286,7 +286,7 @@ class State:
         Raises ``UsageError`` if there is no strong store yet.
         """
         check_timeout(timeout_s, is_optional=False)
-        await self._peers.wait_for_news()
+        await self._peers.wait_until_complete()
         return await self._strong.snapshot(timeout_s)
 
     async def strong_transfer(self, to: str = "", *, timeout_s: float = TIMEOUT_S) -> StrongStatus:
@@ -296,7 +296,7 @@ class State:
         ``NetworkError`` if it has not taken over.
         """
         check_timeout(timeout_s, is_optional=False)
-        await self._peers.wait_for_news()
+        await self._peers.wait_until_complete()
         return await self._strong.transfer(to, timeout_s)
 
     async def strong_set_voter(self, node_id: str, vote: bool | None, *, timeout_s: float = TIMEOUT_S) -> StrongStatus:
@@ -309,7 +309,7 @@ class State:
         check_timeout(timeout_s, is_optional=False)
         if type(node_id) is not str or type(vote) not in (bool, type(None)):
             raise UsageError(f"give a node's name, and True, False or None, not {node_id!r:.80} and {vote!r:.80}")
-        await self._peers.wait_for_news()
+        await self._peers.wait_until_complete()
         return await self._strong.set_voter(node_id, vote, timeout_s)
 
     # -- listing and watching keys -------------------------------------------------------------------------------------
@@ -444,7 +444,7 @@ class StateHost:
         config: NetworkConfig,
         link_to: Callable[[str], Link],
         announce: Announce,
-        peers: StartupPeers,
+        peers: InitialSync,
     ) -> None:
         """``announce`` tells the mesh this node's role in the strong store."""
         storage = credentials.state
@@ -489,7 +489,7 @@ class StateHost:
         credentials: StateHome,
         config: NetworkConfig,
         announce: Announce,
-        peers: StartupPeers,
+        peers: InitialSync,
     ) -> StrongService | EtcdService:
         runtime = self._runtime
         if config.strong is not None:

@@ -25,10 +25,11 @@ from zmesh.base.statistics import ControlStatistics
 from zmesh.errors import KeystoreError, ProtocolViolation, UsageError
 from zmesh.node.control.member_events import MemberNotices
 from zmesh.node.environment import CertificateIssuer, NodeHome
-from zmesh.registry.control_events import ControlNotice, PolicyNotice, RenumberNotice
+from zmesh.registry.control_events import ControlNotice, IncarnationNotice, PolicyNotice
 from zmesh.registry.protocol.codec import decode_membership, encode_membership, encode_record
 from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import (
+    BumpIncarnation,
     Heartbeat,
     MembershipEffect,
     MembershipMessage,
@@ -36,7 +37,6 @@ from zmesh.registry.protocol.messages import (
     NotifyRecord,
     ProbeOutcome,
     ProbePort,
-    Renumber,
     ReportIncident,
     RulingsChanged,
     SendToAll,
@@ -350,7 +350,7 @@ def key_of(name: str) -> bytes:
 def make_record(node_id: str, incarnation: int, address: str, version: int = 1) -> NodeRecord:
     """The record of a node at an address of the simulated network."""
     return NodeRecord(
-        node_id, incarnation, version, b"", address, (address,), *PORTS, has_policies=True, tells_activity=True
+        node_id, incarnation, version, b"", address, (address,), *PORTS, has_policies=True, supports_activity=True
     )
 
 
@@ -407,7 +407,7 @@ class SimulatedSignatures:
 
 
 class SimulatedSigner:
-    """The ``Notary`` of a simulated node."""
+    """The ``Signer`` of a simulated node."""
 
     def __init__(self, seals: SimulatedSignatures, node_id: str) -> None:
         self._signatures = seals
@@ -453,7 +453,7 @@ class ControlProcess(MachineProcess):
             self.addresses.route_of,
             self.addresses.fingerprint_of,
             notify,
-            lambda: not self.machine.view.is_near,
+            lambda: not self.machine.view.is_small_mesh,
             lambda: len(self.machine.view),
         )
         self._streams: dict[str, Stream] = {}  # by address
@@ -545,7 +545,7 @@ class ControlProcess(MachineProcess):
             case ProbePort(to):
                 self._probe_port(to)
             case NotifyMember(kind, alive, reason, has_ended):
-                if self.machine.view.is_near or alive.node_id in self.addresses.address_of:
+                if self.machine.view.is_small_mesh or alive.node_id in self.addresses.address_of:
                     self.addresses.address_of[alive.node_id] = alive.contact.hosts[0]
                 self._notices.member(kind, alive, reason, has_ended=has_ended)
             case NotifyRecord(alive, record):
@@ -557,8 +557,8 @@ class ControlProcess(MachineProcess):
         match effect:
             case ReportIncident():
                 self.incidents.report(effect.kind, source=effect.source, reason=effect.reason)
-            case Renumber(above):
-                self._notify(RenumberNotice(above))
+            case BumpIncarnation(above):
+                self._notify(IncarnationNotice(above))
             case RulingsChanged() if (order := self.rulings.policy()) is not None:
                 self._notify(PolicyNotice(order))
 

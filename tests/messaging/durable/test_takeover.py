@@ -171,7 +171,7 @@ async def test_ids_for_an_earlier_version_begin_with_the_journals_id_by_which_it
     sender = await Sender.on(a)
     await sender.knows(9)
     receipts = [await sender.send(9)]
-    node_of(b.network).control.update_record(tenure=0)  # as the record of an earlier version has it
+    node_of(b.network).control.update_record(voter_preference=0)  # as the record of an earlier version has it
     await asyncio.sleep(2.0)
     receipts.append(await sender.send(9))
     await sender.handled(*receipts)

@@ -114,7 +114,7 @@ async def test_a_thread_sends_through_the_event_loop_and_reads_what_there_is(hom
 
 @in_loop
 async def test_a_handler_that_blocks_its_node_is_named(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(control, "BLOCKED_PULSES", 1)
+    monkeypatch.setattr(control, "BLOCKED_CHECKS", 1)
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
         counts = node_of(a).control.statistics

@@ -7,7 +7,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from zmesh import DialCheck, Incident, NetworkConfig, NodeInfo, NodeStatus
-from zmesh.base.records import NodeRecord, RelayPart, Via
+from zmesh.base.records import NodeRecord, RelayAddress, RelayPart
 from zmesh.node.admin.connectivity import check_dialling
 from zmesh.testing import World, direct
 from zmesh.tools.commands.doctor import dial_findings, members, relay_findings
@@ -28,7 +28,7 @@ def checked(own: NodeRecord, *others: NodeRecord) -> DialCheck:
 
 def test_one_node_of_three_other_machines_is_asked_and_the_relay_is_among_them() -> None:
     others = [*map(record, ("laptop/2", "desk", "desk/2", "mute", "nas", "server")), record("a", client=True)]
-    assert checked(record("laptop", via=(Via("server", 8, 1),)), *others) == DialCheck(
+    assert checked(record("laptop", via=(RelayAddress("server", 8, 1),)), *others) == DialCheck(
         reached_by=("desk",), failures={"server": "nothing answers"}, unanswered=("mute",), outdated=()
     )
 

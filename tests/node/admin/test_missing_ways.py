@@ -30,11 +30,11 @@ async def test_a_program_gives_the_reason_of_the_node_beside_it_while_that_lasts
     async with network(node_id="server") as server:
         node = node_of(server)
         laptop = replace(contact_of(node.record), node_id="laptop")
-        node.control.call(lambda loop: loop.members.heard_ms.update(laptop=now_ms() + HOUR_MS))
-        node.control.call(lambda loop: loop.members.cannot_dial(laptop))
+        node.control.call(lambda loop: loop.membership.heard_ms.update(laptop=now_ms() + HOUR_MS))
+        node.control.call(lambda loop: loop.membership.cannot_dial(laptop))
         await until(lambda: REASON in noted()[0], "the server has noted it")
         async with network(client=True) as program:
             with pytest.raises(zmesh.UnknownFunction, match=f"node server of this machine reports that {REASON}"):
                 await program.remote("greet")(name="Ada")
-        node.control.call(lambda loop: loop.members.heard_ms.pop("laptop"))
+        node.control.call(lambda loop: loop.membership.heard_ms.pop("laptop"))
         await until(lambda: noted() == [""], "the note is gone")

@@ -213,7 +213,9 @@ def test_a_node_that_is_alone_gives_way_to_a_mesh_and_to_one_that_started_earlie
 
 def test_a_mesh_is_offered_and_reported_once_with_the_last_door_that_it_opened() -> None:
     desk = Desk()
-    (mesh,) = desk.hears({}, {"door": 1}, {"door": 2}, {"node_id": "other", "door": 2}, {"node_id": "other"})
+    (mesh,) = desk.hears(
+        {}, {"pairing_port": 1}, {"pairing_port": 2}, {"node_id": "other", "pairing_port": 2}, {"node_id": "other"}
+    )
     assert (mesh.node_id, mesh.door, len(desk.reports)) == ("lamp", 2, 1)
 
 

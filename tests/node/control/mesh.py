@@ -23,7 +23,7 @@ from zmesh.base.incidents import Incident
 from zmesh.base.model import now_ms
 from zmesh.base.records import AgentRecord, MemberEventKind, NodeRecord, RelayPart
 from zmesh.node.control.thread import ControlPlane
-from zmesh.registry.control_events import ControlNotice, PeerNotice, RenumberNotice
+from zmesh.registry.control_events import ControlNotice, IncarnationNotice, PeerNotice
 from zmesh.security import Authority, Identity, Keystore, NodeKeys, Verifier
 from zmesh.transport.zeromq import bind_port_block
 
@@ -201,7 +201,7 @@ class Node:
 
     def _take(self, notice: ControlNotice) -> None:
         self.notices.append(notice)
-        if isinstance(notice, RenumberNotice):
+        if isinstance(notice, IncarnationNotice):
             self.plane.update_record(incarnation=notice.above + 1)  # a whole node stores it first
 
     def __enter__(self) -> Self:

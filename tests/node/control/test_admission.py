@@ -29,8 +29,8 @@ from zmesh.node.control import admission
 from zmesh.node.control import membership as members
 from zmesh.node.control.admission import addresses_beside
 from zmesh.node.control.connections import client_socket
-from zmesh.registry.protocol.codec import CONTROL_VERSION, decode_introduction, encode_introduction, encode_membership
-from zmesh.registry.protocol.handshake import DIAL_TIMEOUT_S, IntroductionRequest, Rejection, Welcome
+from zmesh.registry.protocol.codec import CONTROL_VERSION, decode_handshake, encode_handshake, encode_membership
+from zmesh.registry.protocol.handshake import DIAL_TIMEOUT_S, HandshakeRequest, Rejection, Welcome
 from zmesh.registry.protocol.messages import Heartbeat, Proposal, ViewNotice
 from zmesh.security import Identity, NodeKeys, Verifier
 from zmesh.security.crypto.certificates import Certificate, StatementSigner, decode_chain, encode_chain, sign
@@ -73,19 +73,19 @@ def client(identity: Identity | NodeKeys, server_key: bytes, port: int) -> Itera
         context.term()
 
 
-def hello_of(identity: Identity, node: Node) -> IntroductionRequest:
+def hello_of(identity: Identity, node: Node) -> HandshakeRequest:
     nobodys = node_port()  # the node is said to be there, and is not
     contact = replace(contact_of(node.record), node_id=identity.node_id, incarnation=1, introduction_port=nobodys)
-    return IntroductionRequest((CONTROL_VERSION,), identity.mesh_id, identity.certificate, contact)
+    return HandshakeRequest((CONTROL_VERSION,), identity.mesh_id, identity.certificate, contact)
 
 
-def answer_to(hello: IntroductionRequest, identity: Identity, node: Node) -> object:
+def answer_to(hello: HandshakeRequest, identity: Identity, node: Node) -> object:
     with client(identity, identity.gate_public, node.port) as dealer:
-        dealer.send(encode_introduction(hello))
-        return decode_introduction(dealer.recv())
+        dealer.send(encode_handshake(hello))
+        return decode_handshake(dealer.recv())
 
 
-def rejection_of(hello: IntroductionRequest, identity: Identity, node: Node) -> str:
+def rejection_of(hello: HandshakeRequest, identity: Identity, node: Node) -> str:
     answer = answer_to(hello, identity, node)
     assert isinstance(answer, Rejection)
     return answer.code
@@ -331,9 +331,9 @@ def test_malformed_introductions_are_dropped(pair: tuple[Node, Node], mesh: Mesh
         ):
             dealer.send(frame)
         dealer.send_multipart([b"\x01", b"\x02"])
-        dealer.send(encode_introduction(Rejection("no", "why")))
-        dealer.send(encode_introduction(hello_of(identity, a)))
-        assert isinstance(decode_introduction(dealer.recv()), Welcome)  # the connection is not held against it
+        dealer.send(encode_handshake(Rejection("no", "why")))
+        dealer.send(encode_handshake(hello_of(identity, a)))
+        assert isinstance(decode_handshake(dealer.recv()), Welcome)  # the connection is not held against it
     counts = a.plane.statistics().incidents
     assert counts["malformed_frame"] + counts["wrong_version"] == 8
 
@@ -393,7 +393,7 @@ def test_a_member_that_sends_nonsense_is_reported_by_name(pair: tuple[Node, Node
     identity = mesh.identity("x")
     answer_to(hello_of(identity, a), identity, a)
     with client(identity, a.identity.curve_public, a.port + 1) as dealer:
-        for frame in (b"", b"\x02", b"\x01\x90", os.urandom(500), encode_introduction(Rejection("no", "why"))):
+        for frame in (b"", b"\x02", b"\x01\x90", os.urandom(500), encode_handshake(Rejection("no", "why"))):
             dealer.send(frame)
         dealer.send_multipart([b"\x02", b"\x02"])
         wait_for(lambda: sum(a.plane.statistics().incidents.values()) >= 6, "all are counted")

@@ -15,7 +15,7 @@ from perf.harness.servers import free_port
 from tests.node.control.mesh import Mesh, no_more_files
 from zmesh.base.incidents import Incident, IncidentLog
 from zmesh.base.model import now_ms
-from zmesh.base.records import Alive, Charge, Contact
+from zmesh.base.records import AccusationReason, Alive, Contact
 from zmesh.node.control import membership as members
 from zmesh.node.control.admission import AllowList
 from zmesh.node.control.connections import ControlLinks, PeerRoutes, Reactor
@@ -177,8 +177,8 @@ COMES_AGAIN: list[MembershipMessage] = [Heartbeat(1, 1, 7), Hello(ALIVE, 7, 2), 
 IS_SAID_ONCE: list[MembershipMessage] = [
     HeartbeatAnswer(1, 7),
     Proposal(0, (ALIVE,)),
-    SuspectQuery("c", 1, 0, Charge.SILENT),
-    Refutation("c", 1, 0, Charge.SILENT),
+    SuspectQuery("c", 1, 0, AccusationReason.SILENT),
+    Refutation("c", 1, 0, AccusationReason.SILENT),
     ViewUpdate(0, 7, (ALIVE,)),
     JoinRefusal("duplicate_name", 5),
     RecordRequest((("b", b"h" * 16),)),

@@ -13,8 +13,8 @@ from zmesh.registry.protocol.join_batching import (
     LOOK_S,
     MANY_MISSING_S,
     NEWCOMER_S,
-    Crowd,
-    FirstWord,
+    DialOrder,
+    JoinBatcher,
 )
 from zmesh.registry.protocol.messages import ViewRequest
 from zmesh.registry.protocol.view_change import CROWD
@@ -23,8 +23,8 @@ REQUEST = ViewRequest(0)
 NAMES = [f"n{number}" for number in range(20)]
 
 
-def crowd_of(names: list[str], at_the_door: int = 0) -> Crowd:
-    crowd = Crowd(lambda: at_the_door)
+def crowd_of(names: list[str], at_the_door: int = 0) -> JoinBatcher:
+    crowd = JoinBatcher(lambda: at_the_door)
     for name in names:
         crowd.introduced(0.0, name)
     return crowd
@@ -73,7 +73,7 @@ def test_a_newcomer_that_says_goodbye_is_not_proposed_afterwards() -> None:
 
 def begins(own: str, before: list[str], after: list[str], new: str) -> bool:
     """Whether a node speaks to a new member within a second. All have started at once, so the names decide."""
-    first_word = FirstWord()
+    first_word = DialOrder()
     for names in (before, after):
         first_word.follow({name: alive(name) for name in names})
     wait_s = first_word.wait_s(alive(own), alive(new))

@@ -4,7 +4,7 @@ import threading
 
 from tests.support.real_meshes import in_loop
 from zmesh.base.incidents import IncidentLog
-from zmesh.node.control.thread import BLOCKED_PULSES, FREE_S, HandlerWatch
+from zmesh.node.control.thread import BLOCKED_CHECKS, FREE_S, BlockedLoopDetector
 from zmesh.transport.interfaces import SharedPlaneState
 
 
@@ -20,8 +20,8 @@ async def test_code_that_blocks_the_loop_is_a_problem_until_the_loop_has_been_fr
     thread = threading.Thread(target=wait_for_a_slow_service)
     thread.start()
     begun.wait()
-    watch = HandlerWatch(log, state, thread.ident, least_wait_s=0.0)
-    for _ in range(BLOCKED_PULSES + 2 * FREE_S):
+    watch = BlockedLoopDetector(log, state, thread.ident, least_wait_s=0.0)
+    for _ in range(BLOCKED_CHECKS + 2 * FREE_S):
         watch.review()
     found = log.problems()
     release.set()

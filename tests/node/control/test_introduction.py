@@ -210,7 +210,7 @@ def test_a_holder_that_cannot_be_dialled_renews_through_its_relay(mesh: Mesh, tm
     ):
         hidden.dial(server)
         wait_until_all_see_all(hidden, server)
-        port_forwards = partial(server.plane.port_forwards, hidden.plane.loop.members.record)
+        port_forwards = partial(server.plane.port_forwards, hidden.plane.loop.membership.record)
         assert Member(mesh, server, tmp_path / "laptop", 200, port_forwards).days_left() == 365
 
 

@@ -25,7 +25,7 @@ from tests.node.control.mesh import (
 from zmesh.base.model import now_ms
 from zmesh.base.records import AgentRecord
 from zmesh.node.control.connections import MAX_PROBES, PeerRoutes, PortProbes, Reactor
-from zmesh.node.control.membership import Members
+from zmesh.node.control.membership import MembershipDriver
 from zmesh.node.control.thread import ControlLoop
 from zmesh.registry.protocol import view
 from zmesh.registry.protocol.membership import Membership
@@ -82,16 +82,16 @@ def test_a_goodbye_reaches_a_steward_that_there_is_no_connection_to(wide: list[N
     """Who leaves tells its neighbours as well, but those act 4 s later at the soonest."""
     view = members_of(wide[0]).view
     by_name = {node.name: node for node in wide}
-    pairs = [(node.name, steward) for node in wide for steward in view.stewards() if steward != node.name]
-    leaver, steward = next(pair for pair in pairs if pair[1] not in view.neighbours(pair[0]))
+    pairs = [(node.name, leader) for node in wide for leader in view.leaders() if leader != node.name]
+    leaver, leader = next(pair for pair in pairs if pair[1] not in view.neighbours(pair[0]))
     links = loop_of(by_name[leaver]).links
     closed = threading.Event()
-    loop_of(by_name[leaver]).call(lambda: links.close(steward))
+    loop_of(by_name[leaver]).call(lambda: links.close(leader))
     loop_of(by_name[leaver]).call(closed.set)
     wait_for(closed.is_set, "the connection is closed")
-    heard = by_name[steward].plane.last_heard_ms(leaver) or 0
+    heard = by_name[leader].plane.last_heard_ms(leaver) or 0
     by_name[leaver].stop(goodbye=True)
-    wait_for(lambda: (by_name[steward].plane.last_heard_ms(leaver) or 0) > heard, "the steward is told")
+    wait_for(lambda: (by_name[leader].plane.last_heard_ms(leaver) or 0) > heard, "the steward is told")
 
 
 def test_of_those_that_others_watch_it_is_known_when_a_neighbour_confirmed_them(wide: list[Node]) -> None:
@@ -118,8 +118,8 @@ def loop_of(node: Node) -> ControlLoop:
 
 
 def members_of(node: Node) -> Membership:
-    members = loop_of(node).members
-    assert isinstance(members, Members)
+    members = loop_of(node).membership
+    assert isinstance(members, MembershipDriver)
     return members.machine
 
 
@@ -264,7 +264,7 @@ def test_what_a_revoked_node_has_sent_is_dropped_though_its_name_is_given_again(
     with Node(mesh.identity("a")) as a, Node(mesh.identity("b")) as b:
         b.dial(a)
         wait_until_all_see_all(a, b)
-        members, again = loop_of(a).members, b.identity
+        members, again = loop_of(a).membership, b.identity
         verified = Verifier(again.mesh_id, again.authority_public).verify(again.certificate, now_ms())
         heard: list[bool] = []
 

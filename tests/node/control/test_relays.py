@@ -12,12 +12,12 @@ from msgspec.structs import replace
 from perf.harness.servers import node_port
 from tests.node.control.mesh import Mesh, Node, wait_for, wait_until_all_see_all, wait_until_heard
 from zmesh.base.model import now_ms
-from zmesh.base.records import NodeRecord, RelayPart, Via, addresses_of, contact_of, relays_of
+from zmesh.base.records import NodeRecord, RelayAddress, RelayPart, addresses_of, contact_of, relays_of
 from zmesh.node.control.connections import client_socket
-from zmesh.node.control.dial_probes import DirectChecks, Finding
-from zmesh.node.control.membership import Members
-from zmesh.registry.protocol.codec import decode_answer, encode_introduction
-from zmesh.registry.protocol.handshake import OWN_ADDRESS, Asking
+from zmesh.node.control.dial_probes import DialResult, DirectChecks
+from zmesh.node.control.membership import MembershipDriver
+from zmesh.registry.protocol.codec import decode_answer, encode_handshake
+from zmesh.registry.protocol.handshake import OWN_ADDRESS, RelayQuestion
 from zmesh.transport.relay.pipes import Pipes
 
 NOWHERE = ("127.0.0.2",)
@@ -45,7 +45,7 @@ class Tap:
 
 
 def relays(node):
-    return [via.relay for via in node.plane.loop.members.record.via]
+    return [via.relay for via in node.plane.loop.membership.record.via]
 
 
 def problems(node):
@@ -65,7 +65,10 @@ def wait_for_finding(node, other, is_expected):
 
 
 def test_a_contact_carries_relays_and_addresses_as_names_that_no_name_server_is_asked_for():
-    hosts, via = tuple(f"10.0.0.{n}" for n in range(16)), (Via("desk/a..b", 8, 3), Via("server", 7, 4))
+    hosts, via = (
+        tuple(f"10.0.0.{n}" for n in range(16)),
+        (RelayAddress("desk/a..b", 8, 3), RelayAddress("server", 7, 4)),
+    )
     record = NodeRecord("laptop", 1, 1, b"", "m", hosts, 7650, 7651, 7652, 7653, via=via)
     assert len(contact_of(record).hosts) == 16
     assert relays_of(contact_of(record)) == list(via)
@@ -121,18 +124,21 @@ def test_a_node_that_is_slow_to_answer_is_only_sent_to_a_relay_the_third_time(st
     server, busy = start("server"), start("busy")  # they do not meet: a question of their own would count too
 
     def too_slow(_checks, _contact, _wait_s, done):
-        done(Finding(None, "no answer", may_be_busy=True))
+        done(DialResult(None, "no answer", may_be_busy=True))
         return True
 
     monkeypatch.setattr(DirectChecks, "check", too_slow)
-    answers, request = queue.SimpleQueue(), replace(busy.plane.loop.introductions.request(), asking=Asking.DIAL_BACK)
+    answers, request = (
+        queue.SimpleQueue(),
+        replace(busy.plane.loop.introductions.request(), asking=RelayQuestion.DIAL_BACK),
+    )
     server.plane.call(lambda loop: [loop.peer_reach.answer(request, answers.put) for _ in range(3)])
     assert [answers.get(timeout=60).trouble for _ in range(3)] == [None, None, "no answer"]
 
 
 def test_a_node_with_the_same_address_gets_time_to_find_a_relay_before_its_firewall_is_blamed(start, monkeypatch):
     """Many homes and containers have the same private addresses. So an introduction fails at once."""
-    blamed, introduction_failed = [], Members.introduction_failed
+    blamed, introduction_failed = [], MembershipDriver.introduction_failed
 
     def while_it_is_heard(members, node_id, reason):
         members.heard_ms[node_id], before = now_ms(), problems(server).keys()
@@ -140,7 +146,7 @@ def test_a_node_with_the_same_address_gets_time_to_find_a_relay_before_its_firew
         if reason == OWN_ADDRESS:
             blamed.append("one_sided" in problems(server).keys() - before)
 
-    monkeypatch.setattr(Members, "introduction_failed", while_it_is_heard)
+    monkeypatch.setattr(MembershipDriver, "introduction_failed", while_it_is_heard)
     server = start("server", host=NOWHERE[0], hosts=NOWHERE, port=node_port(), relay_part=RelayPart.DECLINES)
     laptop = start("laptop", hosts=NOWHERE * 2, port=server.port)  # a single host would need no introduction
     laptop.plane.dial([(NOWHERE[0], server.port)], True)
@@ -166,7 +172,7 @@ def test_a_node_that_declines_opens_no_port_and_both_sides_say_why(start):
     keys = laptop.identity
     with client_socket(laptop.context, keys.curve_public, keys.curve_secret, keys.gate_public) as dealer:
         dealer.connect(f"tcp://127.0.0.1:{server.port}")
-        dealer.send(encode_introduction(replace(laptop.plane.loop.introductions.request(), asking=Asking.RELAY)))
+        dealer.send(encode_handshake(replace(laptop.plane.loop.introductions.request(), asking=RelayQuestion.RELAY)))
         assert dealer.poll(60_000)
         assert decode_answer(dealer.recv()).dial_back.offset == 0
     socket.create_server(("127.0.0.1", server.port + 8)).close()

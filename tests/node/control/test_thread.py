@@ -35,10 +35,10 @@ from tests.node.control.mesh import (
 from zmesh.base.records import AgentRecord
 from zmesh.node.control import thread as control
 from zmesh.node.control.connections import PeerRoutes, Reactor
-from zmesh.node.control.membership import Members
-from zmesh.registry.control_events import RenumberNotice
+from zmesh.node.control.membership import MembershipDriver
+from zmesh.registry.control_events import IncarnationNotice
 from zmesh.registry.protocol.handshake import NO_ANSWER
-from zmesh.registry.protocol.self_state import Renumbering
+from zmesh.registry.protocol.self_state import IncarnationBumper
 
 DAY_MS = 86_400_000
 
@@ -135,7 +135,7 @@ def test_a_start_that_is_not_above_the_last_takes_a_later_number(pair: tuple[Nod
 def test_who_takes_no_later_number_is_kept_out_and_told_so(
     pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Renumbering, "ask_for_number", lambda succession, above: False)
+    monkeypatch.setattr(IncarnationBumper, "ask_for_number", lambda succession, above: False)
     a, b = pair
     b.stop(goodbye=False)
     wait_for(lambda: a.kinds("b")[-1] == "died", "b is gone")
@@ -195,7 +195,7 @@ def test_a_node_that_has_just_said_goodbye_has_no_firewall(mesh: Mesh) -> None:
     with Node(mesh.identity("a")) as a, Node(mesh.identity("b")) as b:
         b.dial(a)
         wait_until_all_see_all(a, b)
-        members = a.plane.loop.members
+        members = a.plane.loop.membership
         contact = members.view.members["b"].contact
         b.stop(goodbye=True)
         wait_for(lambda: a.kinds("b")[-1] == "left", "b has left")
@@ -208,14 +208,14 @@ def test_a_node_that_has_just_said_goodbye_has_no_firewall(mesh: Mesh) -> None:
 def test_a_firewall_is_named_also_after_its_node_was_taken_for_dead(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    introduction_failed = Members.introduction_failed
+    introduction_failed = MembershipDriver.introduction_failed
 
-    def after_a_standstill(members: Members, node_id: str, reason: str) -> None:
+    def after_a_standstill(members: MembershipDriver, node_id: str, reason: str) -> None:
         if node_id in members.machine.view.members:
             members.heard_ms.clear()
         introduction_failed(members, node_id, reason)
 
-    monkeypatch.setattr(Members, "introduction_failed", after_a_standstill)
+    monkeypatch.setattr(MembershipDriver, "introduction_failed", after_a_standstill)
     hasty = replace(PATIENT, suspect_after_s=0.5, dead_after_s=0.75)  # b greets it once a second
     with Node(mesh.identity("a"), timings=hasty) as a, Node(mesh.identity("b"), hosts=("127.0.0.2",)) as b:
         b.dial(a)
@@ -228,13 +228,13 @@ def test_a_node_that_was_killed_and_is_back_at_other_ports_has_no_firewall(
 ) -> None:
     """The search for its old ports fails only after it is back, unless one for its new ports replaces it."""
     failed: list[str] = []
-    introduction_failed = Members.introduction_failed
+    introduction_failed = MembershipDriver.introduction_failed
 
-    def note(members: Members, node_id: str, reason: str) -> None:
+    def note(members: MembershipDriver, node_id: str, reason: str) -> None:
         introduction_failed(members, node_id, reason)
         failed.append(reason)
 
-    monkeypatch.setattr(Members, "introduction_failed", note)
+    monkeypatch.setattr(MembershipDriver, "introduction_failed", note)
     with Node(mesh.identity("a"), timings=EAGER) as a:
         with Node(mesh.identity("b")) as b:
             b.dial(a)
@@ -405,7 +405,7 @@ def test_a_second_node_of_the_same_name_is_told_so(pair: tuple[Node, Node], mesh
         assert "later" in older.incidents("refused_by_peer")[0].reason
         wait_for(lambda: a.incidents("superseded"), "a reports it")
         assert a.kinds("b") == ["joined"]
-        assert not [notice for notice in older.notices if isinstance(notice, RenumberNotice)]  # b lives
+        assert not [notice for notice in older.notices if isinstance(notice, IncarnationNotice)]  # b lives
         b.stop(goodbye=False)
         wait_for(lambda: older.kinds("a") == ["joined"], "with b gone, the other one is let in")
 

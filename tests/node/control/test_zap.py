@@ -82,7 +82,7 @@ class Gate:
 
     def review(self, now):
         self.now = now
-        self.zap.review()
+        self.zap.reconcile()
         return self.answers()
 
     def close(self):
@@ -328,7 +328,7 @@ class Port:
 
     def reported(self, now):
         self.now = now
-        self.listener.review()
+        self.listener.reconcile()
         self.log.flush_nameless()
         return [(incident.kind, incident.source) for incident in self.incidents]
 

@@ -132,7 +132,7 @@ async def test_a_mesh_that_is_gone_is_not_waited_for_again(home: Path) -> None:
 async def test_who_decides_before_it_has_met_the_others_takes_its_writes_away(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zmesh.registry.initial_sync.PATIENCE_S", 0.0)
+    monkeypatch.setattr("zmesh.registry.initial_sync.SLOW_PEER_TIMEOUT_S", 0.0)
     async with Mesh(home) as mesh:
         a, _ = await mesh.pair()
         monkeypatch.setattr("zmesh.registry.protocol.view_change.NEWCOMER_WAIT_S", 1.0)

@@ -61,7 +61,7 @@ async def test_what_a_node_says_anew_is_read_by_others(server: CatalogServer) ->
         await a.sees()
         await b.sees()
         await a.discovery.update_pairing_port(7654)
-        await until(lambda: b.nearby[-1].door == 7654, "its door is open")
+        await until(lambda: b.nearby[-1].pairing_port == 7654, "its door is open")
         seen = b.nearby[-1]
         assert (seen.node_id, seen.mesh_id, seen.hosts, seen.is_alone) == ("a", MESH, ("127.0.0.1",), True)
 
@@ -181,7 +181,14 @@ def test_entries_of_earlier_and_later_versions_are_read() -> None:
         b'"is_alone":false,"door":7654'
     )
     own = Announcement(
-        node_id="a", mesh="lab", mesh_id="5e", hosts=("10.0.0.5",), port=7650, incarnation=7, machine="m", door=7654
+        node_id="a",
+        mesh="lab",
+        mesh_id="5e",
+        hosts=("10.0.0.5",),
+        port=7650,
+        incarnation=7,
+        machine="m",
+        pairing_port=7654,
     )
     assert msgspec.json.encode(own) == written + b"}"
     assert msgspec.json.decode(written + b',"later":1}', type=Announcement) == own
@@ -392,7 +399,7 @@ def test_a_plain_authority_is_accepted_where_python_is_strict(monkeypatch: pytes
 
 def test_what_a_node_says_fits_into_the_limits_of_consul() -> None:
     hosts = tuple(f"a-long-name-of-a-machine-{number}.example.com" for number in range(16))
-    own = Announcement(node_id="a", mesh_id=MESH, mesh="lab", hosts=hosts, port=7650, door=7654, is_alone=True)
+    own = Announcement(node_id="a", mesh_id=MESH, mesh="lab", hosts=hosts, port=7650, pairing_port=7654, is_alone=True)
     meta = meta_of(own)
     assert all(len(value) <= 512 and re.fullmatch("[A-Za-z0-9_-]+", key) for key, value in meta.items())
     data = json.dumps([{"Service": {"ID": "x", "Port": 7650, "Meta": meta}}, {"Service": {"ID": "y", "Meta": None}}])

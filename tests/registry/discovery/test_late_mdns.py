@@ -61,4 +61,4 @@ def test_mdns_announces_the_inner_port_and_a_catalog_the_mapped_one(monkeypatch)
     assert (made.call_args.kwargs["hosts"], made.call_args.kwargs["port"]) == (("10.0.0.5",), 7650)
     assert made.return_value.method_calls == [call.update_pairing_port(7654)]
     listed = catalog.call_args.args[3]()
-    assert (listed.hosts, listed.port, listed.door) == (("home.example",), 17650, 17654)
+    assert (listed.hosts, listed.port, listed.pairing_port) == (("home.example",), 17650, 17654)

@@ -101,7 +101,7 @@ def test_a_node_of_another_mesh_is_nearby_and_its_door_opens_and_closes() -> Non
             )
             for port in (7654, 0):
                 await other.discovery.update_pairing_port(port)
-                assert (await asyncio.wait_for(first.nearby.get(), PATIENCE_S)).door == port
+                assert (await asyncio.wait_for(first.nearby.get(), PATIENCE_S)).pairing_port == port
             assert first.found.empty()
 
     _run(main())

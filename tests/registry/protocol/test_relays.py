@@ -5,18 +5,18 @@ from __future__ import annotations
 import random
 
 from zmesh.base.records import MAX_RELAYS, Contact
-from zmesh.registry.protocol.handshake import Asking, DialBack
+from zmesh.registry.protocol.handshake import DialBack, RelayQuestion
 from zmesh.registry.protocol.relay_selection import (
     FAILED_S,
     IDLE_S,
     MAX_QUESTIONS,
     STALE_S,
-    Ask,
-    HangUp,
-    Hold,
+    AskDialBack,
+    CloseTunnel,
+    OpenTunnel,
+    PeerCannotDial,
     Reconnect,
     RelayChoice,
-    Unreached,
 )
 
 
@@ -45,20 +45,20 @@ class Laptop:
         self.effects += effects
         for effect in effects:
             match effect:
-                case Ask(peer, _) if peer.node_id in self.dead:
+                case AskDialBack(peer, _) if peer.node_id in self.dead:
                     self.choice.unanswered(peer.node_id)
-                case Ask(peer, asking):
+                case AskDialBack(peer, asking):
                     self.do(self.choice.answered(self.now, peer, self._answer(peer.node_id, asking), is_direct=True))
-                case Hold(relay, _):
+                case OpenTunnel(relay, _):
                     self.lines.add(relay)
-                case HangUp(relay):
+                case CloseTunnel(relay):
                     self.lines.remove(relay)
 
     def _answer(self, name, asking):
         offers = name in self.relaying
         if name in self.old:
             return None
-        if asking is Asking.RELAY:
+        if asking is RelayQuestion.RELAY:
             return DialBack(offers_relay=offers, offset=8 * offers)
         trouble = "" if name in self.reach_it else "nothing answers"
         return DialBack(trouble, tuple(map(contact, self.hints.get(name, ()))), offers)
@@ -88,8 +88,8 @@ def test_a_peer_that_can_dial_back_is_asked_more_and_more_rarely_and_never_to_re
     for _ in range(120):
         laptop.doubt("server")
         laptop.wait(1)
-    assert {ask.asking for ask in laptop.told(Ask)} == {Asking.DIAL_BACK}
-    assert len(laptop.effects) == len(laptop.told(Ask)) < 10
+    assert {ask.asking for ask in laptop.told(AskDialBack)} == {RelayQuestion.DIAL_BACK}
+    assert len(laptop.effects) == len(laptop.told(AskDialBack)) < 10
 
 
 def test_few_questions_are_open_at_a_time():
@@ -130,7 +130,7 @@ def test_a_complainer_that_does_not_relay_is_served_by_one_that_it_can_dial():
     laptop.hints["other"] = ["far"]
     laptop.doubt("other")
     assert laptop.relays == ["near", "far"]
-    assert not laptop.told(Unreached)
+    assert not laptop.told(PeerCannotDial)
 
 
 def test_a_node_without_a_line_learns_soon_of_a_relay_that_has_started():
@@ -170,7 +170,7 @@ def test_each_dead_end_is_told_with_its_cause():
     laptop.closed.add("closed")
     laptop.doubt("old", "declining", "closed")
     laptop.wait(FAILED_S)
-    told = {each.node_id: each for each in laptop.told(Unreached)}
+    told = {each.node_id: each for each in laptop.told(PeerCannotDial)}
     assert told["old"].answer is None
     assert (told["declining"].answer.trouble, told["declining"].relay) == ("nothing answers", None)
     assert (told["closed"].failure, told["closed"].relay.offset) == ("refused", 8)

@@ -9,7 +9,7 @@ import pytest
 from tests.subjects.membership import MembershipMesh, MembershipSubject, frame_bytes
 from zmesh.base.records import MemberEventKind
 from zmesh.registry.protocol.codec import encode_membership
-from zmesh.registry.protocol.messages import MembershipMessage, RulingNews
+from zmesh.registry.protocol.messages import MembershipMessage, RulingUpdate
 from zmesh.testing.conditions import Rule
 from zmesh.testing.scenario import Scenario, draw_scenario, run_trial
 from zmesh.testing.world import World
@@ -38,7 +38,7 @@ def test_reckoned_sizes_are_those_of_the_frames() -> None:
     assert run_trial(draw_scenario(MembershipSubject.settings, 0), Noting).failure == ""
     noted: dict[str, list[MembershipMessage]] = {
         **Noting.noted,
-        "RulingNews": [RulingNews(2**60, (bytes(200), bytes(300)))],  # this mesh has no authority
+        "RulingUpdate": [RulingUpdate(2**60, (bytes(200), bytes(300)))],  # this mesh has no authority
     }
     assert {kind.__name__ for kind in get_args(MembershipMessage)} - noted.keys() <= {"JoinRefusal", "ViewNotice"}
     for messages in noted.values():

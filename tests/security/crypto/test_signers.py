@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from nacl.exceptions import BadSignatureError
 
 from tests.security.makers import NOW, YEAR_MS, founded, identity_of, joined, verifier_of
-from zmesh.base.records import Accusation, Alive, Charge, Contact, Left
+from zmesh.base.records import Accusation, AccusationReason, Alive, Contact, Left
 from zmesh.registry.protocol.messages import signed
 from zmesh.security import BroadcastSigner, Identity, StatementSigner
 from zmesh.security.crypto import certificates
@@ -35,7 +35,7 @@ def alive(identity: Identity) -> Alive:
 def test_a_signed_statement_is_verified(nodes: list[Identity]) -> None:
     desk, laptop = nodes
     author = alive(laptop)
-    accusation = signed(Accusation("laptop", "desk", NOW, 0, Charge.SILENT), signer_of(laptop))
+    accusation = signed(Accusation("laptop", "desk", NOW, 0, AccusationReason.SILENT), signer_of(laptop))
     left = signed(Left("laptop", NOW), signer_of(laptop))
     assert all(signer_of(desk).verify(author, statement) for statement in (author, accusation, left))
 

@@ -79,7 +79,7 @@ class Jobs:
     async def _check_with_worker(self, function: str, arguments: bytes) -> None:
         """Check a job of a function that is known by its name alone. Without a worker, the name must have had one."""
         checked_size(arguments, f"the arguments of {function}")
-        await self._node.initial_sync.wait_for_news()
+        await self._node.initial_sync.wait_until_complete()
         if not self._is_visible(function):
             self._runtime.access.check(Act.ASK, function)
         is_known = self._catalog.workers(function) or function in await self._functions()
@@ -163,7 +163,7 @@ class Jobs:
 
     async def _functions(self) -> builtins.list[str]:
         """Those with jobs or workers, now or earlier, that this node may see. Asking creates no store."""
-        await self._node.initial_sync.wait_for_news()
+        await self._node.initial_sync.wait_until_complete()
         if not (self._store.is_there or self._store.absence):
             return []
         items, _ = await self._store.items(DIRECTORY, self._runtime.patient(5.0))
@@ -189,7 +189,7 @@ class Jobs:
 
     async def _ledger_with_news(self, function: str) -> JobStore:
         if not self._store.is_there:  # a node that has just joined must not create a second store
-            await self._node.initial_sync.wait_for_news()
+            await self._node.initial_sync.wait_until_complete()
         return self._ledger(function)
 
 

@@ -100,11 +100,11 @@ class Recipients:
         return bool(self._registry.incarnation_of(node_id)) and self._registry.is_alive(node_id)
 
     def shares_work(self, node_id: str) -> bool:
-        return self._registry.table.is_current(node_id)
+        return self._registry.table.supports_policies(node_id)
 
     def knows_no_epochs(self, agent_id: int) -> bool:
         node_id = self.home_of(agent_id) or self._registry.table.last_home_of(agent_id)
-        return node_id is not None and self._registry.table.is_without_tenure(node_id)
+        return node_id is not None and self._registry.table.lacks_voter_preference(node_id)
 
     def may_pass_on(self, job: StoredSpan, to_agent: int) -> bool:
         """Another node judges the job as one of this node's own. So this node checks its first sender too."""
@@ -217,7 +217,7 @@ class Recipients:
                 yield copy, checked_payload(sealed, ATTACHMENT_BYTES, "the limit of a durable message")
 
     def _knows_members(self, node_id: str) -> bool:
-        return node_id == self._runtime.node_id or self._registry.table.is_current(node_id)
+        return node_id == self._runtime.node_id or self._registry.table.supports_policies(node_id)
 
     def _copies(self, from_agent: int, group: str) -> Iterator[MemberCopy]:
         keys = self._keys_of(group)

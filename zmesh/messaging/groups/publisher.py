@@ -65,7 +65,7 @@ from zmesh.messaging.validation import (
     checked_payload,
     checked_queue,
 )
-from zmesh.registry.initial_sync import StartupPeers
+from zmesh.registry.initial_sync import InitialSync
 from zmesh.security.crypto.sealing import purpose_of_publication
 from zmesh.security.policy.enforcer import PausedWatches
 from zmesh.security.policy.rules import EVERYONE, Act
@@ -116,7 +116,7 @@ class Groups:
         queues: Queues,
         announce_agent: Callable[[int], None],
         announce_publisher: Callable[[], None],
-        peers: StartupPeers,
+        peers: InitialSync,
     ) -> None:
         """``announce_agent`` announces the queues of an agent, ``announce_publisher`` that this node publishes."""
         self._runtime = runtime = plane.runtime
@@ -349,7 +349,7 @@ class Groups:
         If this node has just joined, this first waits for news of the other nodes.
         """
         if not self._has_begun:
-            await self._startup_peers.wait_for_news()
+            await self._startup_peers.wait_until_complete()
         if is_broadcast and self._is_wide:
             return  # broadcasts go along the trees, which need no subscriptions
         if not self._is_announced:
@@ -566,8 +566,8 @@ class Groups:
 
     def _parcel_bytes_of(self, record: NodeRecord) -> int:
         """A node of an earlier version that passes a record on leaves out the fields that it does not know."""
-        is_shortened = not record.tells_rulings and record.software.endswith(f" {__version__}")
-        return self._runtime.max_message_bytes if is_shortened else record.parcel_bytes
+        is_shortened = not record.supports_rulings and record.software.endswith(f" {__version__}")
+        return self._runtime.max_message_bytes if is_shortened else record.max_unicast_bytes
 
     def _connect_all(self, *, is_in_groups: bool) -> None:
         for record, address in self._peers.values():

@@ -65,7 +65,7 @@ class Kind(enum.IntEnum):
     QUEUED = 13  # like MESSAGE, to one member of a queue: the payload begins with the group's name, NUL, and the key
     TREE = 15  # broadcasts that nodes forward: ``zmesh.registry.protocol.codec``
     STATE = 16  # shared state: the first byte names the service that the rest is for (``zmesh/state/channel.py``)
-    # published messages (``zmesh.messaging.protocol.topic_codec``); only for nodes whose record has ``parcel_bytes``
+    # published messages (``zmesh.messaging.protocol.topic_codec``); only for nodes whose record has ``max_unicast_bytes``
     PARCEL = 17
 
 
@@ -557,7 +557,7 @@ MAX_REPORTED: Final = 100  # peers, and agents, in one report, which is one reco
 
 
 class AskActivity(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=11):
-    """Asks a node for its activity. Only for nodes whose record has ``tells_activity``."""
+    """Asks a node for its activity. Only for nodes whose record has ``supports_activity``."""
 
     ticket: _Number
 
@@ -605,7 +605,7 @@ class MembersNote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=14
 class AskDrain(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
     """Takes the receiver out of service, with ``patience_ms`` to finish its work, or back into service.
 
-    Only for nodes whose record has ``tells_activity``.
+    Only for nodes whose record has ``supports_activity``.
     """
 
     ticket: _Number
@@ -636,7 +636,7 @@ class ReportedLoss(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class AskLosses(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
-    """Asks a node for the latest losses that it knows. Only for nodes whose record has ``tells_activity``."""
+    """Asks a node for the latest losses that it knows. Only for nodes whose record has ``supports_activity``."""
 
     ticket: _Number
 
@@ -649,7 +649,7 @@ class LossReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=18)
 
 
 class AskAudit(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=19):
-    """Searches the receiver's audit log, as with ``AuditQuery``. Only for nodes whose record has ``tells_audit``."""
+    """Searches the receiver's audit log, as with ``AuditQuery``. Only for nodes whose record has ``supports_audit``."""
 
     ticket: _Number
     words: Annotated[tuple[Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)], ...], Meta(max_length=16)]
@@ -667,7 +667,7 @@ class AuditReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=20
     trouble: _Detail = ""  # with the last part: why entries are missing
 
 
-# The next notes are only for nodes whose record has ``tells_rulings``.
+# The next notes are only for nodes whose record has ``supports_rulings``.
 
 _Digest = Annotated[int, Meta(ge=0)]
 

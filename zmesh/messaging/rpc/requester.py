@@ -26,7 +26,7 @@ from zmesh.messaging.routes.router import Destination, Router
 from zmesh.messaging.rpc.failover import Attempts
 from zmesh.messaging.rpc.slot_requests import ANY_AGENT, Turns
 from zmesh.messaging.validation import check_hedge, check_seconds, check_terms
-from zmesh.registry.initial_sync import StartupPeers
+from zmesh.registry.initial_sync import InitialSync
 
 MAX_TERMS: Final = 256  # combinations of options that a process remembers as checked
 MAX_ROUTES: Final = 4096  # that one agent remembers for its requests
@@ -95,7 +95,7 @@ class Requester:
         plane: DataPlane,
         router: Router,
         turns: Turns,
-        peers: StartupPeers,
+        peers: InitialSync,
         check_open: Callable[[], None],
         until_known: UntilKnown,
         outbox_to: Callable[[int], Outbox],
@@ -172,7 +172,7 @@ class Requester:
         """Send a request as soon as its agent is known and has room for it. Raises as ``Agent.request`` does."""
         requests, patience_s, number = self.requests, min(timeout_s, terms.idle_s), None
         began = requests.clock()
-        if not self._peers.have_told:
+        if not self._peers.is_synced:
             self._check_open()
             patience_s -= await self.until_known(to, patience_s)
         route = self._route(to, terms, timeout_s)
@@ -227,7 +227,7 @@ class Requester:
             self._check_open()
         router, clock = self.router, self.requests.clock
         deadline = clock() + timeout_s
-        if not self._peers.have_told:
+        if not self._peers.is_synced:
             timeout_s -= await self.until_known(to, timeout_s)
         tried: list[Destination] = []
         closed: UnknownAgent | None = None

@@ -77,7 +77,7 @@ class MeshActivity:
             )
         if node_id not in self._registry.names():
             raise PeerLost(f"node {node_id} is not in the mesh")
-        if not self._registry.table.tells_activity(node_id):
+        if not self._registry.table.supports_activity(node_id):
             raise UsageError(f"node {node_id} runs an earlier version of zmesh, which does not report its activity")
         try:
             async with asyncio.timeout(timeout_s):
@@ -126,7 +126,7 @@ class MeshActivity:
     async def losses(self, timeout_s: float, on_unreached: Callable[[Unreached], object] | None = None) -> list[Loss]:
         """See ``AgentNetwork.all_losses``."""
         records = [
-            each for each in self._registry.table.records_here() if not each.client and each.node_id != self._own
+            each for each in self._registry.table.present_records() if not each.client and each.node_id != self._own
         ]
         told = await asyncio.gather(*(self._losses_of(each, timeout_s) for each in records[:MAX_REPORTED]))
         if on_unreached is not None:
@@ -144,7 +144,7 @@ class MeshActivity:
 
     async def _losses_of(self, record: NodeRecord, timeout_s: float) -> list[Loss] | Unreached:
         name = record.node_id
-        if not record.tells_activity:
+        if not record.supports_activity:
             return Unreached(name, "earlier_version", "an earlier version, which does not tell its losses")
         try:
             async with asyncio.timeout(timeout_s):

@@ -57,7 +57,7 @@ class AuditSearch:
         """See ``AgentNetwork.search_audit_logs``."""
         own = self._runtime.node_id
         machines = {machine_of(own): own}  # the nodes of a machine have one log
-        for record in (*self._registry.records_up(), *self._registry.table.records_here()):  # suspected nodes last
+        for record in (*self._registry.records_up(), *self._registry.table.present_records()):  # suspected nodes last
             if not record.client:
                 machines.setdefault(machine_of(record.node_id), record.node_id)
         for node in self._registry.nodes(NodeStatus.DISCONNECTED):
@@ -77,7 +77,7 @@ class AuditSearch:
             entries, trouble = await self._search(query)
         elif not self._registry.is_alive(node_id):
             trouble = AWAY
-        elif self._registry.table.tells_audit(node_id):
+        elif self._registry.table.supports_audit(node_id):
             entries, trouble = await self._ask(node_id, query, timeout_s)
         else:
             trouble = EARLIER

@@ -73,7 +73,7 @@ class MeshInventory:
             *inventory.own,
             *(
                 machine_of(each.node_id)
-                for each in self._registry.table.records_here()
+                for each in self._registry.table.present_records()
                 if each.authority and not each.client
             ),
         }
@@ -126,7 +126,7 @@ class MeshInventory:
             self._heard[machine] = record, at_ms
 
     def _note_all(self) -> None:
-        for record in self._registry.table.records_here():
+        for record in self._registry.table.present_records():
             is_own = record.node_id == self._runtime.node_id
             self._note(
                 record, self._runtime.wall_ms() if is_own else self._registry.table.last_heartbeat_of(record.node_id)
@@ -193,23 +193,25 @@ class MeshInventory:
 
     def _other_holders(self) -> list[NodeRecord]:
         """One node of each other machine that says that it holds the authority. Its signature proves it."""
-        here = [each for each in self._registry.table.records_here() if each.authority]
+        here = [each for each in self._registry.table.present_records() if each.authority]
         own = {_directory_of(each) for each in here if each.node_id == self._runtime.node_id}
         found = {
-            _directory_of(each): each for each in sorted(here, key=lambda each: each.tells_rulings) if not each.client
+            _directory_of(each): each
+            for each in sorted(here, key=lambda each: each.supports_rulings)
+            if not each.client
         }
         return [record for directory, record in found.items() if directory not in own]
 
     def _tell(self, others: list[NodeRecord]) -> None:
         for record in others:
-            if record.tells_rulings:
+            if record.supports_rulings:
                 with suppress(NetworkError):  # it asks when it is back
                     self._rpc.notify(record.node_id, InventoryNews())
 
     async def _fetch(self, record: NodeRecord, timeout_s: float) -> Unreached | None:
         """Store the entries of a holder."""
         name, pages, first = record.node_id, list[bytes](), 0
-        if not record.tells_rulings:
+        if not record.supports_rulings:
             return Unreached(name, "earlier_version", "an earlier version, which does not say whom it has admitted")
         try:
             async with asyncio.timeout(timeout_s):

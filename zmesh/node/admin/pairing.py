@@ -327,11 +327,11 @@ class Pairing:
     def heard(self, node: Announcement) -> None:
         """Handle the announcement of a node of another mesh."""
         known = self._nearby.get(node.mesh_id)
-        if known is not None and not (node.door and node.door != known.door):
+        if known is not None and not (node.pairing_port and node.pairing_port != known.door):
             return  # another node of that mesh, or nothing new
         if len(self._nearby) >= MAX_MESHES or not self._should_join(node):
             return
-        self._add(NearbyMesh(node.mesh, node.mesh_id, node.node_id, node.hosts, node.door))
+        self._add(NearbyMesh(node.mesh, node.mesh_id, node.node_id, node.hosts, node.pairing_port))
         if known is None:
             self._timers.append(asyncio.get_running_loop().call_later(ADVICE_AFTER_S, self._advise, node.mesh_id))
 

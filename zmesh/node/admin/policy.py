@@ -172,7 +172,7 @@ class MeshPolicy:
     async def status(self) -> PolicyStatus:
         """The present policy, and which nodes have it."""
         own = self._runtime.node_id
-        records = [record for record in self._registry.table.records_here() if not record.client]
+        records = [record for record in self._registry.table.present_records() if not record.client]
         asked = [record.node_id for record in records if record.has_policies and record.node_id != own]
         nodes = await asyncio.gather(*map(self._ask, asked))
         nodes += [self._own()] if own in [record.node_id for record in records] else []  # as it is after the wait

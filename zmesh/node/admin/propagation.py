@@ -64,7 +64,7 @@ class ReachCheck:
         own = self._runtime.node_id
         records = [
             record
-            for record in self._registry.table.records_here()
+            for record in self._registry.table.present_records()
             if (not record.client or record.node_id == own) and concerns(machine_of(record.node_id))
             if not self._revocation_of(record.node_id)
         ]
@@ -125,7 +125,7 @@ class ReachCheck:
         name = record.node_id
         if not record.has_policies:
             return Unreached(name, "earlier_version", IGNORES)
-        if ignored and not record.tells_rulings:
+        if ignored and not record.supports_rulings:
             return Unreached(name, "earlier_version", f"an earlier version, which {ignored}: install this one")
         pause_s = FIRST_POLL_S
         with suppress(TimeoutError):
@@ -145,7 +145,7 @@ class ReachCheck:
     async def _report_of(self, record: NodeRecord) -> RulingsReport | None:
         if record.node_id == self._runtime.node_id:
             return await self._own()
-        if not record.tells_rulings:  # an earlier version, whose heartbeats say nothing about its disk
+        if not record.supports_rulings:  # an earlier version, whose heartbeats say nothing about its disk
             digest = self._control.rulings_digest(record.node_id)
             return RulingsReport(0, digest, digest)
         try:

@@ -246,10 +246,10 @@ class ZapHandler:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether ``review`` will have something to do."""
+        """Whether ``reconcile`` will have something to do."""
         return bool(self._held or self.strangers)
 
-    def review(self) -> None:
+    def reconcile(self) -> None:
         """Refuse requests that have waited for ``HOLD_S``, and report keys still unknown after the grace period.
 
         Both wait because a node that has just joined or restarted knows no other nodes, and these may connect to it
@@ -416,7 +416,7 @@ class ListenerMonitor:
             if address in addresses:
                 shut_down(descriptor, address)
 
-    def review(self) -> None:
+    def reconcile(self) -> None:
         """Report unfinished handshakes from addresses from which no node was ever admitted.
 
         Members leave handshakes unfinished too. They hang up at once when they probe a port, so that the address cannot

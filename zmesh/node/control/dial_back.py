@@ -15,10 +15,10 @@ from zmesh.base.config import PORTS_PER_NODE, MembershipSettings
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.records import Contact, NodeRecord, RelayPart, relays_of
 from zmesh.node.control.connections import ControlLinks
-from zmesh.node.control.dial_probes import DirectChecks, Finding
-from zmesh.node.control.handshake import Introductions
-from zmesh.node.control.membership import MAX_UNREACHED, Members
-from zmesh.registry.protocol.handshake import MAX_DETAIL, MAX_HINTS, Asking, DialBack, IntroductionRequest
+from zmesh.node.control.dial_probes import DialResult, DirectChecks
+from zmesh.node.control.handshake import HandshakeClient
+from zmesh.node.control.membership import MAX_UNREACHED, MembershipDriver
+from zmesh.registry.protocol.handshake import MAX_DETAIL, MAX_HINTS, DialBack, HandshakeRequest, RelayQuestion
 from zmesh.transport.relay.thread import RelayThread
 
 LOOK_AGAIN: Final = Backoff(1.0, 10.0)  # for a direct way to a node that is reached through a relay
@@ -26,15 +26,15 @@ CONNECT_S: Final = 2.5  # for a connection of such a look: nobody waits for it, 
 BUSY_TIMES: Final = 3  # then it is no busy node, but a proxy that accepts every connection
 
 
-class PeerReach:
+class DialBackService:
     """Dials other nodes to see whether that works."""
 
     def __init__(
         self,
         *,
-        members: Members,
+        members: MembershipDriver,
         links: ControlLinks,
-        introductions: Introductions,
+        introductions: HandshakeClient,
         checks: DirectChecks,
         thread: RelayThread,
         settings: MembershipSettings,
@@ -48,14 +48,14 @@ class PeerReach:
         self._busy: dict[str, int] = {}  # how many checks in a row were not answered in time
         self._offset = 0  # of this node's port for relaying, once it is open
 
-    def answer(self, request: IntroductionRequest, reply: Callable[[DialBack], None]) -> None:
+    def answer(self, request: HandshakeRequest, reply: Callable[[DialBack], None]) -> None:
         """Answer the question of an admitted node, now or later."""
         contact, offers = request.contact, self._members.record.relay_part == RelayPart.OFFERS
-        if request.asking == Asking.RELAY:
+        if request.asking == RelayQuestion.RELAY:
             reply(DialBack(offers_relay=offers, offset=self._open_port() if offers else 0))
             return
 
-        def checked(finding: Finding) -> None:
+        def checked(finding: DialResult) -> None:
             times = self._busy.pop(contact.node_id, 0) + 1
             if finding.may_be_busy and times < BUSY_TIMES and len(self._busy) < MAX_UNREACHED:
                 self._busy[contact.node_id] = times
@@ -110,7 +110,7 @@ class PeerReach:
         used = [via.relay for via in (*relays_of(contact), *own.via)]
         for node_id in dict.fromkeys(itertools.chain(used, (each.node_id for each in relaying(self._members)))):
             route = self._links.route_of(node_id)
-            is_direct = not self._members.view.is_near if route is None else not route.path.relay
+            is_direct = not self._members.view.is_small_mesh if route is None else not route.path.relay
             if node_id in members and node_id not in (own.node_id, contact.node_id) and is_direct:
                 yield members[node_id].contact
 
@@ -119,7 +119,7 @@ class PeerReach:
         self._looks[contact.node_id] = self._clock() + CONNECT_S, 0
         self._checks.check(contact, max(CONNECT_S, self._settings.probe_wait_s), partial(self._use, contact))
 
-    def _use(self, contact: Contact, finding: Finding) -> None:
+    def _use(self, contact: Contact, finding: DialResult) -> None:
         if finding.address is not None and relays_of(contact):
             self._introductions.dial(*finding.address, persistent=False)
 
@@ -135,6 +135,6 @@ class PeerReach:
                 self._looks[node_id] = now + CONNECT_S + LOOK_AGAIN.pause_s(looks + 1), looks + 1
 
 
-def relaying(members: Members) -> Iterator[NodeRecord]:
+def relaying(members: MembershipDriver) -> Iterator[NodeRecord]:
     """The records of the other members that offer to relay, and need no relay themselves."""
     return (record for record in members.records() if record.relay_part == RelayPart.OFFERS and not record.via)

@@ -19,10 +19,10 @@ from zmesh.base.incidents import IncidentLog
 from zmesh.base.records import MAX_HOSTS, Contact, addresses_of
 from zmesh.errors import ProtocolViolation
 from zmesh.node.control.connections import PortProbes, Reactor, Resolver, is_literal
-from zmesh.node.control.handshake import Dials, Failure
+from zmesh.node.control.handshake import DialFailure, HandshakeSockets
 from zmesh.registry.discovery.addresses import is_loopback
 from zmesh.registry.protocol.codec import decode_answer
-from zmesh.registry.protocol.handshake import DIAL_TIMEOUT_S, IntroductionRequest, Rejection, Welcome
+from zmesh.registry.protocol.handshake import DIAL_TIMEOUT_S, HandshakeRequest, Rejection, Welcome
 from zmesh.registry.protocol.messages import ProbeOutcome
 from zmesh.security import Identity
 from zmesh.transport.interfaces import ControlAddress, endpoint_of
@@ -34,7 +34,7 @@ SHOWN: Final = 3  # addresses in a sentence
 Address = tuple[str, int]
 
 
-class Finding(Struct, frozen=True):
+class DialResult(Struct, frozen=True):
     """Where the node has answered, or else why it has not."""
 
     address: Address | None
@@ -42,11 +42,11 @@ class Finding(Struct, frozen=True):
     may_be_busy: bool = False  # something has accepted a connection there, and has not answered in time
 
 
-class _Check(Struct, eq=False):
+class _DialCheck(Struct, eq=False):
     contact: Contact
     wait_s: float
     deadline: float
-    callbacks: list[Callable[[Finding], None]]
+    callbacks: list[Callable[[DialResult], None]]
     troubles: dict[Address, str] = field(default_factory=dict)  # of each address, if nothing more happens
     pending: set[Address] = field(default_factory=set)
     is_late: bool = False
@@ -62,20 +62,22 @@ class DirectChecks:
         reactor: Reactor,
         incidents: IncidentLog,
         clock: Callable[[], float],
-        request: Callable[[], IntroductionRequest],
+        request: Callable[[], HandshakeRequest],
         timeout_scale: float,
     ) -> None:
         self._reactor, self._clock, self._request = reactor, clock, request
         self._answer_s = DIAL_TIMEOUT_S * timeout_scale
-        self._dials = Dials(context, identity, reactor, incidents, request, self._answered, self._failed, _ignore)
+        self._dials = HandshakeSockets(
+            context, identity, reactor, incidents, request, self._answered, self._failed, _ignore
+        )
         self._probes = PortProbes(reactor, clock, float("inf"), self._probed, MAX_CHECKS * MAX_HOSTS)
         self._resolver = Resolver()
-        self._checks: dict[str, _Check] = {}
+        self._checks: dict[str, _DialCheck] = {}
         self._numbers = itertools.count(1)
-        self._of_dial: dict[int, _Check] = {}
-        self._of_probe: dict[str, tuple[_Check, Address, int]] = {}  # and the port, counted from the first
+        self._of_dial: dict[int, _DialCheck] = {}
+        self._of_probe: dict[str, tuple[_DialCheck, Address, int]] = {}  # and the port, counted from the first
 
-    def check(self, contact: Contact, wait_s: float, done: Callable[[Finding], None]) -> bool:
+    def check(self, contact: Contact, wait_s: float, done: Callable[[DialResult], None]) -> bool:
         """Begin a check, in which each connection may take ``wait_s``. Returns False if too many are running."""
         earlier = self._checks.get(contact.node_id)
         if earlier is None and len(self._checks) >= MAX_CHECKS:
@@ -84,7 +86,7 @@ class DirectChecks:
         if earlier is not None:  # it may have begun before the way was there
             callbacks = [*earlier.callbacks[-MAX_CHECKS:], done]
             self._close(earlier)
-        check = self._checks[contact.node_id] = _Check(contact, wait_s, self._clock() + wait_s, callbacks)
+        check = self._checks[contact.node_id] = _DialCheck(contact, wait_s, self._clock() + wait_s, callbacks)
         is_near = contact.machine == self._request().contact.machine
         addresses = addresses_of(contact)
         for host, port in [each for each in addresses if is_near or not is_loopback(each[0])] or addresses:
@@ -110,12 +112,12 @@ class DirectChecks:
         for check in list(self._checks.values()):
             self._close(check)
 
-    def _expect(self, check: _Check, address: Address, trouble: str, wait_s: float) -> None:
+    def _expect(self, check: _DialCheck, address: Address, trouble: str, wait_s: float) -> None:
         check.pending.add(address)
         check.troubles[address] = trouble
         check.is_late, check.deadline = False, max(check.deadline, self._clock() + wait_s)
 
-    def _look_up(self, check: _Check, address: Address) -> None:
+    def _look_up(self, check: _DialCheck, address: Address) -> None:
         def looked_up(found: tuple[str, ...], error: str) -> None:
             if self._checks.get(check.contact.node_id) is check:
                 for host in found:
@@ -125,7 +127,7 @@ class DirectChecks:
         self._expect(check, address, "its name was not looked up in time", self._answer_s)
         self._resolver.resolve(address[0], lambda *result: self._reactor.call(partial(looked_up, *result)))
 
-    def _probe(self, check: _Check, address: Address, number: int) -> None:
+    def _probe(self, check: _DialCheck, address: Address, number: int) -> None:
         key, port = str(next(self._numbers)), address[1] + number
         self._expect(check, address, f"port {port} does not answer" if number else "nothing answers", check.wait_s)
         self._of_probe[key] = check, address, number
@@ -142,7 +144,7 @@ class DirectChecks:
         elif not number:
             dial = next(self._numbers)
             self._of_dial[dial] = check
-            self._expect(check, address, Failure.SILENT.value, self._answer_s)
+            self._expect(check, address, DialFailure.SILENT.value, self._answer_s)
             self._dials.open(dial, *address)
         elif number + 1 < PORTS_PER_NODE:
             self._probe(check, address, number + 1)
@@ -164,31 +166,31 @@ class DirectChecks:
         else:
             self._fail(check, address, "another node has that address")
 
-    def _failed(self, dial: int, address: Address, failure: Failure) -> None:
+    def _failed(self, dial: int, address: Address, failure: DialFailure) -> None:
         if (check := self._of_dial.pop(dial, None)) is not None:
             self._dials.close(dial)
             self._fail(check, address, failure.value)
 
-    def _fail(self, check: _Check, address: Address, trouble: str) -> None:
+    def _fail(self, check: _DialCheck, address: Address, trouble: str) -> None:
         check.pending.discard(address)
         check.troubles[address] = trouble
         if not any(each is check for each in self._of_dial.values()) and all(is_literal(h) for h, _ in check.pending):
             check.deadline = min(check.deadline, self._clock() + check.wait_s)
         self._end_if_hopeless(check)
 
-    def _end_if_hopeless(self, check: _Check) -> None:
+    def _end_if_hopeless(self, check: _DialCheck) -> None:
         if not check.pending and self._checks.get(check.contact.node_id) is check:
             self._end(check, None)
 
-    def _end(self, check: _Check, address: Address | None) -> None:
+    def _end(self, check: _DialCheck, address: Address | None) -> None:
         self._close(check)
         troubles = [f"at {endpoint_of(*each)} {trouble}" for each, trouble in check.troubles.items() if trouble]
         trouble = ", ".join(troubles[:SHOWN]) or "it announces no address"
-        may_be_busy = Failure.SILENT.value in check.troubles.values()
+        may_be_busy = DialFailure.SILENT.value in check.troubles.values()
         for done in check.callbacks:
-            done(Finding(None, trouble, may_be_busy) if address is None else Finding(address))
+            done(DialResult(None, trouble, may_be_busy) if address is None else DialResult(address))
 
-    def _close(self, check: _Check) -> None:
+    def _close(self, check: _DialCheck) -> None:
         del self._checks[check.contact.node_id]
         for dial in [dial for dial, each in self._of_dial.items() if each is check]:
             del self._of_dial[dial]

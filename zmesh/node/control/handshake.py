@@ -1,6 +1,6 @@
 """Introductions and enrolments over ZeroMQ, by which nodes meet that do not know each other's keys.
 
-``IntroductionServer`` answers on this node's introduction port. ``Introductions`` connects to those of other nodes, as
+``HandshakeServer`` answers on this node's introduction port. ``HandshakeClient`` connects to those of other nodes, as
 decided by the protocol core (``zmesh/registry/protocol/handshake.py``). With ``enrol``, a new machine asks the
 authority to make it a member.
 """
@@ -31,19 +31,18 @@ from zmesh.base.records import Alive, Contact, addresses_of, relays_of
 from zmesh.errors import ConfigurationError, InvitationError, KeystoreError, ProtocolViolation
 from zmesh.node.control.admission import AllowList
 from zmesh.node.control.connections import Reactor, Resolver, client_socket, is_literal, report_no_more_files
-from zmesh.node.control.membership import Members
+from zmesh.node.control.membership import MembershipDriver
 from zmesh.registry.protocol.codec import (
     CONTROL_VERSION,
     decode_answer,
-    decode_introduction,
+    decode_handshake,
     encode_answer,
-    encode_introduction,
+    encode_handshake,
 )
 from zmesh.registry.protocol.handshake import (
     MAX_DETAIL,
     OWN_ADDRESS,
     AdmissionDelay,
-    Asking,
     CloseDial,
     DialBack,
     DialEffect,
@@ -51,10 +50,11 @@ from zmesh.registry.protocol.handshake import (
     Dialler,
     DialSucceeded,
     Enrol,
-    IntroductionMessage,
-    IntroductionRequest,
+    HandshakeMessage,
+    HandshakeRequest,
     OpenDial,
     Rejection,
+    RelayQuestion,
     Renew,
     SealedEnrolment,
     SeedUnanswered,
@@ -113,12 +113,12 @@ class _WaitingRequest(Struct, frozen=True):
     """A request that must wait until this node knows the revocations."""
 
     routing_id: bytes
-    request: IntroductionRequest
+    request: HandshakeRequest
     key: bytes
     source: str
 
 
-class IntroductionServer:
+class HandshakeServer:
     """Answers requests on the introduction port. It keeps no data about clients after the answer."""
 
     def __init__(
@@ -129,10 +129,10 @@ class IntroductionServer:
         authority: FindAuthority,
         incidents: IncidentLog,
         now_ms: Callable[[], int],
-        accept: Callable[[VerifiedCertificate, IntroductionRequest], IntroductionMessage | None],
+        accept: Callable[[VerifiedCertificate, HandshakeRequest], HandshakeMessage | None],
         rulings: Rulings,
         members: Callable[[], Mapping[str, Alive]],
-        answer_question: Callable[[IntroductionRequest, Callable[[DialBack], None]], None] | None = None,
+        answer_question: Callable[[HandshakeRequest, Callable[[DialBack], None]], None] | None = None,
     ) -> None:
         """``accept`` returns the answer to a request with a valid certificate, or None to be called again soon.
 
@@ -196,17 +196,17 @@ class IntroductionServer:
             # Not an error: another of our addresses has answered the dialler, which has disconnected here.
             logger.debug("an introduction was not waited for: %s", error)
 
-    def _answer(self, frames: list[zmq.Frame], source: str) -> IntroductionMessage | None:
+    def _answer(self, frames: list[zmq.Frame], source: str) -> HandshakeMessage | None:
         try:
             if len(frames) != 2:
                 raise ProtocolViolation("malformed_frame", f"{len(frames) - 1} parts instead of one")
-            message = decode_introduction(frames[1].bytes)
+            message = decode_handshake(frames[1].bytes)
         except ProtocolViolation as violation:
             reason = f"an introduction from {source} was dropped: {violation}"
             self._incidents.report(IncidentKind(violation.reason), source=source, reason=reason)
             return None
         key = str(frames[1].get("User-Id")).encode()
-        if isinstance(message, IntroductionRequest):
+        if isinstance(message, HandshakeRequest):
             return self._answer_request(message, key, source, frames[0].bytes)
         if isinstance(message, Enrol):
             return self._answer_enrol(message, key, source)
@@ -217,8 +217,8 @@ class IntroductionServer:
         return None
 
     def _answer_request(
-        self, request: IntroductionRequest, key: bytes, source: str, routing_id: bytes
-    ) -> IntroductionMessage | None:
+        self, request: HandshakeRequest, key: bytes, source: str, routing_id: bytes
+    ) -> HandshakeMessage | None:
         if CONTROL_VERSION not in request.versions:
             spoken = ", ".join(map(str, request.versions))
             return self._reject("version", f"this node speaks control version {CONTROL_VERSION}, not {spoken}", source)
@@ -254,7 +254,7 @@ class IntroductionServer:
         """The rulings that a node with this digest lacks. Earlier versions send 0, and could not read rulings."""
         return self._rulings.data() if digest and digest != self._rulings.digest else ()
 
-    def _answer_enrol(self, enrol: Enrol, key: bytes, source: str) -> IntroductionMessage:
+    def _answer_enrol(self, enrol: Enrol, key: bytes, source: str) -> HandshakeMessage:
         authority = self._authority()
         if authority is None:
             return Rejection("no_authority", "this machine does not hold the mesh authority and cannot enrol others")
@@ -308,7 +308,7 @@ class IntroductionServer:
             return False
         return self._rulings.objection(keys) is None and keys.public_keys[0].holder != holder
 
-    def _answer_renew(self, renew: Renew, key: bytes, source: str) -> IntroductionMessage:
+    def _answer_renew(self, renew: Renew, key: bytes, source: str) -> HandshakeMessage:
         """Renew a member's certificate. The member has proved its keys, and shown a valid certificate for them."""
         authority = self._authority()
         if authority is None:
@@ -356,11 +356,11 @@ class _Dealer(Struct):
 class _Dial(Struct):
     port: int
     path: NetworkPath = DIRECT
-    asking: Asking = Asking.NOTHING
+    asking: RelayQuestion = RelayQuestion.NOTHING
     dealers: list[_Dealer] = field(default_factory=list)
 
 
-class Failure(enum.Enum):
+class DialFailure(enum.Enum):
     """The reasons why a handshake failed."""
 
     SILENT = "something listens there and has not answered: a busy node, perhaps"
@@ -368,7 +368,7 @@ class Failure(enum.Enum):
     FOREIGN = "what answers there is not a node of this mesh"
 
 
-class Dials:
+class HandshakeSockets:
     """Connections to introduction ports. Each dial has a DEALER for each address of its host."""
 
     def __init__(
@@ -377,9 +377,9 @@ class Dials:
         identity: Identity,
         reactor: Reactor,
         incidents: IncidentLog,
-        request: Callable[[], IntroductionRequest],
+        request: Callable[[], HandshakeRequest],
         on_answer: Callable[[int, _Address, bytes], None],
-        on_failure: Callable[[int, _Address, Failure], None],
+        on_failure: Callable[[int, _Address, DialFailure], None],
         on_unresolved: Callable[[int, str], None],
     ) -> None:
         """``request`` creates the message to send when a connection is up.
@@ -411,7 +411,7 @@ class Dials:
         return [number for number, dial in self._dials.items() if any(each.is_connected for each in dial.dealers)]
 
     def open(
-        self, dial: int, host: str, port: int, path: NetworkPath = DIRECT, asking: Asking = Asking.NOTHING
+        self, dial: int, host: str, port: int, path: NetworkPath = DIRECT, asking: RelayQuestion = RelayQuestion.NOTHING
     ) -> None:
         """Connect to the host, and send the request once connected."""
         self._dials[dial] = _Dial(port, path, asking)
@@ -466,7 +466,7 @@ class Dials:
         if dial not in self._dials:
             return
         try:
-            dealer.send(encode_introduction(replace(self._request(), asking=self._dials[dial].asking)), zmq.NOBLOCK)
+            dealer.send(encode_handshake(replace(self._request(), asking=self._dials[dial].asking)), zmq.NOBLOCK)
         except zmq.Again:
             return  # not connected yet
         self._reactor.unwatch(dealer)
@@ -491,19 +491,19 @@ class Dials:
             elif event.is_handshake_failure:
                 dealer.has_spoken = True
                 failure = _failure_of(event)
-                dealer.is_answering = failure is Failure.SILENT
+                dealer.is_answering = failure is DialFailure.SILENT
                 self._on_failure(dial, address, failure)
             elif event.event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 dealer.has_spoken = True
             elif event.event == zmq.EVENT_DISCONNECTED and not dealer.has_spoken:
                 dealer.is_answering = False
-                self._on_failure(dial, address, Failure.FOREIGN)  # libzmq has no event for other protocols
+                self._on_failure(dial, address, DialFailure.FOREIGN)  # libzmq has no event for other protocols
 
 
-def _failure_of(event: MonitorEvent) -> Failure:
+def _failure_of(event: MonitorEvent) -> DialFailure:
     if event.event != zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
-        return Failure.FOREIGN
-    return Failure.SILENT if event.value == errno.EAGAIN else Failure.HUNG_UP
+        return DialFailure.FOREIGN
+    return DialFailure.SILENT if event.value == errno.EAGAIN else DialFailure.HUNG_UP
 
 
 LOOPBACK = "127.0.0.1"
@@ -520,7 +520,7 @@ HAS_ENDED = (
 MAX_ASKED_AGAIN = 64
 
 
-class Introductions:
+class HandshakeClient:
     """Introduces this node to others, and handles their introductions. For the control thread only."""
 
     def __init__(
@@ -532,7 +532,7 @@ class Introductions:
         timings: Timings,
         random: random.Random,
         reactor: Reactor,
-        members: Members,
+        members: MembershipDriver,
         allowed: AllowList,
         incidents: IncidentLog,
         clock: Callable[[], float],
@@ -557,7 +557,7 @@ class Introductions:
         self._dialler = Dialler(
             timings.redial_interval_s, timings.redial_interval_max_s, random, timeout_scale_of(timings)
         )
-        self._dials = Dials(
+        self._dials = HandshakeSockets(
             context,
             identity,
             reactor,
@@ -590,7 +590,7 @@ class Introductions:
         self._review_held()
         connected = self._dials.connected()
         for dial in connected:
-            self._dialler.explain(dial, Failure.SILENT.value)
+            self._dialler.explain(dial, DialFailure.SILENT.value)
         self._do(self._dialler.handle_timeout(self._clock(), connected))
 
     def _add_rulings_from(self, node_id: str) -> None:
@@ -635,7 +635,7 @@ class Introductions:
         """Close all dials."""
         self._dials.close_all()
 
-    def accept(self, verified: VerifiedCertificate, request: IntroductionRequest) -> IntroductionMessage | None:
+    def accept(self, verified: VerifiedCertificate, request: HandshakeRequest) -> HandshakeMessage | None:
         """Answer a node that introduces itself with a valid certificate. None means to ask again in a moment."""
         contact = request.contact
         refusal = self._members.refuses(contact)
@@ -665,10 +665,10 @@ class Introductions:
         for host, port in addresses:
             self.dial(host, port, persistent=False)
 
-    def request(self) -> IntroductionRequest:
+    def request(self) -> HandshakeRequest:
         """The message with which this node introduces itself."""
         members = self._members
-        return IntroductionRequest(
+        return HandshakeRequest(
             (CONTROL_VERSION,),
             self._mesh_id,
             members.record.certificate,
@@ -747,13 +747,13 @@ class Introductions:
     def _on_unresolved(self, dial: int, reason: str) -> None:
         self._do(self._dialler.rejected(self._clock(), dial, "unreachable", reason))
 
-    def _on_failure(self, dial: int, address: tuple[str, int], failure: Failure) -> None:
+    def _on_failure(self, dial: int, address: tuple[str, int], failure: DialFailure) -> None:
         if self._relays.path_to(address[0]).relay:
             return  # the relay has lost the node
-        if failure is Failure.HUNG_UP:
+        if failure is DialFailure.HUNG_UP:
             self._hang_ups[dial] = self._hang_ups.get(dial, 0) + 1
             if self._hang_ups[dial] >= FAILURES_REPORTED:
-                where, failure = endpoint(*address), Failure.FOREIGN
+                where, failure = endpoint(*address), DialFailure.FOREIGN
                 self._foreign[where] = None
                 reason = f"cannot join at {where}: {failure.value}"
                 self._incidents.report(IncidentKind.FOREIGN_MESH, source=where, reason=reason)
@@ -875,7 +875,7 @@ class _EnrolmentAttempt:
         self._invitation = invitation
         self._keys = keys
         self._asked: list[str] = []
-        self._frame = encode_introduction(question)
+        self._frame = encode_handshake(question)
         self._poller = zmq.Poller()
         self._dealers: dict[zmq.Socket[bytes], str] = {}  # the address of the invitation that each one connects to
         self._found: queue.SimpleQueue[tuple[str, str, int]] = queue.SimpleQueue()
@@ -992,5 +992,5 @@ def _probe(address: str) -> str:
         try:
             connection.recv(1)  # a node sends first
         except TimeoutError:
-            return Failure.SILENT.value
+            return DialFailure.SILENT.value
     return "something answers there, but no node of this mesh"

@@ -1,6 +1,6 @@
 """Runs the membership protocol (``zmesh/core/membership``) over the control sockets.
 
-``Members`` receives messages on one ROUTER, passes each to the protocol, and carries out its effects. It sends messages
+``MembershipDriver`` receives messages on one ROUTER, passes each to the protocol, and carries out its effects. It sends messages
 through ``PeerRoutes``, and reports changes to the rest of the process through ``MemberNotices``.
 """
 
@@ -38,12 +38,13 @@ from zmesh.node.control.connections import (
     receive_frames,
 )
 from zmesh.node.control.member_events import ENDS, MemberNotices
-from zmesh.registry.control_events import ControlNotice, ExpelledNotice, PolicyNotice, RenumberNotice, RolesNotice
+from zmesh.registry.control_events import ControlNotice, ExpelledNotice, IncarnationNotice, PolicyNotice, RolesNotice
 from zmesh.registry.protocol.codec import decode_membership, encode_membership, encode_record
 from zmesh.registry.protocol.handshake import NO_ANSWER, OWN_ADDRESS
-from zmesh.registry.protocol.join_batching import NEWCOMER_S, Crowd, FirstWord
+from zmesh.registry.protocol.join_batching import NEWCOMER_S, DialOrder, JoinBatcher
 from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import (
+    BumpIncarnation,
     Heartbeat,
     Hello,
     MembershipEffect,
@@ -53,7 +54,6 @@ from zmesh.registry.protocol.messages import (
     ProbeOutcome,
     ProbePort,
     Proposal,
-    Renumber,
     ReportIncident,
     RulingsChanged,
     SendToAll,
@@ -154,7 +154,7 @@ class MemberRulings:
             return None
 
 
-class Members:
+class MembershipDriver:
     """The members of the mesh, as this node sees them. For the control thread, unless a method says otherwise."""
 
     def __init__(
@@ -185,14 +185,14 @@ class Members:
         ``at_the_door`` counts the open connections of the introduction port.
         """
         settings = membership_settings(timings)
-        self._crowd = Crowd(lambda: at_the_door() + len(self.machine.records.wants), settings.timeout_scale)
+        self._crowd = JoinBatcher(lambda: at_the_door() + len(self.machine.records.wants), settings.timeout_scale)
         own = Alive(contact_of(record), 0, record.version, b"", record.certificate)
-        notary = StatementSigner(identity, verifier, now_ms)
+        signer = StatementSigner(identity, verifier, now_ms)
         self.record = record
         self.heard_ms: dict[str, int] = {}  # time of the last frame, by the wall clock; read by other threads
         self.received = 0  # frames
         self.rulings = MemberRulings(rulings, verifier, record.node_id, incidents)
-        self.machine = Membership(own, settings, notary, random, record=encode_record(record), rulings=self.rulings)
+        self.machine = Membership(own, settings, signer, random, record=encode_record(record), rulings=self.rulings)
         self.machine.state.is_excused = self._is_excused
         allowed.when_expelled(self._expelled)
         allowed.when_admitted(self._admitted)
@@ -209,7 +209,7 @@ class Members:
         self._routes = PeerRoutes(links, allowed, clock, timings.redial_interval_s, introduce, self._incarnation_of)
         self._outgoing = Outgoing(record.node_id, self._routes, incidents, clock)
         self._notices = MemberNotices(
-            links.route_of, allowed.fingerprint_of, notify, lambda: not self.view.is_near, lambda: len(self.view)
+            links.route_of, allowed.fingerprint_of, notify, lambda: not self.view.is_small_mesh, lambda: len(self.view)
         )
         self._probes = PortProbes(reactor, clock, settings.probe_wait_s, self._port_probed)
         self._senders: dict[int, str] = {}  # the senders' names, by the file descriptors of their connections
@@ -221,7 +221,7 @@ class Members:
         self._confirmed_ms = 0  # when a neighbour last reported the same view as this node's
         self.has_news = True  # whether ``review`` is needed within a second
         self._contact_at = clock()
-        self._first_word = FirstWord()
+        self._first_word = DialOrder()
         self._was_near = True  # at any time since the last review: only then do notices wait for routes
         self._noted_view = 0  # the digest of the view whose members were recorded last
         self._revoked = self.rulings.revoked()
@@ -390,12 +390,12 @@ class Members:
         self.has_news = False
         self.refresh_rulings()
         view = self.machine.view
-        is_news = view.is_near and view.digest != self._noted_view  # in a wide mesh this would be every second
+        is_news = view.is_small_mesh and view.digest != self._noted_view  # in a wide mesh this would be every second
         if self._contact_at <= now or is_news:
             self._note_contact(now)
-        was_near, self._was_near = self._was_near, view.is_near
-        for alive in self._notices.without_route() if was_near or view.is_near else ():
-            if view.is_near:
+        was_near, self._was_near = self._was_near, view.is_small_mesh
+        for alive in self._notices.without_route() if was_near or view.is_small_mesh else ():
+            if view.is_small_mesh:
                 self.has_news = True
                 self._routes.find(alive.contact, is_member=True)
             self._notices.settle(alive.node_id)
@@ -528,7 +528,7 @@ class Members:
         if not is_slow:
             self._routes.unreached(node_id)
         member = self.machine.view.members.get(node_id)
-        near = self.machine.view.is_near  # in a wide mesh, all nodes would connect at once, mostly in vain
+        near = self.machine.view.is_small_mesh  # in a wide mesh, all nodes would connect at once, mostly in vain
         may_have_other_route = member is not None and len(member.contact.hosts) > 1 and not is_slow
         if member is not None and node_id != self.record.node_id and (near or may_have_other_route):
             self._routes.doubt(member.contact)
@@ -655,8 +655,8 @@ class Members:
         match effect:
             case ReportIncident():
                 self._incidents.report(effect.kind, source=effect.source, reason=effect.reason)
-            case Renumber(above):
-                self._notify(RenumberNotice(above))
+            case BumpIncarnation(above):
+                self._notify(IncarnationNotice(above))
             case RulingsChanged():
                 self._tell_reinstated()
                 self._expel_revoked()
@@ -678,7 +678,7 @@ class Members:
 
     def _member_changed(self, change: NotifyMember) -> None:
         kind, alive = change.kind, change.alive
-        self._was_near |= self.machine.view.is_near
+        self._was_near |= self.machine.view.is_small_mesh
         node_id = alive.node_id
         if kind not in ENDS:
             is_new = self.strangers.pop(node_id, None) is None and not self.allowed.by_name(node_id)
@@ -690,7 +690,7 @@ class Members:
                 self._incidents.report(IncidentKind.REFUSED_CERTIFICATE, source=node_id, reason=str(refusal))
             self._routes.settled(node_id)
             self._crowd.forget(node_id)
-            if self.machine.view.is_near:
+            if self.machine.view.is_small_mesh:
                 self._routes.find(alive.contact, is_member=True)
             else:
                 self._routes.note(alive.contact)

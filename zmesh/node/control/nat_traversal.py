@@ -18,24 +18,24 @@ from zmesh.base.config import PORTS_PER_NODE, MembershipSettings
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.model import now_ms
 from zmesh.base.process.timers import earliest
-from zmesh.base.records import Contact, NodeRecord, Via, contact_of
+from zmesh.base.records import Contact, NodeRecord, RelayAddress, contact_of
 from zmesh.errors import ProtocolViolation
 from zmesh.node.control.connections import ControlLinks, Reactor
 from zmesh.node.control.dial_back import relaying
-from zmesh.node.control.handshake import Dials, Introductions
-from zmesh.node.control.membership import Members
+from zmesh.node.control.handshake import HandshakeClient, HandshakeSockets
+from zmesh.node.control.membership import MembershipDriver
 from zmesh.registry.discovery.addresses import usable_addresses
 from zmesh.registry.protocol.codec import decode_answer
-from zmesh.registry.protocol.handshake import Asking, DialBack, Welcome
+from zmesh.registry.protocol.handshake import DialBack, RelayQuestion, Welcome
 from zmesh.registry.protocol.relay_selection import (
-    Announce,
-    Ask,
-    HangUp,
-    Hold,
+    AnnounceRelays,
+    AskDialBack,
+    CloseTunnel,
+    OpenTunnel,
+    PeerCannotDial,
     Reconnect,
     RelayChoice,
     RelayEffect,
-    Unreached,
 )
 from zmesh.security import Identity
 from zmesh.transport.relay.thread import RelayThread, TunnelState
@@ -52,14 +52,14 @@ MAX_WATCHED: Final = 64
 
 class _Question(Struct):
     contact: Contact
-    asking: Asking
+    asking: RelayQuestion
     since: float
     done: Callable[[Welcome | None, bool], None]  # the answer, and whether it came directly
     dial: int = 0  # 0: there is no route yet
     is_direct: bool = False
 
 
-class OwnReach:
+class NatTraversal:
     """Sees to it that peers have a way to this node."""
 
     def __init__(
@@ -68,21 +68,21 @@ class OwnReach:
         context: zmq.Context[zmq.Socket[bytes]],
         identity: Identity,
         reactor: Reactor,
-        members: Members,
+        members: MembershipDriver,
         links: ControlLinks,
-        introductions: Introductions,
+        introductions: HandshakeClient,
         thread: RelayThread,
         settings: MembershipSettings,
         incidents: IncidentLog,
         random: random.Random,
         clock: Callable[[], float],
-        announce: Callable[[tuple[Via, ...]], None],
+        announce: Callable[[tuple[RelayAddress, ...]], None],
     ) -> None:
         self._members, self._links, self._introductions, self._thread = members, links, introductions, thread
         self._settings, self._incidents, self._random, self._clock = settings, incidents, random, clock
         self._announce = announce
         self._choice = RelayChoice(identity.node_id, settings.timeout_scale)
-        self._dials = Dials(
+        self._dials = HandshakeSockets(
             context, identity, reactor, incidents, introductions.request, self._answered, self._failed, self._failed
         )
         self._numbers = itertools.count(1)
@@ -130,7 +130,7 @@ class OwnReach:
                     self._do(self._choice.follow(self._clock(), relay.contact))
             elif record.machine == own.machine and not own.via:
                 self._do(self._choice.follow(self._clock(), relay.contact))
-            elif not view.is_near and via.relay not in self._known_relays:  # it may not be a neighbour
+            elif not view.is_small_mesh and via.relay not in self._known_relays:  # it may not be a neighbour
                 self._known_relays.add(via.relay)
                 due = self._clock() + self._random.uniform(0.0, SPREAD_S * len(view))
                 self._watched[via.relay] = (due, now_ms(), relay.contact)
@@ -156,7 +156,9 @@ class OwnReach:
         if (member := self._members.view.members.get(node_id)) is None:
             done(None)
         else:
-            self._ask(member.contact, Asking.DIAL_BACK, lambda welcome, _: done(welcome.dial_back if welcome else None))
+            self._ask(
+                member.contact, RelayQuestion.DIAL_BACK, lambda welcome, _: done(welcome.dial_back if welcome else None)
+            )
 
     def next_deadline(self) -> float | None:
         if not (self._watched or self._questions):
@@ -220,7 +222,7 @@ class OwnReach:
 
     # -- questions -----------------------------------------------------------------------------------------------------
 
-    def _ask(self, contact: Contact, asking: Asking, done: Callable[[Welcome | None, bool], None]) -> None:
+    def _ask(self, contact: Contact, asking: RelayQuestion, done: Callable[[Welcome | None, bool], None]) -> None:
         question = _Question(contact, asking, self._clock(), done)
         self._questions.append(question)
         if self._links.connected_route(contact.node_id) is None:  # it may answer at another address by now
@@ -261,23 +263,23 @@ class OwnReach:
     def _do(self, effects: list[RelayEffect]) -> None:
         for effect in effects:
             match effect:
-                case Ask(contact, asking):
+                case AskDialBack(contact, asking):
                     self._ask(contact, asking, partial(self._tell_choice, contact.node_id))
-                case Hold(relay, offset):
+                case OpenTunnel(relay, offset):
                     self._thread.open_tunnel(relay, offset, self._members.record.incarnation)
-                case HangUp(relay):
+                case CloseTunnel(relay):
                     self._thread.close_tunnel(relay)
                 case Reconnect():
                     self._introductions.start_anew()
                     self._members.reconnect(is_hidden=self._choice.is_active)
-                case Announce(via):
+                case AnnounceRelays(via):
                     self._announce(via)
                     for _, stranger in list(self._unheard.values()):  # no view brings them the new contact
                         self._introductions.introduce(stranger)
-                case Unreached():
+                case PeerCannotDial():
                     self._report(effect)
 
-    def _report(self, unreached: Unreached) -> None:
+    def _report(self, unreached: PeerCannotDial) -> None:
         node_id, answer, first = unreached.node_id, unreached.answer, self._members.record.introduction_port
         route = self._links.route_of(unreached.relay.relay) if unreached.relay is not None else None
         open_ports = (
@@ -286,7 +288,7 @@ class OwnReach:
         )
         if answer is None:
             # In a crowd, a node is silent for other reasons, and an earlier version cannot say which.
-            if self._members.view.is_near and len(self._members.view) > 1 and not self._members.record.via:
+            if self._members.view.is_small_mesh and len(self._members.view) > 1 and not self._members.record.via:
                 return
             reason = (
                 f"{node_id} answers this node, but does not dial back. It runs a version of zmesh that cannot reach "

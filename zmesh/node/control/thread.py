@@ -28,17 +28,17 @@ from zmesh.base.incidents import Incident, IncidentKind, IncidentLog
 from zmesh.base.model import now_ms
 from zmesh.base.process.memory import RETURN_S, return_freed_memory
 from zmesh.base.process.timers import IDLE_INTERVAL_S, earliest, idle_interval_s
-from zmesh.base.records import NodeRecord, RecordChanges, Via, addresses_of, contact_of
+from zmesh.base.records import NodeRecord, RecordChanges, RelayAddress, addresses_of, contact_of
 from zmesh.base.statistics import ControlStatistics
 from zmesh.errors import check
 from zmesh.messaging.mailboxes import mailbox
 from zmesh.node.control.admission import AdmittedNode, AllowList, ListenerMonitor, ZapHandler
 from zmesh.node.control.connections import ControlLinks, Reactor
-from zmesh.node.control.dial_back import PeerReach
+from zmesh.node.control.dial_back import DialBackService
 from zmesh.node.control.dial_probes import DirectChecks
-from zmesh.node.control.handshake import FindAuthority, Introductions, IntroductionServer
-from zmesh.node.control.membership import Members
-from zmesh.node.control.nat_traversal import OwnReach
+from zmesh.node.control.handshake import FindAuthority, HandshakeClient, HandshakeServer
+from zmesh.node.control.membership import MembershipDriver
+from zmesh.node.control.nat_traversal import NatTraversal
 from zmesh.registry.control_events import ControlNotice, RelaysNotice
 from zmesh.registry.discovery.addresses import is_loopback
 from zmesh.registry.protocol.codec import remembered_alive, remembered_record
@@ -162,22 +162,22 @@ class ControlPlane:
 
     def refresh_rulings(self) -> None:
         """Announce rulings that another part of this process has stored, without waiting for the next review."""
-        self.call(lambda loop: loop.members.refresh_rulings())
+        self.call(lambda loop: loop.membership.refresh_rulings())
 
     def rulings_digest(self, node_id: str) -> int:
         """See ``zmesh.node.environment.ControlPlaneApi``."""
         if self.loop is None:
             return 0
-        members = self.loop.members
+        members = self.loop.membership
         return members.applied_digest if node_id == self._identity.node_id else members.machine.rulings_of(node_id)
 
     def find(self, node_id: str) -> None:
         """Find a route to a member. A notice reports the address at which it answered."""
-        self.call(lambda loop: loop.members.find(node_id))
+        self.call(lambda loop: loop.membership.find(node_id))
 
     def disconnected(self, node_id: str) -> None:
         """Check whether a node is alive after a data connection to it broke."""
-        self.call(lambda loop: loop.members.disconnected(node_id))
+        self.call(lambda loop: loop.membership.disconnected(node_id))
 
     async def ask_to_dial(self, node_id: str) -> str | None:
         """See ``zmesh.node.environment.ControlPlaneApi``."""
@@ -213,21 +213,21 @@ class ControlPlane:
 
     def member_addresses(self) -> set[tuple[str, int]]:
         """The addresses of the other members' introduction ports."""
-        members = self.loop.members.machine.view.members if self.loop is not None else {}  # a view is immutable
+        members = self.loop.membership.machine.view.members if self.loop is not None else {}  # a view is immutable
         own = self._identity.node_id
         contacts = [alive.contact for node_id, alive in members.items() if node_id != own]
         return {address for contact in contacts for address in addresses_of(contact)}
 
     def last_heard_ms(self, node_id: str) -> int | None:
         """The time of a node's last sign of life (see ``NodeInfo``), in ms since the epoch."""
-        return self.loop.members.last_heard_ms(node_id) if self.loop is not None else None
+        return self.loop.membership.last_heard_ms(node_id) if self.loop is not None else None
 
     def awaited(self) -> set[str]:
         """See ``zmesh.node.environment.ControlPlaneApi``."""
         loop = self.loop
         if loop is None:
             return set()
-        awaited = loop.members.awaited() | loop.introductions.answering() | loop.own_reach.awaited()
+        awaited = loop.membership.awaited() | loop.introductions.answering() | loop.own_reach.awaited()
         return awaited.difference(self._incidents.sources(IncidentKind.NOT_DIALLED))
 
     def problems(self) -> list[Incident]:
@@ -239,7 +239,7 @@ class ControlPlane:
         loop = self.loop
         return ControlStatistics(
             frames_sent=loop.links.sent if loop is not None else 0,
-            frames_received=loop.members.received if loop is not None else 0,
+            frames_received=loop.membership.received if loop is not None else 0,
             frames_unsent=loop.links.unsent if loop is not None else 0,
             keys_accepted=self.zap.accepted,
             keys_refused=self.zap.refused,
@@ -247,8 +247,8 @@ class ControlPlane:
             introductions=loop.introductions.completed if loop is not None else 0,
             enrolments=loop.server.enrolments if loop is not None else 0,
             incidents=dict(Counter(self._incidents.counts()) + Counter(self.relays.incidents.counts())),
-            members=len(loop.members.view) if loop is not None else 0,
-            view_digest=loop.members.view.digest if loop is not None else 0,
+            members=len(loop.membership.view) if loop is not None else 0,
+            view_digest=loop.membership.view.digest if loop is not None else 0,
         )
 
     def call(self, action: Callable[[ControlLoop], None]) -> None:
@@ -263,7 +263,7 @@ LEAST_USE: Final = 0.05  # the smallest share of a processor that a computing th
 MEASURE_S: Final = STOOD_STILL_S * LEAST_USE  # between two readings of the processor time, which ask each thread
 
 
-class StandstillWatch:
+class ControlStallDetector:
     """Detects that the control thread could not run, which looks like death to other nodes, and reports why.
 
     The thread needs Python's interpreter lock. A long computation in a C function may hold it, and stops all threads.
@@ -301,12 +301,12 @@ class StandstillWatch:
         self._incidents.report(IncidentKind.STOOD_STILL, source=line or self._node_id, reason=reason)
 
 
-BLOCKED_PULSES: Final = 3  # without a turn of the event loop, after which it is reported
+BLOCKED_CHECKS: Final = 3  # without a turn of the event loop, after which it is reported
 FREE_S: Final = 30  # without such a block, after which the problem is over: nobody can ask a node while it is blocked
 STANDARD_LIBRARY: Final = str(Path(threading.__file__).parent)
 
 
-class HandlerWatch:
+class BlockedLoopDetector:
     """Detects a handler or other code that blocks the event loop and so the whole node, and reports its line."""
 
     def __init__(
@@ -332,7 +332,7 @@ class HandlerWatch:
         turns = self._plane_state.loop_ticks
         self._still_pulses = self._still_pulses + 1 if turns == self._turns else 0
         self._turns = turns
-        if self._still_pulses < BLOCKED_PULSES:
+        if self._still_pulses < BLOCKED_CHECKS:
             self._line = ""
         elif not self._line:
             self._report()
@@ -434,10 +434,10 @@ class ControlLoop:
             identity,
             self._reactor,
             time.monotonic,
-            lambda node_id: self.members.disconnected(node_id),
+            lambda node_id: self.membership.disconnected(node_id),
             incidents,
         )
-        self.members = Members(
+        self.membership = MembershipDriver(
             record=record,
             timings=timings,
             random=random,
@@ -458,14 +458,14 @@ class ControlLoop:
             record_came=lambda record: self.own_reach.record_came(record),
             why_not_dialled=lambda contact: self.peer_reach.why_not_dialled(contact),
         )
-        self.introductions = Introductions(
+        self.introductions = HandshakeClient(
             context=context,
             identity=identity,
             verifier=verifier,
             timings=timings,
             random=random,
             reactor=self._reactor,
-            members=self.members,
+            members=self.membership,
             allowed=allowed,
             incidents=incidents,
             clock=time.monotonic,
@@ -475,7 +475,7 @@ class ControlLoop:
             is_informed=is_informed,
         )
         self._add_reach(context, identity, timings, relays, random)
-        self.server = IntroductionServer(
+        self.server = HandshakeServer(
             bound.introduction,
             identity,
             verifier,
@@ -484,19 +484,19 @@ class ControlLoop:
             now_ms,
             self.introductions.accept,
             rulings,
-            lambda: self.members.view.members,
+            lambda: self.membership.view.members,
             self.peer_reach.answer,
         )
         # Of the four ports, only connections to the control port show whether a node is alive.
-        closed = (_ignore, self.members.connection_closed, _ignore, _ignore)
+        closed = (_ignore, self.membership.connection_closed, _ignore, _ignore)
         self.listeners: list[ListenerMonitor] = [
             ListenerMonitor(monitor, bound.base_port + number, incidents, zap.has_admitted, closed[number])
             for number, monitor in enumerate(bound.monitors)
         ]
         allowed.when_expelled(self._cut)
-        self._standstill = StandstillWatch(incidents, identity.node_id, threading.get_ident())
+        self._standstill = ControlStallDetector(incidents, identity.node_id, threading.get_ident())
         self._idle_interval_s = idle_interval_s(timings.heartbeat_interval_s)
-        self._handler_watch = HandlerWatch(
+        self._handler_watch = BlockedLoopDetector(
             incidents, plane_state, threading.get_ident(), timings.least_wait_s, self._idle_interval_s
         )
         self._review_at = self._pulse_at = 0.0
@@ -514,7 +514,7 @@ class ControlLoop:
         random: random.Random,
     ) -> None:
         """Create the parts for nodes that cannot be dialled."""
-        settings, reactor, record = membership_settings(timings), self._reactor, self.members.record
+        settings, reactor, record = membership_settings(timings), self._reactor, self.membership.record
         self._relays = relays
         self._checks = DirectChecks(
             context,
@@ -525,11 +525,11 @@ class ControlLoop:
             self.introductions.request,
             settings.timeout_scale,
         )
-        self.own_reach = OwnReach(
+        self.own_reach = NatTraversal(
             context=context,
             identity=identity,
             reactor=reactor,
-            members=self.members,
+            members=self.membership,
             links=self.links,
             introductions=self.introductions,
             thread=relays,
@@ -539,8 +539,8 @@ class ControlLoop:
             clock=time.monotonic,
             announce=self._announce_relays,
         )
-        self.peer_reach = PeerReach(
-            members=self.members,
+        self.peer_reach = DialBackService(
+            members=self.membership,
             links=self.links,
             introductions=self.introductions,
             checks=self._checks,
@@ -552,12 +552,12 @@ class ControlLoop:
         tls_offset = record.tls_port and record.tls_port - record.introduction_port
         relays.attach(
             OwnPorts(bound_host(self._bound.control), self._bound.base_port, tls_offset),
-            self.members.allowed.name_of,
+            self.membership.allowed.name_of,
             self._route_to,
             lambda relay, state: self.call(partial(self.own_reach.tunnel_changed, relay, state)),
         )
 
-    def _announce_relays(self, via: tuple[Via, ...]) -> None:
+    def _announce_relays(self, via: tuple[RelayAddress, ...]) -> None:
         self.update_record({"via": via})
         self._notify(RelaysNotice(via))
 
@@ -565,7 +565,7 @@ class ControlLoop:
         """Safe in any thread. If there is no route, there may be one at the next call."""
         route = self.links.route_of(node_id)
         if route is None:
-            self.call(partial(self.members.find, node_id))
+            self.call(partial(self.membership.find, node_id))
         return route
 
     def run(self) -> None:
@@ -598,14 +598,14 @@ class ControlLoop:
             self._says_goodbye = True
             self._ends_at += GOODBYE_S
             self.links.drop_waiting()
-            self.members.leave()
+            self.membership.leave()
 
     def update_record(self, changes: RecordChanges) -> None:
-        before = self.members.record
-        self.members.update_record(before.changed(**changes))
+        before = self.membership.record
+        self.membership.update_record(before.changed(**changes))
         if "incarnation" in changes:
             self.introductions.ask_again()
-        hosts = self.members.record.hosts
+        hosts = self.membership.record.hosts
         is_online_again = all(map(is_loopback, before.hosts)) and not all(map(is_loopback, hosts))
         has_moved = is_online_again or not set(before.hosts).issubset(hosts)
         if has_moved or "incarnation" in changes:
@@ -635,7 +635,7 @@ class ControlLoop:
         # Frames before monitors: frames that a node sent before it disconnected are read before the disconnection.
         self._reactor.watch(self.zap.socket, self.zap.handle)
         self._reactor.watch(self._bound.introduction, self.server.handle)
-        self._reactor.watch(self._bound.control, self.members.handle_frames)
+        self._reactor.watch(self._bound.control, self.membership.handle_frames)
         for monitor, listener in zip(self._bound.monitors, self.listeners, strict=True):
             self._reactor.watch(monitor.reader, listener.handle)
 
@@ -659,7 +659,7 @@ class ControlLoop:
 
         Heartbeats that change nothing are the only input at rest, so they get the shortest way.
         """
-        members, began = self.members, time.monotonic()
+        members, began = self.membership, time.monotonic()
         heartbeats = [members.handle_frames]
         due = earliest(
             members.own_deadline(),
@@ -684,10 +684,10 @@ class ControlLoop:
 
     def _handle_timeouts(self) -> None:
         now = time.monotonic()
-        due = self.members.next_deadline()
+        due = self.membership.next_deadline()
         is_awake = due is None or due <= now
         if is_awake:
-            self.members.handle_timeout()
+            self.membership.handle_timeout()
         due = self.introductions.next_deadline()
         if due is not None and due <= now:
             self._has_news = True
@@ -700,7 +700,7 @@ class ControlLoop:
         is_pulse = now >= self._pulse_at + self._idle_interval_s * (-EARLY_SHARE if is_awake else EARLY_SHARE)
         if is_pulse:
             self._pulse_at = now + self._idle_interval_s
-        if now >= self._review_at if self._has_news or self.members.has_news else is_pulse:
+        if now >= self._review_at if self._has_news or self.membership.has_news else is_pulse:
             self._review(now)
         if is_pulse:
             self._handler_watch.review()
@@ -710,14 +710,14 @@ class ControlLoop:
     def _review(self, now: float) -> None:
         """Runs once a second while something happens or is open, and else at each pulse."""
         self._review_at, is_hidden = now + REVIEW_INTERVAL_S, False
-        if self.members.next_deadline() is not None:
-            self.members.review(now)
+        if self.membership.next_deadline() is not None:
+            self.membership.review(now)
             self.peer_reach.review(now)
             is_hidden = self.own_reach.review(now)
-        self.zap.review()
+        self.zap.reconcile()
         are_all_up = self.links.review()
         for listener in self.listeners:
-            listener.review()
+            listener.reconcile()
         self._incidents.flush_nameless()
         is_unfinished = any(each.unfinished for each in self.listeners)
         self._has_news = self.zap.is_waiting or not are_all_up or is_unfinished or is_hidden
@@ -737,7 +737,7 @@ class ControlLoop:
         self.introductions.close()
         self.own_reach.close()
         self._checks.close()
-        self.members.close()
+        self.membership.close()
         for monitor in self._bound.monitors:
             monitor.close()
         for bound in (self._bound.introduction, self._bound.control, self.zap.socket):

@@ -19,7 +19,7 @@ from contextlib import closing
 from functools import partial
 from typing import Annotated, TypeVar
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
 from zmesh.base.backoff import Backoff
@@ -114,7 +114,7 @@ class OwnAddresses(Struct, frozen=True):
         return next((port for _, port in self.advertise if port is not None), self.listen_port)
 
     @property
-    def here(self) -> tuple[str, int]:
+    def local_address(self) -> tuple[str, int]:
         """Where other programs of this machine reach the node."""
         return "127.0.0.1" if self.listen_host in WILDCARDS else self.listen_host, self.listen_port
 
@@ -133,7 +133,9 @@ class OwnAddresses(Struct, frozen=True):
         given = [(host, port or self.listen_port) for host, port in self.advertise]
         inside = [(host, self.listen_port) for host in self.on_link() if not is_loopback(host)]
         first = {(host, self.port) for host in self.hosts()}
-        return tuple(each for each in dict.fromkeys((self.here, *given, *inside)) if each not in first)[:MAX_HOSTS]
+        return tuple(each for each in dict.fromkeys((self.local_address, *given, *inside)) if each not in first)[
+            :MAX_HOSTS
+        ]
 
     def on_link(self) -> tuple[str, ...]:
         """The hosts at which machines of the same network reach the ``listen_port``."""
@@ -270,7 +272,7 @@ class Announcement(Struct, frozen=True, kw_only=True):
     incarnation: int = 0
     machine: str = ""  # see ``machine_id``
     is_alone: bool = False  # no other machine has joined its mesh
-    door: Port = 0  # the port for requests to join; 0 if it is closed
+    pairing_port: Port = field(default=0, name="door")  # the port for requests to join; 0 if it is closed
 
 
 class AnnouncementTracker:

@@ -1,6 +1,6 @@
 """Catalogs: servers that list nodes, a Consul or an etcd. Each node keeps an entry there, and dials the others.
 
-``CatalogDiscovery`` is the same for both. The server's protocol is in a ``Catalog``: ``EtcdCatalog`` below, or
+``CatalogDiscovery`` is the same for both. The server's protocol is in a ``ServiceCatalog``: ``EtcdCatalog`` below, or
 ``ConsulCatalog``. An entry expires when its node does not renew it, so a node that was killed stays listed for
 ``LEASE_S``.
 """
@@ -47,7 +47,7 @@ GOODBYE_S: Final = 2.0  # to remove the entry when the node leaves
 Listing = Mapping[str, Announcement]  # by the name of the entry
 
 
-class Catalog(Protocol):
+class ServiceCatalog(Protocol):
     """A server that lists nodes. Its methods raise ``NetworkError`` if the server does not carry out a request."""
 
     advice_if_hidden: str  # what to do if the server accepts an entry, and does not list it
@@ -79,7 +79,7 @@ class CatalogDiscovery:
     def __init__(
         self,
         name: str,
-        catalog: Catalog,
+        catalog: ServiceCatalog,
         own: Announcement,
         describe: Callable[[], Announcement] | None,
         tasks: Tasks,
@@ -237,7 +237,7 @@ WATCH_RETRY_S: Final = 0.2
 
 
 class EtcdCatalog:
-    """See ``Catalog``. Each node has a key with an ``Announcement`` in JSON, attached to a lease of its own."""
+    """See ``ServiceCatalog``. Each node has a key with an ``Announcement`` in JSON, attached to a lease of its own."""
 
     advice_if_hidden = "check that all its addresses belong to one etcd, and that nothing deletes keys below zmesh/"
 
@@ -261,7 +261,7 @@ class EtcdCatalog:
             await self._gateway.revoke_lease(self._lease, timeout_s)
 
     async def listings(self) -> AsyncGenerator[Listing, None]:
-        """See ``Catalog``. Reads everything again after a broken connection, since the server may have lost its data.
+        """See ``ServiceCatalog``. Reads everything again after a broken connection, since the server may have lost its data.
 
         Its revisions may then start again from 1.
         """

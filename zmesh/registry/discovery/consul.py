@@ -177,7 +177,8 @@ def meta_of(own: Announcement) -> dict[str, str]:
     hosts = list(own.hosts)
     while len(" ".join(hosts)) > MAX_META_CHARACTERS:
         hosts.pop()
-    said = {name: str(getattr(own, name)) for name in own.__struct_fields__ if name not in ("hosts", "port")}
+    fields = zip(own.__struct_encode_fields__, msgspec.structs.astuple(own), strict=True)
+    said = {name: str(value) for name, value in fields if name not in ("hosts", "port")}
     return said | {"hosts": " ".join(hosts)}
 
 

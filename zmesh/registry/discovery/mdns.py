@@ -84,7 +84,7 @@ class MdnsDiscovery:
         self._mesh_id = mesh_id
         self._mesh = mesh
         self._is_alone = is_alone
-        self._door = 0
+        self._pairing_port = 0
         self._changes = 0
         self._node_id = node_id
         self._incarnation = incarnation
@@ -127,7 +127,7 @@ class MdnsDiscovery:
     async def update_pairing_port(self, port: int) -> None:
         """Announce to other meshes the port at which a machine can ask to join this one; 0 for none."""
         async with self._changing:
-            self._door = port
+            self._pairing_port = port
             self._changes += 1
             if self._zeroconf is not None:
                 await self._attempt(self._move)
@@ -221,7 +221,7 @@ class MdnsDiscovery:
                 b"machine": machine_id().encode(),
                 b"name": self._mesh.encode(),
                 b"alone": b"1" if self._is_alone() else b"0",
-                b"door": str(self._door).encode(),
+                b"door": str(self._pairing_port).encode(),
                 # otherwise, others miss a change back to a state that they still have in their cache
                 b"change": str(self._changes).encode(),
             },
@@ -232,7 +232,7 @@ class MdnsDiscovery:
         while self._info is None or self._info.properties[b"alone"] == b"1":
             await asyncio.sleep(REVIEW_INTERVAL_S)
             if not self._is_alone():
-                await self.update_pairing_port(self._door)
+                await self.update_pairing_port(self._pairing_port)
 
     def _announce(self, repetitions: Awaitable[Any]) -> None:
         """Zeroconf repeats an announcement for half a second, even if a newer one has replaced it meanwhile."""
@@ -287,7 +287,7 @@ class MdnsDiscovery:
             incarnation=_number(text.get(b"incarnation", "")),
             machine=text.get(b"machine", ""),
             is_alone=text.get(b"alone") == "1",
-            door=_number(text.get(b"door", "")),
+            pairing_port=_number(text.get(b"door", "")),
         )
         self._announcements.consider(info.name, seen)
 

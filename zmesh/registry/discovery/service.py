@@ -206,9 +206,9 @@ class Discovery:
             return DnsDiscovery(
                 name, parsed, tasks, found=self._candidates.add, gone=self._candidates.remove, failed=failed
             )
-        from zmesh.registry.discovery.catalogs import Catalog, CatalogDiscovery, EtcdCatalog
+        from zmesh.registry.discovery.catalogs import CatalogDiscovery, EtcdCatalog, ServiceCatalog
 
-        catalog: Catalog
+        catalog: ServiceCatalog
         if isinstance(parsed, ConsulAddress):
             from zmesh.registry.discovery.consul import ConsulCatalog
 
@@ -243,8 +243,8 @@ class Discovery:
         await asyncio.sleep(MDNS_DELAY_S)
         await in_thread(load, "zmesh.registry.discovery.mdns")  # on a busy machine it would block the loop for seconds
         self._mdns = self._make_mdns()
-        if self._own.door:
-            await self._mdns.update_pairing_port(self._own.door)
+        if self._own.pairing_port:
+            await self._mdns.update_pairing_port(self._own.pairing_port)
         await self._mdns.start()
 
     async def stop(self) -> None:
@@ -267,7 +267,7 @@ class Discovery:
                 task.cancel()
 
     async def update_pairing_port(self, port: int) -> None:
-        self._change(replace(self._own, door=port))
+        self._change(replace(self._own, pairing_port=port))
         if self._mdns is not None:
             await self._mdns.update_pairing_port(port)
 
@@ -280,10 +280,12 @@ class Discovery:
         }
 
     def _describe(self) -> Announcement:
-        door, listening = self._own.door, self._listening
-        if door == listening.listen_port + PORTS_PER_NODE:  # any other port is outside a mapped block
-            door = listening.port + PORTS_PER_NODE
-        return replace(self._own, is_alone=self._is_alone(), door=door if door <= LAST_PORT else 0)
+        pairing_port, listening = self._own.pairing_port, self._listening
+        if pairing_port == listening.listen_port + PORTS_PER_NODE:  # any other port is outside a mapped block
+            pairing_port = listening.port + PORTS_PER_NODE
+        return replace(
+            self._own, is_alone=self._is_alone(), pairing_port=pairing_port if pairing_port <= LAST_PORT else 0
+        )
 
     def _change(self, own: Announcement) -> None:
         self._own = own

@@ -26,12 +26,12 @@ from zmesh.base.records import (
     Unsigned,
 )
 from zmesh.errors import ConfigurationError, MessageTooLarge, ProtocolViolation
-from zmesh.registry.protocol.handshake import IntroductionMessage
+from zmesh.registry.protocol.handshake import HandshakeMessage
 from zmesh.registry.protocol.messages import MembershipMessage, ViewUpdate
 
 RECORD_VERSION: Final = 1
 CONTROL_VERSION: Final = 2
-INTRODUCTION_VERSION: Final = 1  # these frames negotiate the version of all others, so this should never change
+HANDSHAKE_VERSION: Final = 1  # these frames negotiate the version of all others, so this should never change
 MAX_ANSWER_BYTES: Final = 8 * 1024 * 1024  # for nodes that support rulings: 8,192 of about 800 bytes
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -148,27 +148,27 @@ def _known_alive(raw: msgspec.Raw) -> Alive:
 
 # -- introductions: docs/spec/02-control-plane.md, section 2 -----------------------------------------------------------
 
-_introductions = _FrameCodec[IntroductionMessage](INTRODUCTION_VERSION, MAX_INTRODUCTION_BYTES, IntroductionMessage)
+_introductions = _FrameCodec[HandshakeMessage](HANDSHAKE_VERSION, MAX_INTRODUCTION_BYTES, HandshakeMessage)
 
 
-_answers = _FrameCodec[IntroductionMessage](INTRODUCTION_VERSION, MAX_ANSWER_BYTES, IntroductionMessage)
+_answers = _FrameCodec[HandshakeMessage](HANDSHAKE_VERSION, MAX_ANSWER_BYTES, HandshakeMessage)
 
 
-def encode_introduction(message: IntroductionMessage) -> bytes:
+def encode_handshake(message: HandshakeMessage) -> bytes:
     """Encode an introduction message as a frame. Raises ``MessageTooLarge`` above ``MAX_INTRODUCTION_BYTES``."""
     return _introductions.encode(message)
 
 
-def encode_answer(message: IntroductionMessage) -> bytes:
+def encode_answer(message: HandshakeMessage) -> bytes:
     """Encode the answer to an introduction. Raises ``MessageTooLarge`` above ``MAX_ANSWER_BYTES``."""
     return _answers.encode(message)
 
 
-def decode_answer(data: bytes) -> IntroductionMessage:
+def decode_answer(data: bytes) -> HandshakeMessage:
     """Decode an answer from an introduction port. Raises only ``ProtocolViolation``."""
     return _answers.decode(data)
 
 
-def decode_introduction(data: bytes) -> IntroductionMessage:
+def decode_handshake(data: bytes) -> HandshakeMessage:
     """Decode an introduction message. Raises only ``ProtocolViolation``."""
     return _introductions.decode(data)

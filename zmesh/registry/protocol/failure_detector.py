@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from zmesh.base.config import HeartbeatTimings
-from zmesh.base.records import Alive, Charge, Contact, Left, MemberEventKind
+from zmesh.base.records import AccusationReason, Alive, Contact, Left, MemberEventKind
 from zmesh.registry.protocol.messages import Heartbeat, NotifyMember, ProbeOutcome, ProbePort
 from zmesh.registry.protocol.view import MembershipState
 from zmesh.registry.protocol.view_change import Proposals
@@ -134,7 +134,7 @@ class FailureDetector:
 
     def _pace(self) -> HeartbeatTimings:
         settings = self.state.settings
-        return settings.near if self.state.view.is_near else settings.wide
+        return settings.near if self.state.view.is_small_mesh else settings.wide
 
     def follow(self) -> None:
         """Watch the neighbours that the new view assigns to this node."""
@@ -263,7 +263,7 @@ class FailureDetector:
     def handle_timeout(self) -> None:
         """Suspect and accuse neighbours that have been silent for too long."""
         silent = self._count_silent()
-        patience = self._patience(silent)
+        patience = self._timeout_factor(silent)
         for neighbour in list(self._neighbours.values()):
             self._review(neighbour, patience)
         self.due = self._next_due(silent)
@@ -278,7 +278,9 @@ class FailureDetector:
             self.steady_since = FOREVER
         elif self.steady_since == FOREVER:
             self.steady_since = self.state.now
-        if not self.state.view.is_near:  # in a near view one accuser may be enough, and losses do not justify that
+        if (
+            not self.state.view.is_small_mesh
+        ):  # in a near view one accuser may be enough, and losses do not justify that
             self.review_losses()
         self.due = self._next_due(silent) if quiet_due is None else quiet_due
 
@@ -300,7 +302,7 @@ class FailureDetector:
         before = self.state.now - self.pace.suspect_after_s
         return sum(1 for neighbour in self._neighbours.values() if neighbour.heard_at < before)
 
-    def _patience(self, silent: int) -> float:
+    def _timeout_factor(self, silent: int) -> float:
         patience = 1.0 + 0.25 * self.self_doubt
         if len(self._neighbours) >= DOUBTERS and 2 * silent > len(self._neighbours):
             patience *= 2.0
@@ -323,11 +325,14 @@ class FailureDetector:
             self.ask(neighbour)
         is_asked = neighbour.is_suspect or neighbour.is_disconnected
         if is_asked and not neighbour.is_accused and self._accuse_at(neighbour, patience) <= now:
-            self._accuse(neighbour, Charge.ENDED if neighbour.probe is ProbeOutcome.REFUSED else Charge.SILENT)
+            self._accuse(
+                neighbour,
+                AccusationReason.ENDED if neighbour.probe is ProbeOutcome.REFUSED else AccusationReason.SILENT,
+            )
 
     def _suspect(self, neighbour: Neighbour) -> None:
         neighbour.is_suspect = True
-        if self.state.view.is_near:
+        if self.state.view.is_small_mesh:
             self._tell(neighbour)
         self.ask(neighbour)
 
@@ -346,9 +351,9 @@ class FailureDetector:
                 reason = f"nothing heard for {self.state.now - neighbour.heard_at:.1f} s"
             self.state.effects.append(NotifyMember(MemberEventKind.SUSPECTED, neighbour.alive, reason))
 
-    def _accuse(self, neighbour: Neighbour, charge: Charge) -> None:
+    def _accuse(self, neighbour: Neighbour, charge: AccusationReason) -> None:
         neighbour.is_accused = True
-        if charge is not Charge.LOSSY:
+        if charge is not AccusationReason.LOSSY:
             self._tell(neighbour)
         if not self.state.is_excused(neighbour.alive.node_id):
             self._proposals.accuse(neighbour.alive, charge)
@@ -373,10 +378,10 @@ class FailureDetector:
         for neighbour in lossy:
             if not neighbour.is_lossy:
                 neighbour.is_lossy = True
-                self._accuse(neighbour, Charge.LOSSY)
+                self._accuse(neighbour, AccusationReason.LOSSY)
 
     def _next_due(self, silent: int) -> float:
-        patience, suspect_after_s = self._patience(silent), self.pace.suspect_after_s
+        patience, suspect_after_s = self._timeout_factor(silent), self.pace.suspect_after_s
         due = FOREVER
         for neighbour in self._neighbours.values():
             if neighbour.is_accused:

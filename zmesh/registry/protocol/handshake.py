@@ -41,7 +41,7 @@ MAX_DETAIL: Final = 1024  # of a sentence for users
 MAX_HINTS: Final = 4
 
 
-class Asking(enum.IntEnum):
+class RelayQuestion(enum.IntEnum):
     """A question that comes with an introduction (docs/spec/16-relays.md)."""
 
     NOTHING = 0
@@ -59,7 +59,7 @@ class DialBack(Struct, array_like=True, frozen=True):
     offset: Annotated[int, Meta(ge=0, le=9)] = 0  # its open port for relaying, counted from its first one; 0 for none
 
 
-class IntroductionRequest(Struct, array_like=True, frozen=True, tag=16):
+class HandshakeRequest(Struct, array_like=True, frozen=True, tag=16):
     """Identify this node, with proof, and ask to be accepted."""
 
     # of the control protocol, those that the dialler speaks
@@ -68,7 +68,7 @@ class IntroductionRequest(Struct, array_like=True, frozen=True, tag=16):
     certificate: CertificateChain
     contact: Contact
     rulings: Unsigned = 0  # digest of the rulings that the dialler knows
-    asking: Count = 0  # an ``Asking``
+    asking: Count = 0  # an ``RelayQuestion``
 
 
 class Welcome(Struct, array_like=True, frozen=True, tag=17):
@@ -101,7 +101,7 @@ class Enrol(Struct, array_like=True, frozen=True, tag=19):
     curve_public: Annotated[bytes, Meta(min_length=40, max_length=40)]  # Z85
     signing_public: Annotated[bytes, Meta(min_length=32, max_length=32)]
     proof: Annotated[bytes, Meta(min_length=32, max_length=32)]
-    rulings: Unsigned = 0  # as in ``IntroductionRequest``
+    rulings: Unsigned = 0  # as in ``HandshakeRequest``
 
 
 class SealedEnrolment(Struct, array_like=True, frozen=True, tag=20):
@@ -118,14 +118,14 @@ class Renew(Struct, array_like=True, frozen=True, tag=21):
     rulings: Unsigned = 0
 
 
-IntroductionMessage = IntroductionRequest | Welcome | Rejection | Enrol | SealedEnrolment | Renew
+HandshakeMessage = HandshakeRequest | Welcome | Rejection | Enrol | SealedEnrolment | Renew
 
 
 # -- effects of the ``Dialler``, to be carried out in this order -------------------------------------------------------
 
 
 class OpenDial(Struct, frozen=True):
-    """Connect to this introduction port, and send an ``IntroductionRequest``."""
+    """Connect to this introduction port, and send an ``HandshakeRequest``."""
 
     dial: int
     host: str
@@ -205,7 +205,7 @@ PASSING = frozenset(("expired", "not_yet_valid", "duplicate_name", "superseded",
 _Key = str | tuple[str, int]  # a node's name, or a seed's address
 
 
-class _Target(Struct):
+class _DialTarget(Struct):
     """A node or an address to dial."""
 
     key: _Key
@@ -236,8 +236,8 @@ class Dialler:
         self._timeout_s = DIAL_TIMEOUT_S * timeout_scale
         self._redial = Backoff(redial_interval_s, redial_interval_max_s)
         self._random = random
-        self._targets: dict[_Key, _Target] = {}
-        self._of_dial: dict[int, _Target] = {}
+        self._targets: dict[_Key, _DialTarget] = {}
+        self._of_dial: dict[int, _DialTarget] = {}
         self._ports: dict[int, int] = {}  # by open dial
         self._last_dial = 0
         self._now = float("-inf")
@@ -261,7 +261,7 @@ class Dialler:
         if previous is None or previous.addresses != addresses:
             if previous is not None:
                 self._close(previous)
-            self._add(_Target(contact.node_id, addresses))
+            self._add(_DialTarget(contact.node_id, addresses))
         return self._end()
 
     def dial_address(self, now: float, host: str, port: int, *, persistent: bool) -> list[DialEffect]:
@@ -271,7 +271,7 @@ class Dialler:
         if target is not None:
             target.is_persistent |= persistent
         elif len(self._targets) < MAX_SEEDS:
-            self._add(_Target((host, port), ((host, port),), is_persistent=persistent))
+            self._add(_DialTarget((host, port), ((host, port),), is_persistent=persistent))
         return self._end()
 
     def forget_address(self, now: float, host: str, port: int) -> list[DialEffect]:
@@ -365,11 +365,11 @@ class Dialler:
                 self._open(target)
         return self._effects
 
-    def _add(self, target: _Target) -> None:
+    def _add(self, target: _DialTarget) -> None:
         self._targets[target.key] = target
         target.is_waiting = True
 
-    def _open(self, target: _Target) -> None:
+    def _open(self, target: _DialTarget) -> None:
         target.is_waiting = False
         target.deadline = self._now + self._timeout_s
         target.reason, target.timeouts = NO_ANSWER, 0
@@ -379,14 +379,14 @@ class Dialler:
             self._of_dial[self._last_dial], self._ports[self._last_dial] = target, port
             self._effects.append(OpenDial(self._last_dial, host, port))
 
-    def _close(self, target: _Target) -> None:
+    def _close(self, target: _DialTarget) -> None:
         for dial in target.dials:
             del self._of_dial[dial], self._ports[dial]
             self._effects.append(CloseDial(dial))
         target.dials.clear()
         target.is_waiting = False
 
-    def _finish(self, target: _Target, answered_by: str) -> None:
+    def _finish(self, target: _DialTarget, answered_by: str) -> None:
         self._close(target)
         target.answered_by = answered_by
         target.has_answered = True
@@ -394,7 +394,7 @@ class Dialler:
         if not target.is_persistent:
             del self._targets[target.key]
 
-    def _fail_dial(self, target: _Target, dial: int, reason: str) -> None:
+    def _fail_dial(self, target: _DialTarget, dial: int, reason: str) -> None:
         target.reason = reason
         target.dials.remove(dial)
         del self._of_dial[dial], self._ports[dial]
@@ -402,7 +402,7 @@ class Dialler:
         if not target.dials:
             self._fail(target)
 
-    def _time_out(self, target: _Target, is_connected: bool) -> None:
+    def _time_out(self, target: _DialTarget, is_connected: bool) -> None:
         if not is_connected or target.timeouts + 1 >= SLOW_DIAL_TIMEOUTS:
             self._fail(target)
             return
@@ -411,7 +411,7 @@ class Dialler:
         target.timeouts += 1
         target.deadline = self._now + self._timeout_s
 
-    def _fail(self, target: _Target) -> None:
+    def _fail(self, target: _DialTarget) -> None:
         self._close(target)
         target.failures += 1
         if target.is_persistent:
@@ -420,11 +420,11 @@ class Dialler:
             del self._targets[target.key]
         self._report(target)
 
-    def _report(self, target: _Target) -> None:
+    def _report(self, target: _DialTarget) -> None:
         if isinstance(target.key, str):
             self._effects.append(DialFailed(target.key, target.reason))
         elif target.is_persistent and not target.has_answered:
             self._effects.append(SeedUnanswered(*target.key, target.reason))
 
-    def _retry_later(self, target: _Target) -> None:
+    def _retry_later(self, target: _DialTarget) -> None:
         target.retry_at = self._now + self._redial.pause_s(target.failures, self._random)

@@ -2,7 +2,7 @@
 
 Stewards collect joins too, but see only those that were proposed. The node that newcomers turn to also sees those that
 it has not answered yet. If it is slow, they would trickle into the mesh, and each view costs all members work, which on
-a shared machine slows it further (docs/design/03-membership.md). ``FirstWord`` says who speaks first after that view.
+a shared machine slows it further (docs/design/03-membership.md). ``DialOrder`` says who speaks first after that view.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ MANY_MISSING_S: Final = 8.0  # the same while many are
 LONGEST_S: Final = 30.0  # of one request's wait, however many keep coming
 
 
-class Crowd:
+class JoinBatcher:
     """The newcomers at this node. Times are in seconds."""
 
     def __init__(self, under_way: Callable[[], int], timeout_scale: float = 1.0) -> None:
@@ -99,7 +99,7 @@ TOGETHER_MS: Final = 60_000  # nodes that have started within this time may join
 PER_FELLOW_S: Final = 0.02  # for each of them to get that view
 
 
-class FirstWord:
+class DialOrder:
     """Decides how long this node leaves the first word to a new member, which may have no view yet.
 
     The node that has just joined begins. Each of two may take the other for that one, if their views grew in steps.

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from zmesh.base.config import MembershipSettings
 from zmesh.base.incidents import IncidentKind
-from zmesh.base.records import Alive, Charge, Contact, Departure, Left, Notary, Removal
+from zmesh.base.records import AccusationReason, Alive, Contact, Departure, Left, Removal, Signer
 from zmesh.errors import check
 from zmesh.registry.protocol.failure_detector import FailureDetector, Neighbour
 from zmesh.registry.protocol.messages import (
@@ -29,7 +29,7 @@ from zmesh.registry.protocol.messages import (
     RecordRequest,
     Records,
     Refutation,
-    RulingNews,
+    RulingUpdate,
     SuspectQuery,
     ViewNotice,
     ViewRequest,
@@ -38,9 +38,9 @@ from zmesh.registry.protocol.messages import (
     signed,
 )
 from zmesh.registry.protocol.ruling_gossip import NoRulings, RulingExchange, RulingKeeper
-from zmesh.registry.protocol.self_state import HeartbeatSender, OwnMembership
+from zmesh.registry.protocol.self_state import HeartbeatSender, SelfState
 from zmesh.registry.protocol.view import MembershipState, RecordStore, View, ViewExchange, ViewStore, record_hash_of
-from zmesh.registry.protocol.view_change import LAST_TURN, Proposals, ViewSteward
+from zmesh.registry.protocol.view_change import LAST_TURN, Proposals, ViewLeader
 
 if TYPE_CHECKING:
     import random
@@ -54,9 +54,9 @@ class Membership:
 
     # The parts. Tests replace them, to show that each rule is needed.
     state_type: ClassVar[type[MembershipState]] = MembershipState
-    steward_type: ClassVar[type[ViewSteward]] = ViewSteward
+    steward_type: ClassVar[type[ViewLeader]] = ViewLeader
     detector_type: ClassVar[type[FailureDetector]] = FailureDetector
-    own_membership_type: ClassVar[type[OwnMembership]] = OwnMembership
+    own_membership_type: ClassVar[type[SelfState]] = SelfState
     records_type: ClassVar[type[RecordStore]] = RecordStore
     rulings_type: ClassVar[type[RulingExchange]] = RulingExchange
 
@@ -64,7 +64,7 @@ class Membership:
         self,
         own: Alive,
         settings: MembershipSettings,
-        notary: Notary,
+        signer: Signer,
         random: random.Random,
         store: ViewStore | None = None,
         record: bytes = b"",
@@ -75,9 +75,9 @@ class Membership:
         The nodes of one process may share a ``store``, to save memory. ``rulings`` are those known to this node.
         """
         rulings = rulings if rulings is not None else NoRulings()
-        own = signed(replace(own, record_hash=record_hash_of(record) or own.record_hash), notary)
+        own = signed(replace(own, record_hash=record_hash_of(record) or own.record_hash), signer)
         store = store or ViewStore(settings.near_size)
-        self.state = self.state_type(own, settings, notary, store, random, rulings.revocation_of)
+        self.state = self.state_type(own, settings, signer, store, random, rulings.revocation_of)
         self._steward = self.steward_type(self.state, self._can_refute)
         self._proposals = Proposals(self.state, self._steward)
         self._detector = self.detector_type(self.state, self._proposals)
@@ -290,12 +290,12 @@ class Membership:
         self.begin(now)
         state = self.state
         if not self.left:
-            left = signed(Left(state.own.node_id, state.own.incarnation), state.notary)
-            stewards = [name for name in state.view.stewards() if name != state.own.node_id]
-            for turn, steward in enumerate(stewards):
-                state.send(steward, Proposal(turn, (left,)))
+            left = signed(Left(state.own.node_id, state.own.incarnation), state.signer)
+            leaders = [name for name in state.view.leaders() if name != state.own.node_id]
+            for turn, leader in enumerate(leaders):
+                state.send(leader, Proposal(turn, (left,)))
             for neighbour in self._detector:
-                if neighbour.alive.node_id not in stewards:
+                if neighbour.alive.node_id not in leaders:
                     state.send_to(neighbour.alive.contact, Proposal(LAST_TURN, (left,)))
             if len(state.view) == 1:  # others may be about to admit this node
                 for contact in self._own_membership.seeds.values():
@@ -392,12 +392,12 @@ class Membership:
         elif self._can_refute(message.node_id, message.charge):
             state.send(sender, Refutation(message.node_id, message.incarnation, message.life, message.charge))
 
-    def _can_refute(self, node_id: str, charge: Charge) -> bool:
+    def _can_refute(self, node_id: str, charge: AccusationReason) -> bool:
         """Whether this node, as an observer, can refute that charge. If not, it investigates."""
         neighbour = self._detector.get(node_id)
         if neighbour is None:
             return False
-        if charge is Charge.LOSSY:
+        if charge is AccusationReason.LOSSY:
             return neighbour.is_sound
         if not self._detector.has_heard_from(node_id):
             self._detector.shorten_patience(node_id)
@@ -456,7 +456,7 @@ class Membership:
     def _on_records(self, _sender: str, message: Records) -> None:
         self.records.on_records(message)
 
-    def _on_ruling_news(self, sender: str, message: RulingNews) -> None:
+    def _on_ruling_news(self, sender: str, message: RulingUpdate) -> None:
         self._rulings.received(sender, message)
 
     HANDLERS: ClassVar[dict[type, Callable[[Membership, str, Any], None]]] = {
@@ -472,7 +472,7 @@ class Membership:
         JoinRefusal: _on_join_refusal,
         RecordRequest: _on_record_request,
         Records: _on_records,
-        RulingNews: _on_ruling_news,
+        RulingUpdate: _on_ruling_news,
     }
 
     # -- before and after every input --------------------------------------------------------------------------------
@@ -563,7 +563,7 @@ TELL_INTERVAL_S: Final = 1.0
 class ViewMerger:
     """Selects what to adopt from another node's view: only new, signed and proved statements. It answers the others."""
 
-    def __init__(self, state: MembershipState, detector: FailureDetector, own_membership: OwnMembership) -> None:
+    def __init__(self, state: MembershipState, detector: FailureDetector, own_membership: SelfState) -> None:
         self.state = state
         self._detector = detector
         self._own_membership = own_membership
@@ -627,7 +627,7 @@ class ViewMerger:
         """Whether a departure counts. In a near view, where one accuser is enough, this node's own observation wins."""
         if not self.state.is_proved(gone):
             return False
-        is_weak = isinstance(gone, Removal) and self.state.view.is_near
+        is_weak = isinstance(gone, Removal) and self.state.view.is_small_mesh
         return not (is_weak and self._detector.has_heard_from(gone.node_id))
 
     def tell_removed(self, sender: str) -> None:

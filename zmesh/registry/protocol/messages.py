@@ -22,16 +22,16 @@ from zmesh.base.records import (
     MAX_RULINGS,
     MAX_STATEMENTS,
     Accusation,
+    AccusationReason,
     Alive,
-    Charge,
     Contact,
     Count,
     Departure,
     Left,
     MemberEventKind,
     Name,
-    Notary,
     RulingData,
+    Signer,
     Statement,
     Unsigned,
     Word,
@@ -42,9 +42,9 @@ from zmesh.base.records import (
 _S = TypeVar("_S", Alive, Left, Accusation)
 
 
-def signed(statement: _S, notary: Notary) -> _S:
+def signed(statement: _S, signer: Signer) -> _S:
     """Return the statement with this node's signature."""
-    return replace(statement, signature=notary.sign(statement.payload()))
+    return replace(statement, signature=signer.sign(statement.payload()))
 
 
 def outlives(alive: Alive, gone: Departure | None) -> bool:
@@ -101,7 +101,7 @@ class SuspectQuery(Struct, array_like=True, frozen=True, tag=36):
     node_id: Name
     incarnation: Count
     life: Count
-    charge: Charge
+    charge: AccusationReason
 
 
 class Refutation(Struct, array_like=True, frozen=True, tag=37):
@@ -110,7 +110,7 @@ class Refutation(Struct, array_like=True, frozen=True, tag=37):
     node_id: Name
     incarnation: Count
     life: Count
-    charge: Charge
+    charge: AccusationReason
 
 
 class ViewNotice(Struct, array_like=True, frozen=True, tag=38):
@@ -156,7 +156,7 @@ class Records(Struct, array_like=True, frozen=True, tag=43):
     records: Annotated[tuple[tuple[Name, _Record], ...], Meta(max_length=MAX_FETCHED)]
 
 
-class RulingNews(Struct, array_like=True, frozen=True, tag=44):
+class RulingUpdate(Struct, array_like=True, frozen=True, tag=44):
     """New rulings of the authority. Only for nodes whose heartbeats have a digest of rulings."""
 
     digest: Unsigned  # of all rulings known to the sender
@@ -177,7 +177,7 @@ MembershipMessage = (
     | JoinRefusal
     | RecordRequest
     | Records
-    | RulingNews
+    | RulingUpdate
 )
 
 
@@ -236,7 +236,7 @@ class ReportIncident(Struct, frozen=True, kw_only=True):
     reason: str
 
 
-class Renumber(Struct, frozen=True):
+class BumpIncarnation(Struct, frozen=True):
     """Request a higher incarnation, because the mesh remembers that this node's name ended in ``above``.
 
     That is not below the node's own. The driver chooses a higher one, stores it, and then calls ``restate`` with it.
@@ -250,5 +250,5 @@ class RulingsChanged(Struct, frozen=True):
 
 
 MembershipEffect = (
-    SendToNode | SendToAll | ProbePort | NotifyMember | NotifyRecord | ReportIncident | Renumber | RulingsChanged
+    SendToNode | SendToAll | ProbePort | NotifyMember | NotifyRecord | ReportIncident | BumpIncarnation | RulingsChanged
 )

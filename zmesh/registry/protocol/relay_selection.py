@@ -13,8 +13,8 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh.base.backoff import Backoff
-from zmesh.base.records import MAX_RELAYS, Contact, Via
-from zmesh.registry.protocol.handshake import Asking, DialBack
+from zmesh.base.records import MAX_RELAYS, Contact, RelayAddress
+from zmesh.registry.protocol.handshake import DialBack, RelayQuestion
 
 WANTED_LINES: Final = 2  # one in use, and one for the moment at which that relay dies
 MAX_QUESTIONS: Final = 4  # at the same time
@@ -27,21 +27,21 @@ IDLE_S: Final = 5.0  # without calls, after which the complainers are asked whet
 STALE_S: Final = 60.0  # without any line, after which a node that is not alone withdraws its relays
 
 
-class Ask(Struct, frozen=True):
+class AskDialBack(Struct, frozen=True):
     """Introduce this node with a question. ``answered`` or ``unanswered`` must follow."""
 
     contact: Contact
-    asking: Asking
+    asking: RelayQuestion
 
 
-class Hold(Struct, frozen=True):
+class OpenTunnel(Struct, frozen=True):
     """Open a line to this relay, in place of any other to it."""
 
     relay: str
     offset: int
 
 
-class HangUp(Struct, frozen=True):
+class CloseTunnel(Struct, frozen=True):
     """Close the line to this relay."""
 
     relay: str
@@ -51,22 +51,22 @@ class Reconnect(Struct, frozen=True):
     """Replace all connections that this node has opened: they may lead through a network that is gone."""
 
 
-class Announce(Struct, frozen=True):
+class AnnounceRelays(Struct, frozen=True):
     """Put these relays into the node's record."""
 
-    via: tuple[Via, ...]
+    via: tuple[RelayAddress, ...]
 
 
-class Unreached(Struct, frozen=True):
+class PeerCannotDial(Struct, frozen=True):
     """A peer has no way to this node. ``answer`` is None if it is of a version without relays."""
 
     node_id: str
     answer: DialBack | None
     failure: str = ""  # why there is no line to a relay that it can reach
-    relay: Via | None = None  # that relay
+    relay: RelayAddress | None = None  # that relay
 
 
-RelayEffect = Ask | Hold | HangUp | Reconnect | Announce | Unreached
+RelayEffect = AskDialBack | OpenTunnel | CloseTunnel | Reconnect | AnnounceRelays | PeerCannotDial
 
 
 class _Relay(Struct):
@@ -96,10 +96,10 @@ class RelayChoice:
 
     def __init__(self, node_id: str, timeout_scale: float = 1.0) -> None:
         self._node_id, self._timeout_scale = node_id, timeout_scale
-        self.via: tuple[Via, ...] = ()  # as announced
+        self.via: tuple[RelayAddress, ...] = ()  # as announced
         self._relays: dict[str, _Relay] = {}
         self._complaints: dict[str, _Complaint] = {}
-        self._open: dict[str, Ask] = {}
+        self._open: dict[str, AskDialBack] = {}
         self._asked: dict[str, tuple[float, int]] = {}  # when a peer may be asked again, and how often it was
         self._turn = 0
         self._effects: list[RelayEffect] = []
@@ -121,24 +121,24 @@ class RelayChoice:
     def doubt(self, now: float, contact: Contact) -> list[RelayEffect]:
         """Process a sign that this peer may not be able to dial this node."""
         if contact.node_id not in self._up():
-            self._ask(now, contact, Asking.DIAL_BACK)
+            self._ask(now, contact, RelayQuestion.DIAL_BACK)
         return self._take()
 
     def follow(self, now: float, relay: Contact) -> list[RelayEffect]:
         """Use this relay without waiting for a complaint, since one is sure to come."""
         if not self._relays:
-            self._ask(now, relay, Asking.RELAY)
+            self._ask(now, relay, RelayQuestion.RELAY)
         return self._take()
 
     def answered(self, now: float, contact: Contact, answer: DialBack | None, *, is_direct: bool) -> list[RelayEffect]:
-        """Process the answer to an ``Ask``. ``is_direct``: it did not come through a relay."""
+        """Process the answer to an ``AskDialBack``. ``is_direct``: it did not come through a relay."""
         node_id, asked = contact.node_id, self._open.pop(contact.node_id, None)
         if asked is None:
             return []
         if answer is None:
             self._drop(node_id)
-            self._effects.append(Unreached(node_id, None))
-        elif asked.asking is Asking.RELAY:
+            self._effects.append(PeerCannotDial(node_id, None))
+        elif asked.asking is RelayQuestion.RELAY:
             self._offered(now, contact, answer.offset if is_direct else 0)
         elif answer.trouble:
             answer = answer if is_direct else DialBack(answer.trouble, answer.relays)
@@ -187,7 +187,7 @@ class RelayChoice:
         self._open.clear()
         for node_id, relay in self._relays.items():
             relay.is_up, relay.is_busy, relay.since = False, False, now
-            self._effects.append(Hold(node_id, relay.offset))
+            self._effects.append(OpenTunnel(node_id, relay.offset))
         return self._take()
 
     def review(self, now: float, members: Collection[str], candidates: Iterable[Contact]) -> list[RelayEffect]:
@@ -198,14 +198,14 @@ class RelayChoice:
                 self._drop(node_id)
             elif not relay.is_up and relay.ask_at <= now and node_id not in self._open:
                 relay.ask_at = now + DOWN_S * self._timeout_scale
-                self._open[node_id] = ask = Ask(relay.contact, Asking.RELAY)
+                self._open[node_id] = ask = AskDialBack(relay.contact, RelayQuestion.RELAY)
                 self._effects.append(ask)
         if self.wants_reserve:
             # Without a line this node soon has no members, but those that have offered lately may still be there.
             lately = [each for each in self._complaints.values() if now - each.at < STALE_S * self._timeout_scale]
             offered = [each.contact for each in lately if each.answer.offers_relay and not up]
             for contact in itertools.chain(candidates, offered):
-                if contact.node_id not in self._relays and self._ask(now, contact, Asking.DIAL_BACK):
+                if contact.node_id not in self._relays and self._ask(now, contact, RelayQuestion.DIAL_BACK):
                     break
         if members:
             self._give_up_unused(now, members)
@@ -221,7 +221,7 @@ class RelayChoice:
     def _up(self) -> list[str]:
         return [node_id for node_id, relay in self._relays.items() if relay.is_up]
 
-    def _ask(self, now: float, contact: Contact, asking: Asking) -> bool:
+    def _ask(self, now: float, contact: Contact, asking: RelayQuestion) -> bool:
         key = f"{asking.value} {contact.node_id}"
         ask_at, times = self._asked.get(key, (now, 0))
         questions = len(self._open.keys() - self._relays.keys())  # a frozen relay keeps its question open
@@ -232,13 +232,13 @@ class RelayChoice:
         times = 1 if now > ask_at + ASK_AGAIN.longest_s else times + 1
         backoff = ASK_UNSERVED if contact.node_id in self._complaints and not self._up() else ASK_AGAIN
         self._asked[key] = now + backoff.pause_s(times) * self._timeout_scale, times
-        self._open[contact.node_id] = ask = Ask(contact, asking)
+        self._open[contact.node_id] = ask = AskDialBack(contact, asking)
         self._effects.append(ask)
         return True
 
     def _ask_to_relay(self, now: float, contact: Contact) -> bool:
         has_room = len(self._up()) < MAX_RELAYS and contact.node_id not in (self._node_id, *self._relays)
-        return has_room and self._ask(now, contact, Asking.RELAY)
+        return has_room and self._ask(now, contact, RelayQuestion.RELAY)
 
     def _offered(self, now: float, contact: Contact, offset: int) -> None:
         node_id, relay = contact.node_id, self._relays.get(contact.node_id)
@@ -255,20 +255,20 @@ class RelayChoice:
                     return
                 self._drop(down[0])
             self._relays[node_id] = _Relay(contact, offset, now, ask_at=now + DOWN_S * self._timeout_scale)
-            self._effects.append(Hold(node_id, offset))
+            self._effects.append(OpenTunnel(node_id, offset))
 
     def _drop(self, node_id: str) -> None:
         if self._relays.pop(node_id, None) is not None:
-            self._effects.append(HangUp(node_id))
+            self._effects.append(CloseTunnel(node_id))
             self._announce()
 
     def _announce(self) -> None:
         """Without any line, the last relays stay listed: they are the most likely way once the network is back."""
-        lines = [Via(name, relay.offset, relay.turn) for name, relay in self._relays.items() if relay.is_up]
+        lines = [RelayAddress(name, relay.offset, relay.turn) for name, relay in self._relays.items() if relay.is_up]
         via = tuple(lines or (each for each in self.via if each.relay in self._relays))
         if via != self.via:
             self.via = via
-            self._effects.append(Announce(via))
+            self._effects.append(AnnounceRelays(via))
 
     def _is_served(self, complaint: _Complaint) -> bool:
         up = self._up()
@@ -293,10 +293,10 @@ class RelayChoice:
             if any(self._ask_to_relay(now, contact) for contact in complaint.relays) and now - complaint.at < wait_s:
                 continue
             if tried:
-                relay = Via(tried[0].contact.node_id, tried[0].offset, 0)
-                self._effects.append(Unreached(node_id, complaint.answer, tried[0].failure, relay))
+                relay = RelayAddress(tried[0].contact.node_id, tried[0].offset, 0)
+                self._effects.append(PeerCannotDial(node_id, complaint.answer, tried[0].failure, relay))
             elif not names or now - complaint.at >= wait_s:
-                self._effects.append(Unreached(node_id, complaint.answer))
+                self._effects.append(PeerCannotDial(node_id, complaint.answer))
 
     def _give_up_unused(self, now: float, members: Collection[str]) -> None:
         """Callers leave a relay by themselves when they find a direct way. Then nothing keeps it but complaints."""
@@ -308,7 +308,7 @@ class RelayChoice:
             if node_id not in members and now - complaint.at > wait_s:
                 del self._complaints[node_id]
             elif relays:
-                self._ask(now, complaint.contact, Asking.DIAL_BACK)
+                self._ask(now, complaint.contact, RelayQuestion.DIAL_BACK)
         if not self._complaints:
             for relay in relays:
                 self._drop(relay.contact.node_id)

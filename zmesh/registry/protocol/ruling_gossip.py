@@ -15,7 +15,7 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.records import Departure, Removal
 from zmesh.registry.protocol.failure_detector import FailureDetector
-from zmesh.registry.protocol.messages import RulingNews, RulingsChanged
+from zmesh.registry.protocol.messages import RulingsChanged, RulingUpdate
 from zmesh.registry.protocol.view import MembershipState
 
 EXCHANGE: Final = Backoff(1.0, 64.0)  # between two exchanges with one neighbour that bring nothing new
@@ -93,7 +93,7 @@ class RulingExchange:
         if digest == self._keeper.digest:
             self._exchanged.pop(sender, None)
         elif self._may_exchange(sender):
-            self.state.send(sender, RulingNews(self._keeper.digest, self._keeper.data(), True))
+            self.state.send(sender, RulingUpdate(self._keeper.digest, self._keeper.data(), True))
 
     def _may_exchange(self, sender: str) -> bool:
         at, wait_s = self._exchanged.get(sender, (-EXCHANGE.longest_s, 0.0))
@@ -104,13 +104,13 @@ class RulingExchange:
         self._exchanged[sender] = self.state.now, EXCHANGE.longer(wait_s)
         return True
 
-    def received(self, sender: str, news: RulingNews) -> None:
+    def received(self, sender: str, news: RulingUpdate) -> None:
         """Process rulings from a neighbour."""
         if news.digest:
             self.digests[sender] = news.digest
         self.spread(self._keeper.merge(news.rulings), sender)
         if news.wants_answer and news.digest != self._keeper.digest:
-            self.state.send(sender, RulingNews(self._keeper.digest, self._keeper.data()))
+            self.state.send(sender, RulingUpdate(self._keeper.digest, self._keeper.data()))
 
     def spread(self, news: tuple[bytes, ...], source: str = "") -> None:
         """Forward new rulings, and apply them. Revoked nodes get them too, so that they can tell their users why."""
@@ -122,7 +122,7 @@ class RulingExchange:
         audience = state.view.relays(own_id) if source else state.view.neighbours(own_id)
         for node_id in audience:
             if node_id != source and self.digests.get(node_id):
-                state.send(node_id, RulingNews(self._keeper.digest, news))
+                state.send(node_id, RulingUpdate(self._keeper.digest, news))
         self._judge_all()
         state.effects.append(RulingsChanged())
 

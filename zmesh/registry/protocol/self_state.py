@@ -1,7 +1,7 @@
 """This node's own membership: how it joins, stays, and returns.
 
-``OwnMembership`` joins the mesh, refutes this node's removal, and returns after it. ``HeartbeatSender`` sends
-heartbeats to the neighbours. ``Renumbering`` gets a higher incarnation if the mesh remembers a later start than this
+``SelfState`` joins the mesh, refutes this node's removal, and returns after it. ``HeartbeatSender`` sends
+heartbeats to the neighbours. ``IncarnationBumper`` gets a higher incarnation if the mesh remembers a later start than this
 one.
 """
 
@@ -13,9 +13,9 @@ from typing import ClassVar, Final
 from msgspec.structs import replace
 
 from zmesh.base.backoff import Backoff
-from zmesh.base.records import Alive, Charge, Contact, Departure, Left, Removal
+from zmesh.base.records import AccusationReason, Alive, Contact, Departure, Left, Removal
 from zmesh.registry.protocol.failure_detector import FailureDetector
-from zmesh.registry.protocol.messages import Heartbeat, Hello, Refutation, Renumber, SendToAll, outlives, signed
+from zmesh.registry.protocol.messages import BumpIncarnation, Heartbeat, Hello, Refutation, SendToAll, outlives, signed
 from zmesh.registry.protocol.view import MembershipState
 from zmesh.registry.protocol.view_change import Proposals
 
@@ -25,12 +25,12 @@ MAX_INCARNATION: Final = 10**15  # ms since the epoch: the year 33,658; so a lia
 MAX_UNPROVED: Final = 4  # unproved departures that this node believes: each costs it its sessions
 
 
-class Renumbering:
+class IncarnationBumper:
     """Asks for a higher incarnation if the mesh remembers a later start of this node's name that has ended.
 
     That happens to a node that lost its key directory or restored it from a backup, and whose clock was set back too.
     Its certificate proves that it owns the name. Knowing the number does not help an impostor: with a node's keys it
-    could use any number. ``ViewSteward`` prevents two running nodes with the same name.
+    could use any number. ``ViewLeader`` prevents two running nodes with the same name.
     """
 
     def __init__(self, state: MembershipState) -> None:
@@ -67,7 +67,7 @@ class Renumbering:
         is_news = max(self._asked + 1, self.state.own.incarnation) <= above <= MAX_INCARNATION
         if is_news:
             self._asked = above
-            self.state.effects.append(Renumber(above))
+            self.state.effects.append(BumpIncarnation(above))
         return is_news
 
 
@@ -81,10 +81,10 @@ CUT_S: Final = 60.0  # after which a partition is over, or no longer new
 LONGEST_WAIT: Final = 4  # times ``steady_s``, for a node that is removed repeatedly
 
 
-class OwnMembership:
+class SelfState:
     """Joins the mesh, refutes this node's removal, returns after it, and looks for lost members."""
 
-    renumbering_type: ClassVar[type[Renumbering]] = Renumbering
+    renumbering_type: ClassVar[type[IncarnationBumper]] = IncarnationBumper
 
     def __init__(self, state: MembershipState, proposals: Proposals, detector: FailureDetector) -> None:
         self.state = state
@@ -172,7 +172,7 @@ class OwnMembership:
         """Change this node's own statement, and propose it for the next view."""
         state, before = self.state, self.state.own.incarnation
         changed: Alive = replace(state.own, **changes)
-        state.own = signed(changed, state.notary)
+        state.own = signed(changed, state.signer)
         if state.own.incarnation != before:
             self._reset()
         if len(state.view) > 1 and not self.is_out:
@@ -195,11 +195,11 @@ class OwnMembership:
         sides can cause that.
         """
         state = self.state
-        if state.view.is_near:
+        if state.view.is_small_mesh:
             return 0.0
         if state.now - self._returned_at > state.settings.forget_after_s:
             self._returns = 0
-        is_lossy = any(accusation.charge is Charge.LOSSY for accusation in gone.accusations)
+        is_lossy = any(accusation.charge is AccusationReason.LOSSY for accusation in gone.accusations)
         was_steady = state.now - self._detector.steady_since >= STEADY_LEAST_S
         if not is_lossy and (was_steady or self._returns < len(FIRST_WAITS_S) or self.has_seen_partition):
             return 0.0 if was_steady and not self._returns else FIRST_WAITS_S[min(self._returns, 1)]
@@ -237,7 +237,9 @@ class OwnMembership:
         if self._hello_at <= now:
             self._hello_at = now + settings.hello_interval_s if self._ask_to_get_in() else FOREVER
         if self._reunion_at <= now:
-            pause = 1.0 if self.state.view.is_near else 0.5  # in a large mesh, news of the contact must spread as well
+            pause = (
+                1.0 if self.state.view.is_small_mesh else 0.5
+            )  # in a large mesh, news of the contact must spread as well
             self._reunion_at = now + settings.reunion_interval_s * pause * self.state.random.uniform(0.75, 1.25)
             self._look_for_lost()
         self._settle_due()
@@ -249,7 +251,7 @@ class OwnMembership:
         elif end is not None:
             self._returns, self._returned_at = self._returns + 1, self.state.now
             state = self.state
-            state.own = signed(replace(state.own, life=max(end.life, state.own.life) + 1), state.notary)
+            state.own = signed(replace(state.own, life=max(end.life, state.own.life) + 1), state.signer)
             self._hello_at = state.now
 
     def _ask_to_get_in(self) -> bool:
@@ -298,7 +300,7 @@ class HeartbeatSender:
         self,
         state: MembershipState,
         detector: FailureDetector,
-        own_membership: OwnMembership,
+        own_membership: SelfState,
         rulings: Callable[[], int],
     ) -> None:
         """``rulings`` returns the digest of the rulings known to this node."""
@@ -312,9 +314,9 @@ class HeartbeatSender:
         self.loads: tuple[tuple[int, int], ...] = ()
         self.due = FOREVER
 
-    def answer_accusation(self, steward: str, refutation: Refutation) -> None:
+    def answer_accusation(self, leader: str, refutation: Refutation) -> None:
         """Answer a steward that asks whether this node lives: refute the charge, and send extra heartbeats."""
-        self._refutations[steward] = refutation
+        self._refutations[leader] = refutation
         self._accused_until = self.state.now + ACCUSED_S
         self.due = self.state.now
 
@@ -326,8 +328,8 @@ class HeartbeatSender:
                 state.own.incarnation, self._number, state.view.digest, loads=self.loads, rulings=self._rulings()
             )
             state.effects.append(SendToAll(detector.contacts, heartbeat))
-        for steward, refutation in self._refutations.items():
-            state.send(steward, refutation)
+        for leader, refutation in self._refutations.items():
+            state.send(leader, refutation)
         detector.after_heartbeat()
         interval_s = detector.pace.interval_s
         if self._accused_until > state.now:

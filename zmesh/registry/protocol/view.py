@@ -23,14 +23,14 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.records import (
     MAX_RECORD_BYTES,
     Accusation,
+    AccusationReason,
     Alive,
-    Charge,
     Contact,
     Departure,
     Left,
     MemberEventKind,
-    Notary,
     Removal,
+    Signer,
     Statement,
 )
 from zmesh.errors import check
@@ -86,7 +86,7 @@ class View:
         return len(self.members)
 
     @property
-    def is_near(self) -> bool:
+    def is_small_mesh(self) -> bool:
         """Whether the view is small enough for every node to watch all others."""
         return len(self.members) <= self.near_size
 
@@ -94,7 +94,9 @@ class View:
         """The nodes that watch this one and that it watches, in an order that depends only on the view."""
         found = self._neighbours.get(node_id)
         if found is None:
-            found = self._neighbours[node_id] = self._everyone_but(node_id) if self.is_near else self.relays(node_id)
+            found = self._neighbours[node_id] = (
+                self._everyone_but(node_id) if self.is_small_mesh else self.relays(node_id)
+            )
         return found
 
     def relays(self, node_id: str) -> tuple[str, ...]:
@@ -104,7 +106,7 @@ class View:
             found = self._relays[node_id] = self._find_beside(node_id)
         return found
 
-    def stewards(self, attempt: int = 0) -> tuple[str, ...]:
+    def leaders(self, attempt: int = 0) -> tuple[str, ...]:
         """The nodes that create the next view. Each attempt has others, and so has each view."""
         return self._drawn(self.digest, attempt)
 
@@ -115,7 +117,7 @@ class View:
         it would connect to these.
         """
         if not self._registrars:
-            lot = self.digest if self.is_near else sum(place for place, _ in self._rings[0])
+            lot = self.digest if self.is_small_mesh else sum(place for place, _ in self._rings[0])
             self._registrars = self._drawn(lot, 0)
         return self._registrars
 
@@ -208,7 +210,7 @@ class MembershipState:
         self,
         own: Alive,
         settings: MembershipSettings,
-        notary: Notary,
+        signer: Signer,
         store: ViewStore,
         random: random.Random,
         revocation_of: Callable[[bytes], str] = lambda certificate: "",
@@ -216,7 +218,7 @@ class MembershipState:
         """``revocation_of`` returns why a certificate's node was revoked, or "" if it was not."""
         self.own = own
         self.settings = settings
-        self.notary = notary
+        self.signer = signer
         self.random = random
         self.view = store.changed(None, [own], [])
         self.gone: dict[str, Departure] = {}
@@ -292,11 +294,11 @@ class MembershipState:
         author = author or (statement if isinstance(statement, Alive) else self._author_of(statement))
         if author is None or self.excluded.get(author.node_id) == author.certificate:
             return False
-        return self.notary.verify(author, statement) and not self.revocation_of(author.certificate)
+        return self.signer.verify(author, statement) and not self.revocation_of(author.certificate)
 
     def quorum(self, node_id: str) -> int:
         """The minimum number of observers that must accuse the node."""
-        return 1 if self.view.is_near else min(self.settings.quorum, len(self.view.neighbours(node_id)))
+        return 1 if self.view.is_small_mesh else min(self.settings.quorum, len(self.view.neighbours(node_id)))
 
     def is_proved(self, gone: Departure) -> bool:
         """Whether the departure is signed by the node, or by enough of its observers."""
@@ -308,8 +310,8 @@ class MembershipState:
     def batch_wait_s(self, *, are_many: bool = False) -> float:
         """How long to collect changes for one view: longer with each recent view, and if many are waiting."""
         recent = sum(1 for at in self.installed_at if at > self.now - RECENT_S * self.settings.timeout_scale)
-        wait: float = self.settings.batch_s * (2.0 if self.view.is_near else 4.0) ** recent
-        members = BATCH_MEMBERS_OF_MANY if are_many and not self.view.is_near else BATCH_MEMBERS
+        wait: float = self.settings.batch_s * (2.0 if self.view.is_small_mesh else 4.0) ** recent
+        members = BATCH_MEMBERS_OF_MANY if are_many and not self.view.is_small_mesh else BATCH_MEMBERS
         return min(wait, self.settings.batch_max_s * min(max(len(self.view) / members, BATCH_LEAST), 1.0))
 
     def _counts(self, accusation: Accusation, gone: Removal) -> bool:
@@ -406,7 +408,7 @@ class MembershipState:
             self.strangers.pop(gone.node_id, None)
             silent_to = len(gone.accusations)
             reason = f"{silent_to} nodes hear nothing from it" if silent_to > 1 else "nothing is heard from it"
-            has_ended = any(accusation.charge is Charge.ENDED for accusation in gone.accusations)
+            has_ended = any(accusation.charge is AccusationReason.ENDED for accusation in gone.accusations)
             self.effects.append(NotifyMember(MemberEventKind.DIED, before, reason, has_ended=has_ended))
         for alive in put:
             self.lost.pop(alive.node_id, None)
@@ -585,7 +587,7 @@ class RecordStore:
         if want.attempt == 0 and want.source in state.view.members and want.source != state.own.node_id:
             return want.source
         # In a wide view a neighbour is asked before the record's own node, to which everybody would have to connect.
-        turn = max(1, want.attempt) if state.view.is_near or want.attempt != 1 else 2
+        turn = max(1, want.attempt) if state.view.is_small_mesh or want.attempt != 1 else 2
         return state.random.choice(state.view.neighbours(state.own.node_id)) if turn % 2 == 0 else node_id
 
     def handle_timeout(self) -> None:

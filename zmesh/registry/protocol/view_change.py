@@ -1,6 +1,6 @@
 """Making the next view: members propose changes, and the stewards of the present view combine them.
 
-``Proposals`` sends this node's proposed changes to the stewards. ``ViewSteward`` does a steward's work: it collects
+``Proposals`` sends this node's proposed changes to the stewards. ``ViewLeader`` does a steward's work: it collects
 statements, asks the other observers and the accused node, waits a moment so that several changes go into one view, and
 decides. Any node may be a steward of a view, by its place on a ring. It need not be trusted, because the evidence is
 sent with its decision. Asking the other observers and the accused node serves as an indirect probe.
@@ -16,7 +16,7 @@ from msgspec import Struct, field
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind
-from zmesh.base.records import Accusation, Alive, Charge, Departure, Left, Removal, Statement
+from zmesh.base.records import Accusation, AccusationReason, Alive, Departure, Left, Removal, Statement
 from zmesh.registry.protocol.messages import (
     Hello,
     JoinRefusal,
@@ -39,14 +39,14 @@ class Suspect(Struct):
     heard_by: dict[str, None] = field(default_factory=dict)
     is_refuted: bool = False
 
-    def count(self, charge: Charge) -> int:
+    def count(self, charge: AccusationReason) -> int:
         """The number of accusations with this charge."""
         return sum(1 for a in self.accusations.values() if a.charge is charge)
 
     @property
     def is_lossy(self) -> bool:
         """Whether at least half of the accusers call it lossy."""
-        return 2 * self.count(Charge.LOSSY) >= len(self.accusations)
+        return 2 * self.count(AccusationReason.LOSSY) >= len(self.accusations)
 
 
 class NameConflict(Struct):
@@ -68,10 +68,10 @@ COOLING: Final = Backoff(5.0, 80.0)  # how long a refuted accuser is ignored abo
 MAX_COOLING: Final = 4096
 
 
-class ViewSteward:
+class ViewLeader:
     """Collects the changes for the next view, and decides about them when it is due."""
 
-    def __init__(self, state: MembershipState, can_refute: Callable[[str, Charge], bool]) -> None:
+    def __init__(self, state: MembershipState, can_refute: Callable[[str, AccusationReason], bool]) -> None:
         """``can_refute`` tells whether this node itself hears a neighbour, which refutes that charge."""
         self.state = state
         self._can_refute = can_refute
@@ -119,7 +119,9 @@ class ViewSteward:
             suspect.is_refuted = True
         elif self.state.is_observer(sender, refutation.node_id):
             accusation = suspect.accusations.get(sender)
-            if accusation is None or (accusation.charge is Charge.LOSSY) == (refutation.charge is Charge.LOSSY):
+            if accusation is None or (accusation.charge is AccusationReason.LOSSY) == (
+                refutation.charge is AccusationReason.LOSSY
+            ):
                 suspect.accusations.pop(sender, None)
                 suspect.heard_by[sender] = None
         self._plan()
@@ -133,10 +135,10 @@ class ViewSteward:
         self.alive = {node_id: alive for node_id, alive in self.alive.items() if state.is_news(alive)}
         self.left = {node_id: left for node_id, left in self.left.items() if self._is_member(left)}
         self.conflicts = {node_id: conflict for node_id, conflict in self.conflicts.items() if node_id in self.alive}
-        is_steward = state.view.is_near or state.own.node_id in state.view.stewards()
+        is_steward = state.view.is_small_mesh or state.own.node_id in state.view.leaders()
         self.suspects = {node_id: t for node_id, t in self.suspects.items() if is_steward and self._is_open(t)}
         is_registrar = bool(self.alive) and state.own.node_id in state.view.registrars()
-        has_work = bool(self.suspects or self.left) or state.view.is_near
+        has_work = bool(self.suspects or self.left) or state.view.is_small_mesh
         self._turn = self._asked_turn if is_registrar or (is_steward and has_work) else LAST_TURN
         self._first_at = state.now if self.alive or self.left else FOREVER
         self._plan()
@@ -176,7 +178,9 @@ class ViewSteward:
         is_conflict = member is not None and member.incarnation != alive.incarnation and alive.node_id not in self.left
         if member is not None and is_conflict and alive.node_id not in self.conflicts:
             self.conflicts[alive.node_id] = NameConflict(alive, state.now + state.settings.ask_wait_s)
-            state.send(alive.node_id, SuspectQuery(alive.node_id, member.incarnation, member.life, Charge.SILENT))
+            state.send(
+                alive.node_id, SuspectQuery(alive.node_id, member.incarnation, member.life, AccusationReason.SILENT)
+            )
         self.alive[alive.node_id] = alive
         self._first_at = min(self._first_at, state.now)
         if member is None and known is None:
@@ -253,7 +257,7 @@ class ViewSteward:
             return FOREVER
         settings, view = self.state.settings, self.state.view
         are_many = len(self.alive) > CROWD
-        is_urgent = view.is_near and (self.left or not self.alive.keys() <= view.members.keys())
+        is_urgent = view.is_small_mesh and (self.left or not self.alive.keys() <= view.members.keys())
         due = self._first_at + (NEWCOMER_WAIT_S if is_urgent else self.state.batch_wait_s(are_many=are_many))
         if are_many:
             due = max(due, self._last_join_at + settings.join_quiet_s)
@@ -280,7 +284,7 @@ class ViewSteward:
         missing = sum(1 for o in observers if o not in suspect.accusations and o not in suspect.heard_by)
         if missing:
             return suspect.opened_at + settings.ask_wait_s
-        has_ended = suspect.count(Charge.ENDED) >= self.state.quorum(suspect.alive.node_id)
+        has_ended = suspect.count(AccusationReason.ENDED) >= self.state.quorum(suspect.alive.node_id)
         return suspect.opened_at + settings.ask_wait_s * (ENDED_SHARE if has_ended else SILENT_SHARE)
 
     def _lossy_due(self) -> float:
@@ -329,7 +333,7 @@ class ViewSteward:
 
     def _is_convicted(self, suspect: Suspect) -> bool:
         if suspect.is_lossy:
-            lossy = suspect.count(Charge.LOSSY)
+            lossy = suspect.count(AccusationReason.LOSSY)
             return lossy >= self.needed(suspect, lossy)
         accusers = len(suspect.accusations)  # an observer that finds it lossy does not hear it either
         return not suspect.is_refuted and accusers >= self.needed(suspect, accusers)
@@ -372,18 +376,18 @@ class _OpenProposal(Struct):
 class Proposals:
     """This node's proposals for the next view. Each is sent to stewards until a view contains it."""
 
-    def __init__(self, state: MembershipState, steward: ViewSteward) -> None:
+    def __init__(self, state: MembershipState, leader: ViewLeader) -> None:
         self.state = state
-        self._steward = steward
+        self._steward = leader
         self._open: dict[_Key, _OpenProposal] = {}
         self._outgoing: dict[tuple[str, int], list[Statement]] = {}  # by steward and turn; sent by ``flush``
         self.due = FOREVER
 
-    def accuse(self, alive: Alive, charge: Charge) -> None:
+    def accuse(self, alive: Alive, charge: AccusationReason) -> None:
         state = self.state
         own_id = state.own.node_id
         accusation = Accusation(own_id, alive.node_id, alive.incarnation, alive.life, charge)
-        self._add(("accusation", alive.node_id), signed(accusation, state.notary))
+        self._add(("accusation", alive.node_id), signed(accusation, state.signer))
 
     def withdraw_newcomer(self, left: Left) -> None:
         """Tell the stewards to which a joining node was proposed that it has left again."""
@@ -392,8 +396,8 @@ class Proposals:
             return
         del self._open["alive", left.node_id]
         self.state.record_unverified(left)
-        for turn, steward in enumerate(self._stewards(entry)):
-            self._outgoing.setdefault((steward, turn), []).append(left)
+        for turn, leader in enumerate(self._stewards(entry)):
+            self._outgoing.setdefault((leader, turn), []).append(left)
 
     def withdraw(self, node_id: str) -> None:
         """Tell the stewards to which a neighbour was accused that it was heard."""
@@ -402,11 +406,11 @@ class Proposals:
             return
         state, said = self.state, entry.statement
         refutation = Refutation(said.node_id, said.incarnation, said.life, said.charge)
-        for steward in self._stewards(entry):
-            if steward == state.own.node_id:
-                self._steward.refute(steward, refutation)
+        for leader in self._stewards(entry):
+            if leader == state.own.node_id:
+                self._steward.refute(leader, refutation)
             else:
-                state.send(steward, refutation)
+                state.send(leader, refutation)
 
     def put(self, alive: Alive) -> None:
         """Propose a statement of life, of this node or of a joining one."""
@@ -429,7 +433,7 @@ class Proposals:
     def _is_registered(self, entry: _OpenProposal) -> bool:
         """Whether the registrars of the present view have the statement already."""
         view = self.state.view
-        return isinstance(entry.statement, Alive) and not view.is_near and entry.asked == view.registrars()
+        return isinstance(entry.statement, Alive) and not view.is_small_mesh and entry.asked == view.registrars()
 
     def welcome(self, node_id: str) -> None:
         """Tell a new member that it is one. Before that, it accepts no connections from the other members."""
@@ -453,11 +457,11 @@ class Proposals:
         if not self._outgoing:
             return
         outgoing, self._outgoing = self._outgoing, {}
-        for (steward, turn), statements in outgoing.items():
-            if steward == self.state.own.node_id:
-                self._steward.take(steward, turn, statements)
+        for (leader, turn), statements in outgoing.items():
+            if leader == self.state.own.node_id:
+                self._steward.take(leader, turn, statements)
             else:
-                self.state.send(steward, Proposal(turn, tuple(statements)))
+                self.state.send(leader, Proposal(turn, tuple(statements)))
 
     def _add(self, key: _Key, statement: Statement) -> None:
         if len(self._open) < MAX_OPEN:
@@ -466,26 +470,26 @@ class Proposals:
 
     def _send(self, entry: _OpenProposal) -> None:
         entry.asked = tuple(self._stewards(entry))
-        for turn, steward in enumerate(entry.asked):
-            judges_itself = self.state.view.is_near and isinstance(entry.statement, Accusation)
-            self._outgoing.setdefault((steward, 0 if judges_itself else turn), []).append(entry.statement)
+        for turn, leader in enumerate(entry.asked):
+            judges_itself = self.state.view.is_small_mesh and isinstance(entry.statement, Accusation)
+            self._outgoing.setdefault((leader, 0 if judges_itself else turn), []).append(entry.statement)
         entry.retry_at = self.state.now + self._patience_s(entry.statement)
         self.due = min(self.due, entry.retry_at)
 
     def _stewards(self, entry: _OpenProposal) -> list[str]:
         view, statement = self.state.view, entry.statement
-        if view.is_near and isinstance(statement, Accusation):
+        if view.is_small_mesh and isinstance(statement, Accusation):
             return [name for name in view.members if name != statement.node_id]
-        if isinstance(statement, Alive) and not view.is_near:
-            stewards = view.stewards(entry.attempt - 1) if entry.attempt else view.registrars()
+        if isinstance(statement, Alive) and not view.is_small_mesh:
+            leaders = view.leaders(entry.attempt - 1) if entry.attempt else view.registrars()
         else:
-            stewards = view.stewards(entry.attempt)
-        return [name for name in stewards if ("accusation", name) not in self._open]
+            leaders = view.leaders(entry.attempt)
+        return [name for name in leaders if ("accusation", name) not in self._open]
 
     def _patience_s(self, statement: Statement) -> float:
         settings = self.state.settings
         if isinstance(statement, Accusation):
-            hold_s = settings.hold_s if statement.charge is not Charge.LOSSY else 2 * settings.lossy_hold_s
+            hold_s = settings.hold_s if statement.charge is not AccusationReason.LOSSY else 2 * settings.lossy_hold_s
         else:
             hold_s = settings.batch_max_s + settings.takeover_s * 2
         return hold_s + settings.proposal_retry_s

@@ -9,9 +9,9 @@ from math import inf
 from typing import Final
 
 from zmesh.base.process.tasks import Tasks
-from zmesh.base.records import NodeRecord, StrongPart, Tenure
+from zmesh.base.records import NodeRecord, StrongPart, VoterPreference
 from zmesh.errors import KeystoreError, MinorityPartition
-from zmesh.registry.initial_sync import StartupPeers
+from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 from zmesh.state.protocol.raft import RaftStatus
 from zmesh.state.storage import VoterMemory
@@ -50,7 +50,7 @@ class Attendance:
         self,
         own: str,
         registry: Registry,
-        peers: StartupPeers,
+        peers: InitialSync,
         clock: Callable[[], float],
         memory: VoterMemory,
         tasks: Tasks,
@@ -121,7 +121,7 @@ class Attendance:
 
     def _has_met_all(self) -> bool:
         """Whether this node, or one on its machine that has told it all, has had time to find the other machines."""
-        if not self._peers.has_news():
+        if not self._peers.is_complete():
             return False
         up = self._registry.records_up()
         own = next(record for record in up if record.node_id == self._own)
@@ -201,7 +201,7 @@ class Attendance:
             self._changed_at = now
         self._keep_voters()
         is_missed = bool(self.missing(()))
-        is_memberless = not members and not is_missed and bool(self.known) and self._peers.has_news()
+        is_memberless = not members and not is_missed and bool(self.known) and self._peers.is_complete()
         self._memberless_since = min(self._memberless_since, now) if is_memberless else inf
         if not members:  # a check would ask a node to create the store
             self._has_failed = is_missed
@@ -211,7 +211,7 @@ class Attendance:
         if has_lost_one or (now >= self._check_at and (is_missed or not is_led)):
             self._start_check()
         is_settled = (
-            now > self._changed_at + MEETING_S and self._peers.has_news() and self._kept == tuple(sorted(self.known))
+            now > self._changed_at + MEETING_S and self._peers.is_complete() and self._kept == tuple(sorted(self.known))
         )
         return is_missed or self._is_checking or self._is_leaderless() or not (is_led and is_settled)
 
@@ -227,7 +227,9 @@ class Attendance:
             self.hear(self._own, status.configuration.electorate)
         if status is not None and self._own in self.voters:
             return False
-        return bool(leaders) or any(record.tenure == Tenure.UNKNOWN for record in members)  # those name no voters
+        return bool(leaders) or any(
+            record.voter_preference == VoterPreference.UNKNOWN for record in members
+        )  # those name no voters
 
     def _start_check(self) -> None:
         if not self._is_checking and not self._is_leaderless():

@@ -17,9 +17,9 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread
 from zmesh.base.process.timers import Timers
-from zmesh.base.records import RecordChanges, StrongPart, Tenure
+from zmesh.base.records import RecordChanges, StrongPart, VoterPreference
 from zmesh.errors import NetworkError
-from zmesh.registry.initial_sync import StartupPeers
+from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import AccessControl, PausedWatches
 from zmesh.state.channel import Channel, Service
@@ -113,7 +113,7 @@ class StrongService:
         planning: VoterSettings,
         announce: Announce,
         incidents: IncidentLog,
-        peers: StartupPeers,
+        peers: InitialSync,
         access: AccessControl,
         least_wait_s: float,
         timers: Timers,
@@ -527,7 +527,7 @@ class StrongService:
         whether other nodes have votes.
         """
         if self.member is not None and self._own not in self.member.status().configuration.electorate:
-            self._announce(tenure=Tenure.NO_VOTE)  # a vote that it gets now would be lost with it
+            self._announce(voter_preference=VoterPreference.NO_VOTE)  # a vote that it gets now would be lost with it
         elif self.member is not None:
             wait_s = max(GIVE_UP_VOTE_S, self._least_wait_s)
             with suppress(NetworkError, TimeoutError):

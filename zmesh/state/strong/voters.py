@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
-from zmesh.base.records import NodeRecord, Tenure
+from zmesh.base.records import NodeRecord, VoterPreference
 from zmesh.state.protocol.kv_store import KeyValue
 from zmesh.state.protocol.raft import Configuration
 
@@ -24,7 +24,12 @@ MAX_SENIORS: Final = 64
 RETURN_SHARE: Final = 5  # a former voter proves itself for this part of the time that it was away
 
 # The lower, the likelier that a node stays.
-RANKS: Final[Mapping[int, int]] = {Tenure.STAYS: 0, Tenure.NAMED: 0, Tenure.UNNAMED: 1, Tenure.WORKER: 2}
+RANKS: Final[Mapping[int, int]] = {
+    VoterPreference.STAYS: 0,
+    VoterPreference.NAMED: 0,
+    VoterPreference.UNNAMED: 1,
+    VoterPreference.WORKER: 2,
+}
 NEVER_RANK: Final = 3
 
 
@@ -46,21 +51,23 @@ class AvailableNode(NamedTuple):
     zone: str
     incarnation: int  # the oldest nodes are likely to stay
     machine: str  # nodes on the same machine fail together
-    tenure: int = Tenure.NAMED
+    voter_preference: int = VoterPreference.NAMED
     voter_count: int = 0  # the number that it asks for; 0 for none
     is_relayed: bool = False  # some member cannot dial it: it may be a laptop, and it depends on its relays
 
     @classmethod
     def of(cls, record: NodeRecord) -> AvailableNode:
-        tenure = record.tenure
-        if tenure not in RANKS and tenure != Tenure.NO_VOTE:  # it is of another version
-            tenure = Tenure.UNNAMED if "/" in record.node_id else Tenure.NAMED
+        voter_preference = record.voter_preference
+        if voter_preference not in RANKS and voter_preference != VoterPreference.NO_VOTE:  # it is of another version
+            voter_preference = VoterPreference.UNNAMED if "/" in record.node_id else VoterPreference.NAMED
         name, is_relayed = record.node_id, bool(record.via)
-        return cls(name, record.zone, record.incarnation, record.machine, tenure, record.voter_count, is_relayed)
+        return cls(
+            name, record.zone, record.incarnation, record.machine, voter_preference, record.voter_count, is_relayed
+        )
 
     @property
     def rank(self) -> int:
-        return RANKS.get(self.tenure, NEVER_RANK)
+        return RANKS.get(self.voter_preference, NEVER_RANK)
 
 
 class PlannedMembers(NamedTuple):
@@ -95,7 +102,7 @@ class Seating(NamedTuple):
         return not self.choices.get(name, self.choices.get(name.partition("/")[0], True))
 
     def may_vote(self, node: AvailableNode) -> bool:
-        return node.tenure != Tenure.NO_VOTE and not self.is_removed(node.name)
+        return node.voter_preference != VoterPreference.NO_VOTE and not self.is_removed(node.name)
 
     def seniority(self, name: str) -> int:
         """The lower, the earlier the node has had a vote."""
@@ -305,7 +312,9 @@ class VoterPlanner:
         if node.name in present.voters or seating.is_added(node.name):
             return True
         is_alone = not any(other.machine == node.machine and other.name in present.voters for other in available)
-        return (node.tenure == Tenure.STAYS and is_alone) or self._unproven_s(now, node.name, seating) <= 0
+        return (node.voter_preference == VoterPreference.STAYS and is_alone) or self._unproven_s(
+            now, node.name, seating
+        ) <= 0
 
     def _unproven_s(self, now: float, name: str, seating: Seating) -> float:
         """How much longer a node must stay: in all, as long as this one had been up before it came, or ``stay_s``."""
@@ -328,9 +337,15 @@ class VoterPlanner:
         def is_trusted(node: AvailableNode) -> bool:
             if node.is_relayed and not (own.is_relayed or seating.is_added(node.name)):
                 return False  # it may be asleep when this one returns
-            if node.name in seating.seniors or seating.is_added(node.name) or node.tenure == Tenure.STAYS:
+            if (
+                node.name in seating.seniors
+                or seating.is_added(node.name)
+                or node.voter_preference == VoterPreference.STAYS
+            ):
                 return True
-            is_lesser = node.rank > own.rank and (node.machine == own.machine or node.tenure == Tenure.WORKER)
+            is_lesser = node.rank > own.rank and (
+                node.machine == own.machine or node.voter_preference == VoterPreference.WORKER
+            )
             return not is_lesser and self._unproven_s(now, node.name, seating) <= self._settings.together_s
 
         return [node.name for node in others if seating.may_vote(node) and is_trusted(node)]
@@ -348,7 +363,7 @@ def choose_voters(nodes: Sequence[AvailableNode], seating: Seating, count: int) 
         key=lambda node: (
             not seating.is_added(node.name),
             node.is_relayed,
-            node.tenure != Tenure.STAYS,
+            node.voter_preference != VoterPreference.STAYS,
             seating.seniority(node.name),
             node.rank,
             node.incarnation,
@@ -365,7 +380,7 @@ def choose_voters(nodes: Sequence[AvailableNode], seating: Seating, count: int) 
         node
         for node in usable
         if node in added
-        or node.rank <= max(rank, RANKS[Tenure.UNNAMED])
+        or node.rank <= max(rank, RANKS[VoterPreference.UNNAMED])
         or seating.seniority_of_machine(node.name) < MAX_SENIORS  # a server with only workers loses no vote to a laptop
     ]
     chosen = _one_of_each_machine(candidates, seating, count or SPREAD_VOTERS)
@@ -412,7 +427,7 @@ def refusal_of(name: str, vote: bool | None, nodes: Sequence[AvailableNode], sea
     node = next((node for node in nodes if node.name == name), None)
     if node is None:
         return f"{name} is not up, is a client, or may not hold all keys under the mesh's policy"
-    if node.tenure == Tenure.NO_VOTE:
+    if node.voter_preference == VoterPreference.NO_VOTE:
         return f"{name} was started with --no-voter, or voter=False: start it without that"
     added = [node.name for node in nodes if after.is_added(node.name) and after.may_vote(node)]
     if not set(added).issubset(voters):

@@ -22,7 +22,7 @@ from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.loop import loop_factory
 from zmesh.base.process.open_files import file_limit
 from zmesh.base.process.tasks import Tasks
-from zmesh.base.records import Contact, Via
+from zmesh.base.records import Contact, RelayAddress
 from zmesh.transport.interfaces import DIRECT, ControlAddress, NetworkPath, endpoint_of
 from zmesh.transport.relay.client import Tunnel, ask_relay
 from zmesh.transport.relay.codec import RelayPurpose, RelayRequest, name_hash
@@ -57,12 +57,12 @@ class TunnelState(Struct, frozen=True):
 class _Target(Struct, frozen=True):
     node_id: str
     incarnation: int
-    via: Via
+    via: RelayAddress
 
 
-def relayed_address(contact: Contact, via: Via) -> tuple[str, int]:
+def relayed_address(contact: Contact, via: RelayAddress) -> tuple[str, int]:
     """A host and a first port that stand for a node at one of its relays. No real host has such a name."""
-    return f"{contact.node_id} {contact.incarnation}{_THROUGH}{via.relay} {via.offset} {via.turn}", 0
+    return f"{contact.node_id} {contact.incarnation}{_THROUGH}{via.relay} {via.offset} {via.serial}", 0
 
 
 def shown_address(host: str, port: int) -> str:
@@ -75,7 +75,7 @@ def shown_address(host: str, port: int) -> str:
 
 def _target_at(host: str) -> _Target:
     node_id, incarnation, _, relay, offset, turn = host.split(" ")
-    return _Target(node_id, int(incarnation), Via(relay, int(offset), int(turn)))
+    return _Target(node_id, int(incarnation), RelayAddress(relay, int(offset), int(turn)))
 
 
 class RelayThread:

@@ -13,7 +13,7 @@ import pytest
 import zmesh
 from tests.support.real_meshes import Mesh, agents, in_loop, node_of, until
 from zmesh import NodeStatus
-from zmesh.node.control.membership import Members
+from zmesh.node.control.membership import MembershipDriver
 from zmesh.node.control.thread import ControlLoop
 from zmesh.transport.interfaces import SharedPlaneState
 
@@ -25,9 +25,9 @@ def control_of(network: zmesh.AgentNetwork) -> ControlLoop:
     return node_of(network).control.loop
 
 
-def members_of(network: zmesh.AgentNetwork) -> Members:
-    members = control_of(network).members
-    assert isinstance(members, Members)
+def members_of(network: zmesh.AgentNetwork) -> MembershipDriver:
+    members = control_of(network).membership
+    assert isinstance(members, MembershipDriver)
     return members
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from tests.subjects.membership import MembershipMesh
 from zmesh.base.config import MembershipSettings
-from zmesh.base.records import Accusation, Alive, Charge, MemberEventKind
+from zmesh.base.records import Accusation, AccusationReason, Alive, MemberEventKind
 from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import Proposal, SendToNode, signed
 from zmesh.registry.protocol.view import View
@@ -66,9 +66,9 @@ class Mesh(MembershipMesh):
         """Have a node accuse others, to the stewards in charge."""
         node = self.node(liar)
         statements = tuple(
-            signed(Accusation(liar, a.node_id, a.incarnation, a.life, Charge.SILENT), self.notary(liar))
+            signed(Accusation(liar, a.node_id, a.incarnation, a.life, AccusationReason.SILENT), self.signer(liar))
             for a in accused
             if a.node_id != liar
         )
-        for steward in node.machine.view.stewards():
-            node.perform(SendToNode(node.machine.view.members[steward].contact, Proposal(0, statements)))
+        for leader in node.machine.view.leaders():
+            node.perform(SendToNode(node.machine.view.members[leader].contact, Proposal(0, statements)))

@@ -25,7 +25,7 @@ from tests.registry.protocol.membership.test_records import alive as stating
 from tests.registry.protocol.membership.test_records import told as told_records
 from zmesh.base.records import Alive, Left
 from zmesh.registry.protocol import view as records
-from zmesh.registry.protocol import view_change as stewards
+from zmesh.registry.protocol import view_change as leaders
 from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import (
     Heartbeat,
@@ -43,7 +43,7 @@ from zmesh.registry.protocol.messages import (
     signed,
 )
 from zmesh.registry.protocol.view import MissingRecord, RecordStore, View, ViewStore, record_hash_of
-from zmesh.registry.protocol.view_change import LAST_TURN, Proposals, ViewSteward
+from zmesh.registry.protocol.view_change import LAST_TURN, Proposals, ViewLeader
 from zmesh.testing.environment import SimulatedSigner
 
 FOREVER = float("inf")
@@ -118,7 +118,7 @@ def test_accusations_that_were_waiting_are_heard_all() -> None:
     assert not has_removed_after_delay(ForgivesWithEachMessage, LATE_AT), "each message voids those before"
 
 
-class _KeepsAll(ViewSteward):
+class _KeepsAll(ViewLeader):
     def restart(self) -> None:
         pass
 
@@ -135,7 +135,7 @@ def test_accusations_from_before_a_delay_are_forgotten() -> None:
     assert has_removed_after_delay(KeepsAll, 0.01)
 
 
-class _ForgetsAll(ViewSteward):
+class _ForgetsAll(ViewLeader):
     def restart(self) -> None:
         self.alive.clear()
         self.left.clear()
@@ -165,7 +165,7 @@ def test_a_late_steward_keeps_joins_and_goodbyes() -> None:
     assert "n5" in after_delay(ForgetsAll, left).view.members
 
 
-class _KeepsRivals(ViewSteward):
+class _KeepsRivals(ViewLeader):
     def restart(self) -> None:
         self.conflicts.clear()
         super().restart()
@@ -316,7 +316,9 @@ def asked_in_turn(kind: type[Membership], others: int) -> list[str]:
     """Whom n0 asks for the record of a node that it does not watch, while all say that they have not got it."""
     pair = Pair(others, machine=kind)
     view = pair.machine.view
-    owner = next(n for n in view.members if n not in ("n0", "n1") and (view.is_near or n not in view.neighbours("n0")))
+    owner = next(
+        n for n in view.members if n not in ("n0", "n1") and (view.is_small_mesh or n not in view.neighbours("n0"))
+    )
     asked = targets(pair.tell(stating(owner, NEW, 2)), RecordRequest)
     for _ in range(2):
         asked += targets(pair.take(asked[-1], Records(((owner, b""),))), RecordRequest)
@@ -395,15 +397,15 @@ def test_the_pull_of_a_member_that_has_not_got_its_view_is_answered() -> None:
     assert targets(member.receive(0.1, "n1", ViewRequest(alive("n1").token, alive("n1"))), ViewUpdate) == ["n1"]
 
 
-def decided_at(steward: Membership, sender: str) -> float:
+def decided_at(leader: Membership, sender: str) -> float:
     """When a lone steward lets in a node that this member proposes."""
-    steward.receive(0.1, sender, Proposal(0, (alive("joiner"),)))
+    leader.receive(0.1, sender, Proposal(0, (alive("joiner"),)))
     now = 0.1
-    while "joiner" not in steward.view.members:
-        due = steward.next_deadline()
+    while "joiner" not in leader.view.members:
+        due = leader.next_deadline()
         assert due is not None
         now = max(now, due)
-        steward.handle_timeout(now)
+        leader.handle_timeout(now)
     return now
 
 
@@ -415,34 +417,34 @@ def test_a_steward_waits_for_the_view_of_the_proposing_member() -> None:
 
 def test_one_that_does_not_wait_lets_them_into_a_view_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     """The ablation."""
-    monkeypatch.setattr(stewards, "LAST_TURN", 0)
+    monkeypatch.setattr(leaders, "LAST_TURN", 0)
     assert decided_at(lone("n0"), "a member of the view to come") < SETTINGS.takeover_s
 
 
 def test_once_that_view_is_here_it_goes_on_at_once() -> None:
-    member, steward = late_machine(), lone("n7")
-    steward.receive(0.1, "n0", Proposal(0, (alive("joiner"),)))
-    steward.receive(0.2, "n0", ViewUpdate(0, member.view.digest, tuple(member.view.members.values())))
-    due = steward.next_deadline()
+    member, leader = late_machine(), lone("n7")
+    leader.receive(0.1, "n0", Proposal(0, (alive("joiner"),)))
+    leader.receive(0.2, "n0", ViewUpdate(0, member.view.digest, tuple(member.view.members.values())))
+    due = leader.next_deadline()
     assert due is not None
-    assert due < SETTINGS.takeover_s or "n7" not in steward.view.stewards()
+    assert due < SETTINGS.takeover_s or "n7" not in leader.view.leaders()
 
 
 def test_a_crowd_does_not_wait_for_what_members_or_the_same_newcomers_say_again() -> None:
     """After a cut everybody states new lives for seconds; meanwhile those who come back would be left out."""
-    steward, newcomers = late_machine(members=40), [f"joiner{number}" for number in range(6)]
-    steward.receive(0.1, "n1", Proposal(0, tuple(map(alive, newcomers))))
+    leader, newcomers = late_machine(members=40), [f"joiner{number}" for number in range(6)]
+    leader.receive(0.1, "n1", Proposal(0, tuple(map(alive, newcomers))))
     for number, name in enumerate(("n1", "n2", "n3", newcomers[0])):
-        steward.receive(0.3 + number / 20, "n1", Proposal(0, (alive(name, life=1),)))
-    steward.handle_timeout(0.11 + steward.state.settings.join_quiet_s)
-    assert set(newcomers) <= set(steward.view.members)
+        leader.receive(0.3 + number / 20, "n1", Proposal(0, (alive(name, life=1),)))
+    leader.handle_timeout(0.11 + leader.state.settings.join_quiet_s)
+    assert set(newcomers) <= set(leader.view.members)
 
 
 def test_who_comes_to_a_small_mesh_does_not_wait_for_other_changes() -> None:
     """Short programs come one after the other, and each would be let in a third of a second later."""
-    steward = lone("n0")
-    steward.state.installed_at.extend([0.0] * 8)
-    assert decided_at(steward, "n0") - 0.1 <= stewards.NEWCOMER_WAIT_S
+    leader = lone("n0")
+    leader.state.installed_at.extend([0.0] * 8)
+    assert decided_at(leader, "n0") - 0.1 <= leaders.NEWCOMER_WAIT_S
 
 
 def test_who_is_let_in_asks_for_the_view_at_once() -> None:

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from zmesh.base.config import PRESETS, HeartbeatTimings, MembershipSettings
-from zmesh.base.records import Accusation, Alive, Charge, Contact, Left, Removal
+from zmesh.base.records import Accusation, AccusationReason, Alive, Contact, Left, Removal
 from zmesh.errors import ConfigurationError, InternalError
 from zmesh.registry.protocol.failure_detector import FailureDetector, Neighbour
 from zmesh.registry.protocol.membership import Membership, RateLimit
@@ -30,9 +30,9 @@ from zmesh.registry.protocol.messages import (
     outlives,
     signed,
 )
-from zmesh.registry.protocol.self_state import OwnMembership
+from zmesh.registry.protocol.self_state import SelfState
 from zmesh.registry.protocol.view import View, ViewStore
-from zmesh.registry.protocol.view_change import Proposals, ViewSteward
+from zmesh.registry.protocol.view_change import Proposals, ViewLeader
 from zmesh.testing.environment import SimulatedSignatures, SimulatedSigner
 
 SEALS = SimulatedSignatures()
@@ -44,7 +44,7 @@ def alive(name: str, incarnation: int = 1, life: int = 0, version: int = 1) -> A
     return signed(Alive(contact, life, version, b"", b""), SimulatedSigner(SEALS, name))
 
 
-def accusation(accuser: str, accused: Alive, charge: Charge = Charge.SILENT) -> Accusation:
+def accusation(accuser: str, accused: Alive, charge: AccusationReason = AccusationReason.SILENT) -> Accusation:
     unsigned = Accusation(accuser, accused.node_id, accused.incarnation, accused.life, charge)
     return signed(unsigned, SimulatedSigner(SEALS, accuser))
 
@@ -91,7 +91,7 @@ def test_rings_do_not_depend_on_the_order_of_changes() -> None:
     grown = store.changed(store.changed(view_of(30, store), [alive("late")], []), [], ["n7"])
     at_once = ViewStore(4).changed(None, list(grown.members.values()), [])
     assert all(grown.neighbours(name) == at_once.neighbours(name) for name in grown.members)
-    assert grown.stewards() == at_once.stewards()
+    assert grown.leaders() == at_once.leaders()
 
 
 def test_observing_is_mutual_and_few_do_it() -> None:
@@ -111,10 +111,10 @@ def test_in_a_near_view_everyone_observes_everyone() -> None:
 def test_each_attempt_has_other_stewards_and_so_has_each_view() -> None:
     store = ViewStore(4)
     view = view_of(60, store)
-    asked = [name for attempt in range(20) for name in view.stewards(attempt)]
+    asked = [name for attempt in range(20) for name in view.leaders(attempt)]
     assert sorted(asked) == sorted(view.members)
     views = [store.changed(view, [alive("n0", life=life)], []) for life in range(1, 30)]
-    assert len({v.stewards() for v in views}) > 15
+    assert len({v.leaders() for v in views}) > 15
 
 
 # -- statements --------------------------------------------------------------------------------------------------------
@@ -485,8 +485,8 @@ def test_what_a_node_said_of_itself_while_alone_is_in_the_views_that_follow() ->
 def test_members_that_are_removed_one_after_the_other_show_a_cut_too() -> None:
     """A node that sees both sides makes views of its own, so neither side removes the other at once."""
     state = machine_in(view_of(40), ViewStore(SETTINGS.near_size)).state
-    proposals = Proposals(state, ViewSteward(state, lambda node_id, charge: False))
-    own = OwnMembership(state, proposals, FailureDetector(state, proposals))
+    proposals = Proposals(state, ViewLeader(state, lambda node_id, charge: False))
+    own = SelfState(state, proposals, FailureDetector(state, proposals))
     lost = [Removal(f"n{number}", 1, 0, ()) for number in range(1, 9)]
     state.install([], lost[:3])
     assert not own.has_seen_partition

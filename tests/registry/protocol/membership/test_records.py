@@ -44,9 +44,9 @@ class Pair:
     """A machine n0 in a view with some others, whose records it has, and what it is told by n1."""
 
     def __init__(self, others: int = 5, machine: type[Membership] = Membership) -> None:
-        notary = SimulatedSigner(SEALS, "n0")
+        signer = SimulatedSigner(SEALS, "n0")
         self.machine = machine(
-            alive("n0", b"own"), MembershipSettings(PATIENT, PATIENT), notary, random.Random(1), record=b"own"
+            alive("n0", b"own"), MembershipSettings(PATIENT, PATIENT), signer, random.Random(1), record=b"own"
         )
         self.machine.handle_timeout(0.0)
         self.now = 0.0

@@ -14,9 +14,9 @@ from zmesh.base.records import Departure, MemberEventKind, Removal
 from zmesh.registry.protocol.failure_detector import FailureDetector
 from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import ProbeOutcome, Refutation
-from zmesh.registry.protocol.self_state import OwnMembership
+from zmesh.registry.protocol.self_state import SelfState
 from zmesh.registry.protocol.view import MembershipState
-from zmesh.registry.protocol.view_change import ViewSteward
+from zmesh.registry.protocol.view_change import ViewLeader
 from zmesh.testing.conditions import EVERYONE, LAN, Rule, between
 from zmesh.testing.scenario import draw_scenario, run_trial
 from zmesh.testing.world import World
@@ -51,11 +51,11 @@ def liars_evict_nobody(machine: type[Membership], settings: MembershipSettings) 
     """Four nodes accuse everybody. Neither one of the accused nor its observers can reach the stewards to deny it."""
     mesh = Mesh(150, machine=machine, settings=settings)
     view = mesh.view
-    stewards = view.stewards()
-    near_stewards = {*stewards, *(name for steward in stewards for name in view.neighbours(steward))}
+    leaders = view.leaders()
+    near_stewards = {*leaders, *(name for leader in leaders for name in view.neighbours(leader))}
     liars = [name for name in mesh.names if name not in near_stewards][:4]
     victim = next(name for name in mesh.names if not {name, *view.neighbours(name)} & {*near_stewards, *liars})
-    mesh.world.network.apply(Rule((victim, *view.neighbours(victim)), stewards, cut=True))
+    mesh.world.network.apply(Rule((victim, *view.neighbours(victim)), leaders, cut=True))
     for liar in liars:
         mesh.accuse(liar, view.members.values())
     mesh.world.run_for(6.0)
@@ -69,10 +69,10 @@ def few_deaf_observers_evict_nobody(machine: type[Membership], settings: Members
     name = next(
         name
         for name in mesh.names
-        if name not in view.stewards() and not set(view.stewards()) & set(view.neighbours(name))
+        if name not in view.leaders() and not set(view.leaders()) & set(view.neighbours(name))
     )
     deaf = view.neighbours(name)[:2]
-    mesh.world.network.apply(Rule((name,), (*deaf, *view.stewards()), cut=True))
+    mesh.world.network.apply(Rule((name,), (*deaf, *view.leaders()), cut=True))
     mesh.world.run_for(20.0)
     return f"died: {mesh.died()}" if mesh.died() else ""
 
@@ -84,7 +84,7 @@ def the_steward_hears_whom_no_observer_hears(machine: type[Membership], settings
     name = next(
         name
         for name in mesh.names
-        if name not in view.stewards() and not set(view.stewards()) & set(view.neighbours(name))
+        if name not in view.leaders() and not set(view.leaders()) & set(view.neighbours(name))
     )
     mesh.world.network.apply(Rule((name,), view.neighbours(name), cut=True))
     mesh.world.run_for(5.0)
@@ -126,7 +126,7 @@ def stopped_processes_are_not_dead(machine: type[Membership], settings: Membersh
 def many_go_in_one_view(machine: type[Membership], settings: MembershipSettings) -> str:
     """Ten machines lose power within half a second."""
     mesh = Mesh(100, machine=machine, settings=settings)
-    gone = [name for name in mesh.names if name not in mesh.view.stewards()][::9][:10]
+    gone = [name for name in mesh.names if name not in mesh.view.leaders()][::9][:10]
     for number, name in enumerate(gone):
         mesh.world.after(0.05 * number, mesh.power_off, name)
     mesh.world.run_for(10.0)
@@ -211,7 +211,7 @@ class AnyoneAccuses(Membership):
     state_type = _AnyoneAccuses
 
 
-class _DeafToTheAccused(ViewSteward):
+class _DeafToTheAccused(ViewLeader):
     def refute(self, sender: str, refutation: Refutation) -> None:
         if sender != refutation.node_id:
             super().refute(sender, refutation)
@@ -221,7 +221,7 @@ class DeafToTheAccused(Membership):
     steward_type = _DeafToTheAccused
 
 
-class _NoRefutation(OwnMembership):
+class _NoRefutation(SelfState):
     def removed(self, gone: Departure, informer: str) -> None:
         pass
 
@@ -248,7 +248,7 @@ class NoKnock(Membership):
     detector_type = _NoKnock
 
 
-class _NoBatches(ViewSteward):
+class _NoBatches(ViewLeader):
     def silent_due(self) -> float:
         ready = [t for t in self.suspects.values() if len(t.accusations) >= self.state.quorum(t.alive.node_id)]
         return self.state.now if ready else super().silent_due()
@@ -258,7 +258,7 @@ class NoBatches(Membership):
     steward_type = _NoBatches
 
 
-class _NoPenance(OwnMembership):
+class _NoPenance(SelfState):
     def return_delay_s(self, gone: Removal) -> float:
         return 0.0
 
@@ -267,7 +267,7 @@ class NoPenance(Membership):
     own_membership_type = _NoPenance
 
 
-class _BlindToCuts(OwnMembership):
+class _BlindToCuts(SelfState):
     has_seen_partition = False
 
 
@@ -275,7 +275,7 @@ class BlindToCuts(Membership):
     own_membership_type = _BlindToCuts
 
 
-class _LongPenance(OwnMembership):
+class _LongPenance(SelfState):
     def return_delay_s(self, gone: Removal) -> float:
         return self.state.settings.steady_s
 

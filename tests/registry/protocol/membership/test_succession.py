@@ -15,8 +15,8 @@ from zmesh.base.config import MembershipSettings
 from zmesh.base.records import Alive, Contact, Departure, Left, MemberEventKind, Removal
 from zmesh.errors import InternalError
 from zmesh.registry.protocol.membership import Membership
-from zmesh.registry.protocol.messages import MembershipEffect, Renumber, ViewUpdate, signed
-from zmesh.registry.protocol.self_state import MAX_INCARNATION, MAX_UNPROVED, OwnMembership, Renumbering
+from zmesh.registry.protocol.messages import BumpIncarnation, MembershipEffect, ViewUpdate, signed
+from zmesh.registry.protocol.self_state import MAX_INCARNATION, MAX_UNPROVED, IncarnationBumper, SelfState
 from zmesh.registry.protocol.view import MembershipState, ViewStore
 from zmesh.testing.environment import SimulatedSignatures, SimulatedSigner
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, draw_scenario, run_trial
@@ -152,12 +152,12 @@ def test_scenario(name: str, settings: MembershipSettings) -> None:
 # -- ablations ---------------------------------------------------------------------------------------------------------
 
 
-class _NeverRenumbered(Renumbering):
+class _NeverRenumbered(IncarnationBumper):
     def ask_for_number(self, above: int) -> bool:
         return False
 
 
-class _StaysAsItIs(OwnMembership):
+class _StaysAsItIs(SelfState):
     renumbering_type = _NeverRenumbered
 
 
@@ -271,7 +271,7 @@ def _machine(others: int, kind: type[Membership] = Membership) -> Membership:
 
 def _asked(effects: object) -> list[int]:
     assert isinstance(effects, list)
-    return [effect.above for effect in effects if isinstance(effect, Renumber)]
+    return [effect.above for effect in effects if isinstance(effect, BumpIncarnation)]
 
 
 def left(incarnation: int, signer: str = "n0") -> Left:

@@ -19,19 +19,19 @@ from zmesh.base.records import MAX_RECORD_BYTES, AgentRecord, Contact, NodeRecor
 from zmesh.errors import ConfigurationError, MessageTooLarge, ProtocolViolation
 from zmesh.registry.protocol.codec import (
     check_agent,
-    decode_introduction,
+    decode_handshake,
     decode_record,
-    encode_introduction,
+    encode_handshake,
     encode_record,
 )
-from zmesh.registry.protocol.handshake import IntroductionRequest, Rejection
+from zmesh.registry.protocol.handshake import HandshakeRequest, Rejection
 
 RECORD = NodeRecord("desk", 5, 1, b"c", "m", ("10.0.0.5",), 7650, 7651, 7652, 7653)
 Decoder = Callable[[bytes], object]
 
 
 def decoder_of(name: str) -> Decoder:
-    return decode_record if name == RECORD_NAME else decode_introduction
+    return decode_record if name == RECORD_NAME else decode_handshake
 
 
 def violation(decode: Decoder, data: bytes) -> str:
@@ -112,7 +112,7 @@ def decode_or_violation(decode: Decoder, data: bytes) -> None:
 
 @given(st.binary(max_size=300))
 def test_garbage(data: bytes) -> None:
-    for decode in (decode_record, decode_introduction):
+    for decode in (decode_record, decode_handshake):
         decode_or_violation(decode, data)
         decode_or_violation(decode, b"\x01" + data)
 
@@ -129,20 +129,18 @@ def test_spliced(name: str, chance: random.Random) -> None:
 def test_every_other_version_is_refused() -> None:
     for version in range(256):
         if version != 1:
-            assert (
-                violation(decode_introduction, bytes([version]) + FRAMES["introduction-request"][1:]) == "wrong_version"
-            )
+            assert violation(decode_handshake, bytes([version]) + FRAMES["introduction-request"][1:]) == "wrong_version"
             assert violation(decode_record, bytes([version]) + FRAMES[RECORD_NAME][1:]) == "wrong_version"
 
 
 def test_what_is_something_else() -> None:
     assert violation(decode_record, FRAMES["introduction-request"]) == "malformed_frame"
-    assert violation(decode_introduction, FRAMES[RECORD_NAME]) == "malformed_frame"
-    assert violation(decode_introduction, frame(99, 1)) == "malformed_frame"
+    assert violation(decode_handshake, FRAMES[RECORD_NAME]) == "malformed_frame"
+    assert violation(decode_handshake, frame(99, 1)) == "malformed_frame"
 
 
 def test_nesting_does_not_end_the_process() -> None:
-    for decode in (decode_record, decode_introduction):
+    for decode in (decode_record, decode_handshake):
         assert violation(decode, b"\x01" + b"\x91" * 16_000) == "malformed_frame"
     nested = FRAMES[RECORD_NAME][:-1] + b"\x91" * 100_000 + b"\xc0"
     assert violation(decode_record, nested) == "malformed_frame"
@@ -150,12 +148,12 @@ def test_nesting_does_not_end_the_process() -> None:
 
 def test_oversize_frames_are_neither_read_nor_made() -> None:
     assert violation(decode_record, b"\x01" + bytes(MAX_RECORD_BYTES)) == "oversize_frame"
-    assert violation(decode_introduction, b"\x01" + bytes(MAX_INTRODUCTION_BYTES)) == "oversize_frame"
+    assert violation(decode_handshake, b"\x01" + bytes(MAX_INTRODUCTION_BYTES)) == "oversize_frame"
     agents = tuple(AgentRecord(number, (), {"text": "x" * 60_000}) for number in range(200))
     with pytest.raises(MessageTooLarge, match="exceeds the limit"):
         encode_record(replace(RECORD, agents=agents))
     with pytest.raises(MessageTooLarge, match="exceeds the limit"):
-        encode_introduction(Rejection("no", "x" * 20_000))
+        encode_handshake(Rejection("no", "x" * 20_000))
 
 
 BAD_CONTACTS = [
@@ -178,8 +176,8 @@ BAD_CONTACTS = [
 
 @pytest.mark.parametrize("contact", BAD_CONTACTS, ids=repr)
 def test_a_contact_that_breaks_a_limit(contact: Contact) -> None:
-    hello = IntroductionRequest((2,), "mesh", b"", contact)
-    assert violation(decode_introduction, encode_introduction(hello)) == "malformed_frame"
+    hello = HandshakeRequest((2,), "mesh", b"", contact)
+    assert violation(decode_handshake, encode_handshake(hello)) == "malformed_frame"
 
 
 def test_limits_of_records_and_messages() -> None:
@@ -195,7 +193,7 @@ def test_limits_of_records_and_messages() -> None:
             assert decode_record(data).incarnation == incarnation
         else:
             assert violation(decode_record, data) == "malformed_frame"
-    assert violation(decode_introduction, frame(18, "Not A Word", "")) == "malformed_frame"
+    assert violation(decode_handshake, frame(18, "Not A Word", "")) == "malformed_frame"
 
 
 def test_the_largest_record_passes() -> None:

@@ -10,8 +10,8 @@ import pytest
 
 from tests.support.wire.vectors import accepted
 from zmesh.base.records import Contact
-from zmesh.registry.protocol.codec import decode_introduction, decode_record, encode_introduction, encode_record
-from zmesh.registry.protocol.handshake import Enrol, IntroductionRequest, Welcome
+from zmesh.registry.protocol.codec import decode_handshake, decode_record, encode_handshake, encode_record
+from zmesh.registry.protocol.handshake import Enrol, HandshakeRequest, Welcome
 
 SPEC = (Path(__file__).parents[4] / "docs" / "spec" / "02-control-plane.md").read_text(encoding="utf-8")
 VECTORS = accepted("02-control-plane")
@@ -38,16 +38,16 @@ def test_the_typed_codec_reads_and_makes_it(name: str) -> None:
     if name == RECORD:
         assert encode_record(decode_record(frame)) == frame
     else:
-        assert encode_introduction(decode_introduction(frame)) == frame
+        assert encode_handshake(decode_handshake(frame)) == frame
 
 
 def test_what_the_codec_reads_is_what_the_page_means() -> None:
     desk = Contact("desk", 1_700_000_000_000, ("10.0.0.5", "fd00::2"), 7650, "m1")
-    hello, welcome = decode_introduction(FRAMES["introduction-request"]), decode_introduction(FRAMES["welcome"])
-    assert isinstance(hello, IntroductionRequest)
+    hello, welcome = decode_handshake(FRAMES["introduction-request"]), decode_handshake(FRAMES["welcome"])
+    assert isinstance(hello, HandshakeRequest)
     assert isinstance(welcome, Welcome)
     assert hello.contact == welcome.contact == desk
-    enrol = decode_introduction(FRAMES["enrol"])
+    enrol = decode_handshake(FRAMES["enrol"])
     assert isinstance(enrol, Enrol)
     assert enrol.name == "laptop"
     record = decode_record(FRAMES[RECORD])
