@@ -24,7 +24,7 @@ import zmesh
 from harness.mesh import config_of, timed
 from harness.runner import RUN_S, START_S, Channel, Job, Process, Role, Stopwatch, latency_values, run_on_loop
 from zmesh.state.protocol.raft import RaftStatus
-from zmesh.state.strong.replica import Member
+from zmesh.state.strong.replica import RaftReplica
 from zmesh.state.strong.store import Transaction
 
 VOTERS = 3
@@ -56,9 +56,9 @@ async def _joined(main: Side, channel: Channel, job: Job) -> None:
 # -- what a node knows of the group ------------------------------------------------------------------------------------
 
 
-def own_member() -> Member | None:
+def own_member() -> RaftReplica | None:
     """This process's part in the strong store."""
-    return next((found for found in gc.get_objects() if isinstance(found, Member)), None)
+    return next((found for found in gc.get_objects() if isinstance(found, RaftReplica)), None)
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -68,7 +68,7 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(POLL_S)
 
 
-async def voting() -> Member:
+async def voting() -> RaftReplica:
     """Wait until this process is one of three voters that have a leader, and knows nearly all that they have."""
     await until(own_member)
     member = own_member()

@@ -166,7 +166,7 @@ def test_a_restored_log_can_be_the_begin_of_a_new_group(tmp_path: Path) -> None:
     with opened(tmp_path / "j", schema=KINDS["strong"].schema) as journal:
         log = RaftLog(journal)
         assert log.damage == "it was restored from a copy"
-        log.found_new_group(b"new group", "me")
+        log.bootstrap_new_group(b"new group", "me")
         stored = log.load_now()
         assert stored.hard_state == (2, "", 0, b"new group", "me")  # the term after the one that it had
         assert [entry.first for entry in stored.entries] == [1]

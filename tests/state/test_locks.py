@@ -76,5 +76,5 @@ def test_tokens_grow_with_each_holder(monkeypatch: pytest.MonkeyPatch) -> None:
         held = tokens_of_holders(seed)
         assert len(held) > 5
         assert held == sorted(held)
-    monkeypatch.setattr(store, "turn_of", lambda item: item.key)
+    monkeypatch.setattr(store, "queue_position", lambda item: item.key)
     assert any(held != sorted(held) for held in map(tokens_of_holders, range(20))), "in another order they do not"

@@ -229,7 +229,7 @@ def test_damage_is_no_basis_of_a_new_group(tmp_path: Path) -> None:
     told = Told()
     with opened(damaged(tmp_path / "j"), schema=RAFT_FILE) as journal:
         log = RaftLog(journal)
-        log.found_new_group(b"new group", "me", told)
+        log.bootstrap_new_group(b"new group", "me", told)
         settle(journal)
         assert log.is_damaged
     assert [type(error) for error in told.errors] == [JournalError]

@@ -57,7 +57,7 @@ def test_a_shard_of_a_lost_file_is_incomplete_until_it_is_mended(tmp_path: Path)
         store = Shards(journal)
         assert list(store.incomplete) == list(range(64))
         store.store([ShardChange(3, b"c", {"k": b"v"})])
-        store.mend([3, 4])
+        store.mark_complete([3, 4])
     with opened(tmp_path / "j", schema=SHARDS_FILE) as journal:
         assert list(Shards(journal).incomplete) == [0, 1, 2, *range(5, 64)]
 
@@ -66,7 +66,7 @@ def test_a_damaged_mark_counts_for_every_shard(tmp_path: Path) -> None:
     """Nobody knows whose it was."""
     (tmp_path / "j").write_bytes(b"hello")
     with opened(tmp_path / "j", schema=SHARDS_FILE) as journal:
-        Shards(journal).mend(range(63))
+        Shards(journal).mark_complete(range(63))
         journal.run(lambda connection: connection.execute("UPDATE marks SET part = 5"))
         assert list(Shards(journal).incomplete) == list(range(64))
 

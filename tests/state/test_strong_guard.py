@@ -34,7 +34,7 @@ from zmesh.state.protocol.kv_store import (
     SessionCommand,
     Txn,
 )
-from zmesh.state.strong.access_check import PLACING, StrongGuard, needs_of
+from zmesh.state.strong.access_check import PLACING, StrongAccessCheck, needs_of
 from zmesh.state.strong.store import enter
 
 READ, WRITE, LOCK = Act.READ, Act.WRITE, Act.LOCK
@@ -102,11 +102,11 @@ class Everybody:
         return {}
 
 
-def guard(own: str = "hub", *, is_observing: bool = False) -> StrongGuard:
+def guard(own: str = "hub", *, is_observing: bool = False) -> StrongAccessCheck:
     access = AccessControl(own, Everybody(), lambda node, certificate: ())
     access.install(POLICY, is_observing=is_observing)
     keys = {5: ["~lock/washing/05"], 6: ["~lock/doors/06"], 7: ["~lock/washing/07", "~leader/line/07"], 8: ["a.b"]}
-    return StrongGuard(own, access, lambda lease: keys[lease])
+    return StrongAccessCheck(own, access, lambda lease: keys[lease])
 
 
 def submit(*commands: object) -> SubmitCommands:
@@ -185,6 +185,6 @@ def test_a_host_of_keyed_agents_reads_their_table_and_no_other():
 def test_locks_need_no_seal_even_where_all_values_do():
     access = AccessControl("hub", Everybody(), lambda node, certificate: ())
     access.install(read_policy(b'must-be-sealed = [">"]\n[everyone]\nmay.do = "everything"'))
-    strict = StrongGuard("hub", access, lambda lease: [])
+    strict = StrongAccessCheck("hub", access, lambda lease: [])
     assert strict.is_allowed("phone", submit(enter("~lock/washing/", 5))) is True
     assert strict.is_allowed("phone", RenewLeases(1, [5])) is True

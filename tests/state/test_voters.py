@@ -17,7 +17,7 @@ from zmesh.state.strong.voters import (
     CHOICE_PREFIX,
     AvailableNode,
     PlannedMembers,
-    Seating,
+    VoterPlan,
     VoterPlanner,
     VoterSettings,
     refusal_of,
@@ -50,7 +50,7 @@ class Group:
 
     def __init__(self, voters: str = "a", choices: Mapping[str, bool] = {}, counts: Mapping[str, int] = {}) -> None:
         self.present, self.now = Configuration(tuple(voters.split())), 0.0
-        self.planner, self.seating, self.counts = VoterPlanner(VoterSettings()), Seating((), choices), counts
+        self.planner, self.seating, self.counts = VoterPlanner(VoterSettings()), VoterPlan((), choices), counts
 
     def after(self, seconds: int, there: str, damaged: Sequence[str] = (), *, are_ready: bool = True) -> str:
         """The voters after these nodes have been up for so long."""
@@ -199,7 +199,7 @@ def test_a_server_that_leaves_keeps_its_vote_from_a_laptop(
 ) -> None:
     planner, nodes = VoterPlanner(VoterSettings()), nodes_of(f"{own} ^b!")
     planner.see(0.0, nodes, ["a"])
-    assert planner.heirs(30.0, nodes[0], nodes[1:], ["a"], Seating((), choices)) == heirs
+    assert planner.heirs(30.0, nodes[0], nodes[1:], ["a"], VoterPlan((), choices)) == heirs
 
 
 def test_an_operator_can_give_a_relayed_node_a_vote() -> None:
@@ -208,7 +208,7 @@ def test_an_operator_can_give_a_relayed_node_a_vote() -> None:
 
 def test_another_leader_knows_from_the_store_who_had_the_vote() -> None:
     group = Group("b")
-    group.seating = Seating(("a/2", "b"))
+    group.seating = VoterPlan(("a/2", "b"))
     assert group.after(8, "b a") == "a"
 
 
@@ -238,7 +238,7 @@ def test_a_voter_that_leaves_hands_over_to_its_equals(server: str, others: str, 
     (own,), rest, planner = nodes_of(server), nodes_of(others), VoterPlanner(VoterSettings())
     planner.see(0.0, [own, *rest], ["a"])
     script = nodes_of("s")
-    assert planner.heirs(30.0, own, rest + script, ["a"], Seating()) == heirs
+    assert planner.heirs(30.0, own, rest + script, ["a"], VoterPlan()) == heirs
 
 
 def test_a_leader_that_leaves_gives_its_vote_to_a_node_that_is_up() -> None:
@@ -270,7 +270,7 @@ def test_the_choices_of_an_operator_apply_at_once(choices: dict[str, bool], ther
     ],
 )
 def test_unsafe_choices_are_refused(name: str, vote: bool, there: str, reason: str) -> None:
-    assert reason in refusal_of(name, vote, nodes_of(there), Seating((), {"a": True}))
+    assert reason in refusal_of(name, vote, nodes_of(there), VoterPlan((), {"a": True}))
 
 
 def test_choosing_voters_needs_the_right_to_administer() -> None:

@@ -9,8 +9,8 @@ import pytest
 import zmesh
 from tests.support.directed import directed
 from zmesh.state.protocol.anti_entropy import Digest, Push, ReadRequest, ShardDigest
-from zmesh.state.protocol.crdt import Context, shard_of
-from zmesh.state.protocol.placement import NodePlace, Placement
+from zmesh.state.protocol.crdt import CausalContext, shard_of
+from zmesh.state.protocol.placement import Placement, PlacementCandidate
 from zmesh.state.weak.rollback_detection import IncompleteShards
 
 pytestmark = pytest.mark.computes
@@ -29,14 +29,14 @@ def test_a_copy_is_complete_when_each_majority_has_a_node_that_it_has_read(holde
         assert incomplete.has(Push(7, (), 1, (1,)))
         assert not incomplete.has(ReadRequest(1, 1, 8, "key"))
         incomplete.synchronised(7, node)
-        assert incomplete.mend(7, [tuple(holders), ()]) == (number == needed)
+        assert incomplete.mark_complete(7, [tuple(holders), ()]) == (number == needed)
     assert not incomplete.has(ReadRequest(1, 1, 7, "key"))
 
 
 def test_an_incomplete_copy_is_no_source_for_a_new_holder() -> None:
     incomplete = IncompleteShards("a")
     incomplete.add([7])
-    seven, eight = ShardDigest(7, Context(), 0), ShardDigest(8, Context(), 0)
+    seven, eight = ShardDigest(7, CausalContext(), 0), ShardDigest(8, CausalContext(), 0)
     parts = incomplete.disclaimed(Digest(3, (seven, eight), False))
     assert parts == [Digest(3, (eight,), False), Digest(0, (seven,), False)]
 
@@ -60,7 +60,7 @@ async def get(node, key="key"):
 async def test_a_holder_whose_disk_was_set_back_does_not_count_until_it_has_caught_up(mesh, disk):
     hub = await mesh.node("hub")
     a, b, c = [await mesh.node(name, voter=False) for name in "abc"]
-    placement = Placement(NodePlace(name) for name in ("hub", *"abc"))
+    placement = Placement(PlacementCandidate(name) for name in ("hub", *"abc"))
     key = next(key for key in map(str, range(999)) if "hub" not in placement.holders(shard_of(key)))
     await put(hub, b"", "in another shard")
     await put(a, b"old", key)

@@ -81,11 +81,11 @@ class RaftFile:
 
     def persist(self, write: Persist, done: Callable[[bool], None]) -> None:
         """Hard state and entries, in one transaction."""
-        entries = [[term, int(kind), payload] for _, term, kind, payload in numbered(write.first, write.runs)]
+        entries = [[term, int(kind), payload] for _, term, kind, payload in numbered(write.first, write.batches)]
 
         def settle(is_committed: bool) -> None:
             if is_committed:
-                self.synced |= {index: term for index, term, _, _ in numbered(write.first, write.runs)}
+                self.synced |= {index: term for index, term, _, _ in numbered(write.first, write.batches)}
             done(is_committed)
 
         self.log.submit([["log", write.hard_state, write.truncate_from, write.first, entries]], settle)
@@ -334,15 +334,15 @@ class RaftProcess(Process):
         self.host.observe(Stands(self.applied, self.state))
 
     def _apply(self, effect: Apply) -> None:
-        for run in effect.runs:
+        for run in effect.batches:
             if run.kind is EntryKind.COMMAND:
                 for payload in run.payloads:
                     self.state = crc32(payload, self.state)
         self.host.observe(effect)
-        self.applied = effect.first + count_entries(effect.runs) - 1
+        self.applied = effect.first + count_entries(effect.batches) - 1
         self.host.observe(Stands(self.applied, self.state))
         first = effect.first
-        for run in effect.runs:
+        for run in effect.batches:
             end = first + len(run.payloads)
             for index in [index for index in self._writes if first <= index < end]:
                 term, name = self._writes.pop(index)
@@ -437,7 +437,7 @@ class Agreement(Checker):
     def _persisting(self, host: Host, write: Persist) -> None:
         process = host.process
         previous = process.machine.term_at(write.first - 1) if isinstance(process, RaftProcess) else None
-        for index, term, _, payload in numbered(write.first, write.runs):
+        for index, term, _, payload in numbered(write.first, write.batches):
             before, same = self._written.setdefault((index, term), (previous, payload))
             is_alike = same == payload and (before == previous or None in (before, previous))
             self._demand(is_alike, f"another entry {index} of term {term}, or after another one", host)
@@ -448,7 +448,7 @@ class Agreement(Checker):
         if isinstance(process, RaftProcess):
             self._demand(apply.first == process.applied + 1, f"applies {apply.first} after {process.applied}", host)
             before = len(known)
-            for index, term, kind, payload in numbered(apply.first, apply.runs):
+            for index, term, kind, payload in numbered(apply.first, apply.batches):
                 if index == len(known) + 1:
                     known.append((term, payload))
                     if kind is EntryKind.CONFIGURATION:

@@ -23,7 +23,7 @@ from zmesh.state.protocol.anti_entropy import (
     Effect,
     KeysChanged,
     ReadRequest,
-    Send,
+    SendShardMessage,
     Synchronised,
 )
 from zmesh.state.protocol.anti_entropy_codec import (
@@ -37,16 +37,16 @@ from zmesh.state.protocol.anti_entropy_codec import (
 from zmesh.state.protocol.crdt import (
     SHARDS,
     Commit,
+    CrdtItem,
     Dot,
     HybridClock,
-    Item,
     ItemKind,
     Shard,
-    key_at,
+    key_of_row,
     put_versioned,
     shard_of,
 )
-from zmesh.state.protocol.placement import NodePlace, Placement
+from zmesh.state.protocol.placement import Placement, PlacementCandidate
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, Subject, names_of
 from zmesh.testing.storage import CommitLog, Crash, Record
 from zmesh.testing.world import Checker, Host, Process, Stream, World
@@ -59,7 +59,7 @@ def records_of(commits: Mapping[int, Commit], dropped: Mapping[int, int]) -> lis
     records: list[Record] = [["drop", number, used] for number, used in dropped.items()]
     for number, commit in commits.items():
         records.append(["seen", number, encode_context(commit.context, commit.last_counter)])
-        records += [["row", number, row.place, encode_items(row.items)] for row in commit.rows]
+        records += [["row", number, row.row_key, encode_items(row.items)] for row in commit.rows]
     return records
 
 
@@ -81,7 +81,7 @@ def load(replica: str, records: list[Record]) -> tuple[dict[int, Shard], dict[in
     for number, data in seen.items():
         context, used = decode_context(data)
         shards[number] = Shard(replica, used)
-        found = [(key_at(place), decode_items(row)) for place, row in rows.get(number, {}).items()]
+        found = [(key_of_row(place), decode_items(row)) for place, row in rows.get(number, {}).items()]
         shards[number].restore(context, [(key, items) for key, items in found if items])
     return shards, dropped
 
@@ -102,7 +102,7 @@ class Layout(Struct, frozen=True):
 class Written(Struct):
     """What users have done to a shard since the last commit."""
 
-    added: dict[tuple[str, Dot], Item] = field(default_factory=dict)
+    added: dict[tuple[str, Dot], CrdtItem] = field(default_factory=dict)
     removed: dict[Dot, None] = field(default_factory=dict)
     counted: dict[str, int] = field(default_factory=dict)
 
@@ -126,22 +126,22 @@ class Committed(Struct, frozen=True):
     """Observation: it is there. ``items`` are those of the keys that have changed."""
 
     shard: int
-    items: dict[str, Mapping[Dot, Item]]
+    items: dict[str, Mapping[Dot, CrdtItem]]
 
 
 class Seen(Struct, frozen=True):
     """Observation: users here see these items, and write as that replica."""
 
     shard: int
-    items: dict[str, Mapping[Dot, Item]]
-    replica: str
+    items: dict[str, Mapping[Dot, CrdtItem]]
+    replica_id: str
 
 
 class Restored(Struct, frozen=True):
     """Observation: this was on the disk: of each shard what was used, and the items of each key."""
 
     used: dict[int, int]
-    items: dict[int, dict[str, dict[Dot, Item]]]
+    items: dict[int, dict[str, dict[Dot, CrdtItem]]]
 
 
 class LetGo(Struct, frozen=True):
@@ -191,9 +191,9 @@ class StoreProcess(Process):
 
     def __init__(self, host: Host, layout: Callable[[], Layout]) -> None:
         super().__init__(host)
-        self.replica = f"{host.name}~{host.run if self.is_ephemeral else 1}"
-        self.machine = self.machine_class(host.name, self.replica, SETTINGS, is_ephemeral=self.is_ephemeral)
-        self.log = CommitLog(host, f"state{self.replica}")
+        self.replica_id = f"{host.name}~{host.run if self.is_ephemeral else 1}"
+        self.machine = self.machine_class(host.name, self.replica_id, SETTINGS, is_ephemeral=self.is_ephemeral)
+        self.log = CommitLog(host, f"state{self.replica_id}")
         self.is_user_active = True
         self._layout = layout
         self._links: dict[str, Stream] = {}
@@ -210,7 +210,7 @@ class StoreProcess(Process):
 
     def start(self, now: float) -> None:
         """Read the disk, learn the placement, and let the user begin."""
-        shards, used = load(self.replica, self.log.records)
+        shards, used = load(self.replica_id, self.log.records)
         items = {n: {key: dict(shard.items(key)) for key in shard.all_keys()} for n, shard in shards.items()}
         self.host.observe(Restored({number: shard.last_counter for number, shard in shards.items()} | used, items))
         self.machine.restore(shards, used)
@@ -247,7 +247,7 @@ class StoreProcess(Process):
 
     def _do(self, effects: Iterable[Effect]) -> None:
         for effect in effects:
-            if isinstance(effect, Send):
+            if isinstance(effect, SendShardMessage):
                 self._link(effect.node).send(encode_anti_entropy(effect.message))
             elif isinstance(effect, KeysChanged):
                 self._clock.observe(effect.stamp, self.host.wall_ms)
@@ -278,7 +278,7 @@ class StoreProcess(Process):
     def _see(self, number: int, keys: Iterable[str]) -> None:
         shard = self.machine.shard(number)
         if shard is not None:
-            self.host.observe(Seen(number, {key: dict(shard.items(key)) for key in keys}, shard.replica))
+            self.host.observe(Seen(number, {key: dict(shard.items(key)) for key in keys}, shard.replica_id))
 
     def _commit_soon(self) -> None:
         if not self._is_committing:
@@ -365,7 +365,13 @@ class StoreProcess(Process):
         layout = self._layout()
         node = self._chance.choice(layout.holders[claimed.shard])
         if node != self.host.name:
-            self._do([Send(node, ReadRequest(self._count, layout.epoch, claimed.shard, claimed.key), is_urgent=True)])
+            self._do(
+                [
+                    SendShardMessage(
+                        node, ReadRequest(self._count, layout.epoch, claimed.shard, claimed.key), is_urgent=True
+                    )
+                ]
+            )
 
     def _forget(self, ticket: int) -> None:
         self.machine.forget(ticket)
@@ -460,10 +466,10 @@ class Truth(Checker):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self.added: dict[tuple[str, Dot], Item] = {}
+        self.added: dict[tuple[str, Dot], CrdtItem] = {}
         self.removed: dict[tuple[int, Dot], None] = {}
         self.counted = dict.fromkeys(KEYS, 0)
-        self._contents: dict[tuple[int, Dot], Item] = {}
+        self._contents: dict[tuple[int, Dot], CrdtItem] = {}
         self._begun: dict[tuple[str, int], Begun] = {}
         self._there: dict[tuple[str, str], list[Dot]] = {}  # the committed items of each host and key
         self._gone: dict[tuple[str, int, Dot], None] = {}
@@ -471,7 +477,7 @@ class Truth(Checker):
     def observed(self, host: Host, observation: Any) -> None:
         self._handlers[type(observation)](self, host, observation)
 
-    def expected(self, key: str) -> dict[Dot, Item]:
+    def expected(self, key: str) -> dict[Dot, CrdtItem]:
         """What must be there in the end. It excludes what may expire."""
         return {
             dot: item
@@ -517,7 +523,7 @@ class Truth(Checker):
 
     def _seen(self, host: Host, seen: Seen) -> None:
         for items in seen.items.values():
-            self._compare(host, seen.shard, items, seen.replica)
+            self._compare(host, seen.shard, items, seen.replica_id)
 
     def _let_go(self, host: Host, let_go: LetGo) -> None:
         """Should it have a copy again, that begins with what the first one says whom it asks."""
@@ -532,14 +538,14 @@ class Truth(Checker):
         for key, amount in written.counted.items():
             self.counted[key] += amount
 
-    def _compare(self, host: Host, number: int, items: Mapping[Dot, Item], owner: str | None) -> None:
+    def _compare(self, host: Host, number: int, items: Mapping[Dot, CrdtItem], owner: str | None) -> None:
         """Who has written something may still change it, until it is committed."""
         for dot, item in items.items():
-            if dot.replica != owner:
+            if dot.replica_id != owner:
                 known = self._contents.setdefault((number, dot), item)
                 self._demand(known == item, f"{dot} has two contents", host)
 
-    def _look_for_ghosts(self, host: Host, number: int, key: str, items: Mapping[Dot, Item]) -> None:
+    def _look_for_ghosts(self, host: Host, number: int, key: str, items: Mapping[Dot, CrdtItem]) -> None:
         for dot in self._there.get((host.name, key), ()):
             if dot not in items:
                 self._gone[host.name, number, dot] = None
@@ -581,7 +587,7 @@ class Mover(Checker):
 
     def __init__(self, world: World, names: list[str]) -> None:
         super().__init__(world)
-        self._placement = Placement(map(NodePlace, names))
+        self._placement = Placement(map(PlacementCandidate, names))
         self._chance = world.random("mover")
         self.layout = Layout(1, self._holders(), [])
 
@@ -591,7 +597,7 @@ class Mover(Checker):
     def move_to(self, names: tuple[str, ...]) -> None:
         """Set the present nodes."""
         before = self.layout.holders
-        self._placement.move_to(map(NodePlace, names))
+        self._placement.move_to(map(PlacementCandidate, names))
         self._install(before)
 
     def settle(self) -> None:

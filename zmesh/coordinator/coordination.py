@@ -37,7 +37,15 @@ from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import KEYED
 from zmesh.security.policy.rules import Act
 from zmesh.state.strong.access_check import LOCKS, WORK
-from zmesh.state.strong.store import TTL_S, Election, Lock, StrongStore, checked_lock_name, checked_lock_ttl, turn_of
+from zmesh.state.strong.store import (
+    TTL_S,
+    Election,
+    Lock,
+    StrongStore,
+    checked_lock_name,
+    checked_lock_ttl,
+    queue_position,
+)
 
 logger = logging.getLogger("zmesh.work")
 HOLDERS_S: Final = 5.0
@@ -139,7 +147,7 @@ class Coordination:
                 items = [item for item in items if item.key.rpartition("/")[0].endswith(QUEUE)]
             for name, queue in groupby(items, lambda item: item.key.rpartition("/")[0]):
                 waiting = list(queue)
-                first = min(waiting, key=turn_of)
+                first = min(waiting, key=queue_position)
                 kind, what = prefix.strip("~/"), name.removeprefix(prefix).removesuffix(QUEUE)
                 node_id = "" if kind == "leader" else node_of(first)
                 value = {"leader": first.value, "lock": b""}.get(kind, node_id.encode())

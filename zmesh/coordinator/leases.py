@@ -55,28 +55,28 @@ class AdaptiveLease:
         self._name, self._store, self._term, self._incidents = name, store, term, incidents
         self._key, self._note = key, note
         self._lease = lease = lease_of(term)
-        self._least_s = self._stored_s = lease.trust_s  # the store has at least ``_stored_s``
-        self._may_be_stored_s = lease.trust_s  # and at most this
+        self._least_s = self._stored_s = lease.validity_s  # the store has at least ``_stored_s``
+        self._may_be_stored_s = lease.validity_s  # and at most this
         self._promised_until = 0.0
         self._revision = revision or term.fencing_token  # the last one that this object has seen
-        self.noted_s = lease.trust_s  # for other writes of ``key``: the time that it has, or is about to get
+        self.noted_s = lease.validity_s  # for other writes of ``key``: the time that it has, or is about to get
 
     async def adapt(self) -> None:
         """Follow the renewals until the term is lost. Safe to cancel, and to start again."""
         lease, held_leases = self._lease, self._store.held_leases
         while not self._term.is_lost:
             needed_s = self._enough_for(held_leases.renewal_s)
-            if needed_s > lease.trust_s:
+            if needed_s > lease.validity_s:
                 if needed_s <= self._stored_s or await self._write(needed_s):
-                    lease.trust(needed_s, is_in_use=True)
+                    lease.set_validity(needed_s, is_in_use=True)
                     self._report_slowness()
                     continue
-            elif (shorter_s := self._enough_for(CALM * held_leases.renewal_s)) < lease.trust_s:
-                self._promised_until = lease.trusted_until
-                lease.trust(shorter_s, is_in_use=True)
-            elif self._may_be_stored_s > lease.trust_s and self._store.clock() >= self._promised_until:
-                self._stored_s = lease.trust_s
-                await self._write(lease.trust_s)
+            elif (shorter_s := self._enough_for(CALM * held_leases.renewal_s)) < lease.validity_s:
+                self._promised_until = lease.valid_until
+                lease.set_validity(shorter_s, is_in_use=True)
+            elif self._may_be_stored_s > lease.validity_s and self._store.clock() >= self._promised_until:
+                self._stored_s = lease.validity_s
+                await self._write(lease.validity_s)
             await asyncio.sleep(REVIEW_S)
 
     def _enough_for(self, renewal_s: float) -> float:
@@ -105,7 +105,7 @@ class AdaptiveLease:
     def _report_slowness(self) -> None:
         reason = (
             f"the strong store needs {self._store.held_leases.renewal_s:.1f} s to renew a lease, so {self._name} is "
-            f"slow, and another node would take it over {self._lease.trust_s:g} s later: look for a blocked event loop "
+            f"slow, and another node would take it over {self._lease.validity_s:g} s later: look for a blocked event loop "
             "or a slow disk or line, here and at the leader that 'zmesh raft status' names"
         )
         self._incidents.report(IncidentKind.SLOW_LEASE, source=self._name, reason=reason)

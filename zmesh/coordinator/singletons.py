@@ -42,7 +42,7 @@ from zmesh.state.strong.store import (
     checked_lock_name,
     checked_lock_ttl,
     holder,
-    turn_of,
+    queue_position,
 )
 
 logger = logging.getLogger("zmesh.work")
@@ -365,7 +365,7 @@ class Singleton:
     async def _remove_the_dead(self) -> None:
         """Remove those at the front, and those just before this node: no event tells when they reach the front."""
         waiting, _ = await self._store.items(self._queue, ANSWER_S)
-        places, own = sorted(waiting, key=turn_of), self._own()
+        places, own = sorted(waiting, key=queue_position), self._own()
         own_at = max((at for at, place in enumerate(places) if process_of(place) == own), default=0)
         dead = {
             place.lease: process_of(place)

@@ -55,7 +55,7 @@ from zmesh.security.crypto.sealing import Sealer
 from zmesh.security.policy.enforcer import AccessControl, certified_roles
 from zmesh.security.policy.signed import PolicyOrder
 from zmesh.security.rulings_file import Rulings
-from zmesh.state.lazy_start import LateStart, load_state
+from zmesh.state.lazy_start import LazyStart, load_state
 from zmesh.transport.interfaces import endpoint_of
 
 if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
@@ -200,7 +200,7 @@ class Node:
         )
         self.durable = self._make_durable()
         self._files = FileService(credentials.directory, self.durable, self.registry, self.auditor, self._incidents)
-        self._late_start: LateStart | None = None
+        self._late_start: LazyStart | None = None
         self._shared = None if is_late else self._make_shared()
         self.agent_manager = self._make_messenger()
         self._partitions = Partitions(self.plane.runtime, self.registry, self._has_majority)
@@ -549,7 +549,7 @@ class Node:
             self.agent_manager.groups.trees.act_as_client()
         await self.durable.start()
         if self._shared is None:
-            self._late_start = LateStart(self.plane, lambda: self.state_host.channel)
+            self._late_start = LazyStart(self.plane, lambda: self.state_host.channel)
         else:
             self._shared.start()
         self._files.start()

@@ -244,7 +244,7 @@ def _create_new_group(path: Path, node_id: str) -> None:
     journal = Journal(path, RAFT_FILE)
     try:
         log = RaftLog(journal)
-        wait_for(partial(log.found_new_group, os.urandom(GROUP_ID_BYTES), node_id))
+        wait_for(partial(log.bootstrap_new_group, os.urandom(GROUP_ID_BYTES), node_id))
         _write_snapshot(log, _replayed(log, log.load_now()), node_id)
     finally:
         journal.close()

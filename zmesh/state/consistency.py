@@ -16,7 +16,7 @@ from zmesh.base.limits import FRAME_BYTES, MAX_NUMBER
 from zmesh.base.model import ConsistencyLevel, DistributedState
 from zmesh.errors import InternalError, MinorityPartition, ProtocolViolation, UsageError
 from zmesh.state.protocol.anti_entropy import QuorumRefused, ReadAnswer, ReadAnswered, ReadRequest
-from zmesh.state.protocol.crdt import SHARDS, Context, Dot, Shard
+from zmesh.state.protocol.crdt import SHARDS, CausalContext, Dot, Shard
 from zmesh.state.protocol.kv_store import Delete, Get, Put, ReadResult, Txn
 from zmesh.state.protocol.placement import QuorumTally
 from zmesh.state.strong.store import StrongStore
@@ -100,7 +100,7 @@ class Causal(Eventual):
         use, shard = await self._caught_up(key, timeout_s)
         shard.delete(key)
         self._store.wrote(use, key)
-        self._add_seen({use.number: {shard.replica: shard.last_counter}})
+        self._add_seen({use.number: {shard.replica_id: shard.last_counter}})
 
     def _add_seen(self, vectors: Vectors) -> None:
         if news := self._past.add(vectors):
@@ -143,16 +143,16 @@ class CausalPast:
         news: Vectors = {}
         for shard, vector in vectors.items():
             seen = self._seen.setdefault(shard, {})
-            for replica, counter in vector.items():
-                if counter > seen.get(replica, 0):
-                    seen[replica] = counter
-                    news.setdefault(shard, {})[replica] = counter
+            for replica_id, counter in vector.items():
+                if counter > seen.get(replica_id, 0):
+                    seen[replica_id] = counter
+                    news.setdefault(shard, {})[replica_id] = counter
         return news
 
-    def is_covered(self, shard: int, context: Context) -> bool:
+    def is_covered(self, shard: int, context: CausalContext) -> bool:
         """Whether a copy with this context has all writes to its shard that were seen."""
         seen = self._seen.get(shard)
-        return not seen or context.includes(Context(seen))
+        return not seen or context.includes(CausalContext(seen))
 
 
 CAUSES_BYTES: Final = 60_000  # the most that a value may carry, by the size of the length field
@@ -171,13 +171,13 @@ def encode_causes(vectors: Mapping[int, Mapping[str, int]]) -> bytes:
     """Encode vectors for a value or a link. Each replica is named once, since most have written to many shards."""
     names: dict[str, int] = {}
     shards = {
-        shard: [(names.setdefault(replica, len(names)), counter) for replica, counter in vector.items()]
+        shard: [(names.setdefault(replica_id, len(names)), counter) for replica_id, counter in vector.items()]
         for shard, vector in vectors.items()
     }
     return _encode((list(names), shards))
 
 
-def notes_of(vectors: Mapping[int, Mapping[str, int]]) -> Iterator[bytes]:
+def encode_causes_in_frames(vectors: Mapping[int, Mapping[str, int]]) -> Iterator[bytes]:
     """Encode vectors in parts that each fit into one frame, so that they can be sent ahead of all messages."""
     data = encode_causes(vectors)
     if len(data) <= NOTE_BYTES:
@@ -186,9 +186,9 @@ def notes_of(vectors: Mapping[int, Mapping[str, int]]) -> Iterator[bytes]:
     seen = [(shard, *pair) for shard, vector in vectors.items() for pair in vector.items()]
     for half in (seen[::2], seen[1::2]):
         part: Vectors = {}
-        for shard, replica, counter in half:
-            part.setdefault(shard, {})[replica] = counter
-        yield from notes_of(part)
+        for shard, replica_id, counter in half:
+            part.setdefault(shard, {})[replica_id] = counter
+        yield from encode_causes_in_frames(part)
 
 
 def decode_causes(data: bytes) -> Vectors:

@@ -22,7 +22,7 @@ def load_state() -> None:
     load("zmesh.coordinator.coordination")
 
 
-class LateStart:
+class LazyStart:
     """Calls ``begin`` when a peer sends a record of shared state, or after ``DELAY_S``."""
 
     def __init__(self, plane: DataPlane, begin: Callable[[], Channel]) -> None:

@@ -37,12 +37,12 @@ from zmesh.state.consistency import (
     Strong,
     Vectors,
     decode_causes,
-    notes_of,
+    encode_causes_in_frames,
 )
 from zmesh.state.protocol.crdt import ItemKind, VectorClock
 from zmesh.state.protocol.raft import RaftSettings
 from zmesh.state.storage import StateHome
-from zmesh.state.strong.service import Announce, MemberSettings, StrongService
+from zmesh.state.strong.service import Announce, ReplicaSettings, StrongService
 from zmesh.state.strong.store import (
     TIMEOUT_S,
     Fence,
@@ -498,7 +498,7 @@ class StateHost:
             mesh_id, clock = credentials.identity.mesh_id, runtime.transports.lease_clock
             return EtcdService(config.strong, mesh_id, self.channel, clock, runtime.incidents, runtime.least_wait_s)
         storage, own = credentials.state, runtime.node_id
-        settings = MemberSettings(
+        settings = ReplicaSettings(
             own,
             storage.strong if storage is not None else None,
             credentials.strong_founder if credentials.has_authority() else None,
@@ -527,7 +527,7 @@ class StateHost:
 
     def _announce_causes(self, news: Vectors) -> None:
         if news:
-            notes = list(notes_of(news))
+            notes = list(encode_causes_in_frames(news))
             for link in self._links.all():
                 self._send_causes(link.node_id, notes)
                 link.flush()  # in a separate frame, because receivers process the urgent records of a frame first
@@ -539,7 +539,7 @@ class StateHost:
     def _greet(self, node_id: str) -> None:
         """Send a new peer this node's causal history, ahead of the first message to it."""
         if self.past.vectors:
-            self._send_causes(node_id, notes_of(self.past.vectors))
+            self._send_causes(node_id, encode_causes_in_frames(self.past.vectors))
 
     def _send_causes(self, node_id: str, notes: Iterable[bytes]) -> None:
         for note in notes:
@@ -547,7 +547,7 @@ class StateHost:
 
     def strong_membership(self) -> tuple[bool, str]:
         """Whether this node is a member of the strong store, and the name of the leader, or "" if it is not known."""
-        member = self.strong.member if isinstance(self.strong, StrongService) else None
+        member = self.strong.replica if isinstance(self.strong, StrongService) else None
         return member is not None, member.status().leader if member is not None else ""
 
     def has_majority(self) -> bool | None:

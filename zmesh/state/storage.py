@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 from zmesh.security import Identity, StateFiles
 
 if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
-    from zmesh.state.strong.disk import MemberStorage
+    from zmesh.state.strong.disk import ReplicaStorage
     from zmesh.state.weak.store import ShardsStorage
 
 
@@ -16,15 +16,15 @@ class StateStorage(NamedTuple):
     """The storage of one node's shared state. Its files need not exist yet."""
 
     weak: ShardsStorage
-    strong: MemberStorage
+    strong: ReplicaStorage
 
     @classmethod
     def of(cls, files: StateFiles) -> StateStorage:
         """The storage in these files."""
-        from zmesh.state.strong.disk import MemberFileStorage
+        from zmesh.state.strong.disk import ReplicaFileStorage
         from zmesh.state.weak.store import StoredShards
 
-        return cls(StoredShards(files.weak), MemberFileStorage(files.strong))
+        return cls(StoredShards(files.weak), ReplicaFileStorage(files.strong))
 
 
 class VoterMemory(NamedTuple):

@@ -34,7 +34,7 @@ from zmesh.errors import (
 )
 from zmesh.security.policy.rules import Act
 from zmesh.state.protocol import crdt
-from zmesh.state.protocol.crdt import MAX_SUM, Dot, Item, ItemKind, Items, PartChanges, Shard
+from zmesh.state.protocol.crdt import MAX_SUM, CrdtItem, Dot, ItemKind, Items, PartChanges, Shard
 from zmesh.state.weak.store import WeakStore
 
 if TYPE_CHECKING:
@@ -448,7 +448,7 @@ class Versioned:
             clock = {}  # the writer has not read the values, so it must not replace them
         if (
             clock is not None
-            and sum(item.dot.counter > clock.get(item.dot.replica, 0) for item in there) >= MAX_SIBLINGS
+            and sum(item.dot.counter > clock.get(item.dot.replica_id, 0) for item in there) >= MAX_SIBLINGS
         ):
             raise ConcurrentWrites(key, tuple(self.siblings(shard, key)))
         blob = HEAD.pack(state.agent_id, LEVELS.index(state.consistency_level), len(causes)) + causes + state.data
@@ -488,7 +488,7 @@ class Versioned:
                 found.append(item.value[HEAD.size : HEAD.size + size])
         return [causes for causes in found if causes]
 
-    def _state_of(self, key: str, item: Item) -> DistributedState:
+    def _state_of(self, key: str, item: CrdtItem) -> DistributedState:
         blob = item.value if isinstance(item.value, bytes) else b""
         agent_id, level, causes_bytes = HEAD.unpack_from(blob) if len(blob) >= HEAD.size else (0, 0, 0)
         return DistributedState(
@@ -506,8 +506,8 @@ def _union(states: Iterable[DistributedState]) -> dict[str, int]:
     """Join version vectors."""
     clock: dict[str, int] = {}
     for state in states:
-        for replica, counter in state.vector_clock.items():
-            clock[replica] = max(counter, clock.get(replica, 0))
+        for replica_id, counter in state.vector_clock.items():
+            clock[replica_id] = max(counter, clock.get(replica_id, 0))
     return clock
 
 

@@ -19,7 +19,7 @@ from zmesh.base.sqlite.journal import IDLE_S, Done, JournalTask, Row, Sink
 from zmesh.errors import JournalError, KeystoreError, check
 from zmesh.messaging.durable.tables import MESSAGES_FILE
 from zmesh.state.protocol.anti_entropy_codec import encode_context
-from zmesh.state.protocol.crdt import Commit, Context, Shard
+from zmesh.state.protocol.crdt import CausalContext, Commit, Shard
 from zmesh.state.protocol.kv_codec import decode_piece, encode_piece
 from zmesh.state.protocol.kv_store import KeyValueStore, SnapshotLoader, StoreSnapshot
 from zmesh.state.protocol.raft import (
@@ -36,8 +36,8 @@ from zmesh.state.protocol.raft import (
     grouped,
     numbered,
 )
-from zmesh.state.strong.disk import Told
-from zmesh.state.weak.rollback_detection import Told as ShardsTold
+from zmesh.state.strong.disk import OnWritten
+from zmesh.state.weak.rollback_detection import OnDone
 from zmesh.state.weak.store import ID_CHARS, changes_of, restore
 from zmesh.testing.world import Host
 
@@ -196,13 +196,13 @@ FULL: Final = "the simulated disk takes no more"
 
 
 class SimulatedMemberDisk:
-    """A ``MemberDisk`` on the simulated disk. It fails on a gap in the log, as the SQLite file does."""
+    """A ``ReplicaDisk`` on the simulated disk. It fails on a gap in the log, as the SQLite file does."""
 
-    def __init__(self, host: Host, node_id: str, call: Callable[..., object], told: Told) -> None:
+    def __init__(self, host: Host, node_id: str, call: Callable[..., object], on_done: OnWritten) -> None:
         self.damage = ""
         self.group_id = b""
         self.node_id = node_id
-        self._call, self._told = call, told
+        self._call, self._on_done = call, on_done
         self._hard_state = HardState()
         self._entries: dict[int, tuple[int, int, bytes]] = {}
         self._snapshot: tuple[SnapshotPoint, list[bytes]] = LOG_START, []
@@ -227,7 +227,7 @@ class SimulatedMemberDisk:
 
     # -- beginnings ----------------------------------------------------------------------------------------------------
 
-    async def found(self, group_id: bytes, node_id: str) -> None:
+    async def bootstrap(self, group_id: bytes, node_id: str) -> None:
         await self.store_snapshot(SnapshotPoint(0, 0, *Configuration((node_id,))), KeyValueStore().freeze())
         await self.enter(group_id, node_id)
 
@@ -238,13 +238,13 @@ class SimulatedMemberDisk:
         await self._commit(["reset", group_id, node_id, term, leader])
         self.store = KeyValueStore()
 
-    async def condemn(self, reason: str) -> None:
+    async def mark_invalid(self, reason: str) -> None:
         await self._commit(["damage", reason])
 
     # -- what the machine wants written --------------------------------------------------------------------------------
 
     def persist(self, effect: Persist, *, may_use_headroom: bool = False) -> None:
-        entries = [[term, int(kind), data] for _, term, kind, data in numbered(effect.first, effect.runs)]
+        entries = [[term, int(kind), data] for _, term, kind, data in numbered(effect.first, effect.batches)]
         self._submit(effect.token, ["log", effect.hard_state, effect.truncate_from, effect.first, entries])
 
     def store_piece(self, effect: StorePiece) -> None:
@@ -257,7 +257,7 @@ class SimulatedMemberDisk:
         self._write(["compact", index], lambda error: None)
 
     def _submit(self, token: int, record: Record) -> None:
-        self._write(record, lambda error: self._call(self._told, token, error))
+        self._write(record, lambda error: self._call(self._on_done, token, error))
 
     def _write(self, record: Record, done: Callable[[JournalError | None], object]) -> None:
         def settle(is_committed: bool) -> None:
@@ -359,7 +359,7 @@ class SimulatedMemberDisk:
 
 
 class SimulatedReplicaStorage:
-    """The ``MemberStorage`` of a host."""
+    """The ``ReplicaStorage`` of a host."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -371,9 +371,9 @@ class SimulatedReplicaStorage:
         return NAME in self._host.disk.names()
 
     def open(
-        self, node_id: str, call: Callable[..., object], told: Told, on_loss: Callable[[JournalLoss], None]
+        self, node_id: str, call: Callable[..., object], on_done: OnWritten, on_loss: Callable[[JournalLoss], None]
     ) -> SimulatedMemberDisk:
-        return SimulatedMemberDisk(self._host, node_id, call, told)
+        return SimulatedMemberDisk(self._host, node_id, call, on_done)
 
     def erase(self) -> None:
         disk = self._host.disk
@@ -403,12 +403,12 @@ class SimulatedReplicaStorage:
         except OSError as error:
             raise KeystoreError(f"{error.strerror}: {HISTORIES_NAME} on {self._host.name}") from error
 
-    founded_note = "the host's founded_group"
+    founder_marker_path = "the host's founded_group"
 
-    def founded(self) -> bytes:
+    def read_founder_marker(self) -> bytes:
         return self._host.founded_group
 
-    def note_founded(self, group_id: bytes) -> None:
+    def write_founder_marker(self, group_id: bytes) -> None:
         self._host.founded_group = group_id
 
 
@@ -437,10 +437,10 @@ class SimulatedShardsDisk:
             name = f"{host.random('replica').getrandbits(4 * ID_CHARS):0{ID_CHARS}x}"
             self._log.records.append([name])
             self._log.submit([[name]], lambda is_committed: None)
-        self.replica = f"{node_id}~{self._log.records[0][0]}"
+        self.replica_id = f"{node_id}~{self._log.records[0][0]}"
         self.shards: dict[int, Shard] = {}
         self.last_counters: dict[int, int] = {}
-        self.note = b""
+        self.marker = b""
         self._load()
 
     def _load(self) -> None:
@@ -448,7 +448,7 @@ class SimulatedShardsDisk:
         items: dict[int, dict[str, bytes]] = {}
         for shard, context, rows in self._log.records[1:]:
             if shard is None:
-                self.note = context
+                self.marker = context
                 continue
             contexts[shard] = context
             there = items.setdefault(shard, {}) if rows is not None else items.pop(shard, {})
@@ -460,25 +460,25 @@ class SimulatedShardsDisk:
         for shard, context in contexts.items():
             restore(self, shard, context, items.get(shard, {}))
 
-    def store(self, commits: Mapping[int, Commit], dropped: Mapping[int, int], told: ShardsTold) -> None:
-        gone = [[shard, encode_context(Context(), last_counter), None] for shard, last_counter in dropped.items()]
+    def store(self, commits: Mapping[int, Commit], dropped: Mapping[int, int], on_done: OnDone) -> None:
+        gone = [[shard, encode_context(CausalContext(), last_counter), None] for shard, last_counter in dropped.items()]
         changes = [[change.shard, change.context, change.items] for change in changes_of(commits)]
 
-        self._submit([*gone, *changes], told)
+        self._submit([*gone, *changes], on_done)
 
-    def keep_note(self, note: bytes, told: ShardsTold) -> None:
-        self._submit([[None, note, None]], told)
+    def write_marker(self, marker: bytes, on_done: OnDone) -> None:
+        self._submit([[None, marker, None]], on_done)
 
-    def _submit(self, records: Sequence[Record], told: ShardsTold) -> None:
+    def _submit(self, records: Sequence[Record], on_done: OnDone) -> None:
         def done(is_committed: bool) -> None:
-            self._call(told, None if is_committed else JournalError("the simulated disk takes no more"))
+            self._call(on_done, None if is_committed else JournalError("the simulated disk takes no more"))
 
         self._log.submit(records, done)
 
-    def mend(self, shard: int) -> None:
+    def mark_complete(self, shard: int) -> None:
         """Do nothing: a simulated file is never incomplete."""
 
-    def scrub(self, told: ShardsTold, *, rewrites: bool) -> None:
+    def scrub(self, on_done: OnDone, *, rewrites: bool) -> None:
         """Do nothing: nobody reads the remains in a simulated file."""
 
     def close(self) -> None:

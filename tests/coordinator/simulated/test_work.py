@@ -25,7 +25,7 @@ from zmesh.coordinator.keyed.client import KeyedAgents
 from zmesh.coordinator.partitions import Partitions
 from zmesh.coordinator.singletons import VALIDITY_S, Singleton
 from zmesh.state.protocol.kv_store import HeldLease
-from zmesh.state.strong.access_check import StrongGuard
+from zmesh.state.strong.access_check import StrongAccessCheck
 from zmesh.state.strong.store import Lock, StrongValue
 from zmesh.testing import LivenessFailure, Place, Simulation, between, direct, draw_scenario, run_trial
 from zmesh.testing.conditions import Conditions, Delay
@@ -163,7 +163,7 @@ async def unguarded(work: Awaitable[None], _term: Lock) -> None:
 @pytest.mark.parametrize("rule", ["a lease is not trusted for long", "each step needs it", "the next one waits"])
 def test_without_any_of_its_rules_two_are_at_work(offer: Offer, rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if rule == "a lease is not trusted for long":
-        monkeypatch.setattr(HeldLease, "trust", lambda self, for_s: None)
+        monkeypatch.setattr(HeldLease, "set_validity", lambda self, for_s: None)
     elif rule == "each step needs it":
         monkeypatch.setattr(singletons, "LeasedWork", unguarded)
         monkeypatch.setattr(keyed_runner, "LeasedWork", unguarded)
@@ -560,6 +560,6 @@ def test_work_moves_away_from_a_node_that_a_new_policy_forbids_to_do_it(caplog: 
 
 @pytest.mark.slow
 def test_it_would_stay_if_its_leases_were_renewed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(StrongGuard, "renewable", lambda _self, _node_id, message: message)
+    monkeypatch.setattr(StrongAccessCheck, "renewable", lambda _self, _node_id, message: message)
     with pytest.raises(LivenessFailure):
         play(forbid_the_first_host)

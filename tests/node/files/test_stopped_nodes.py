@@ -12,12 +12,12 @@ from zmesh.base.sqlite.journal import Journal, wait_for
 from zmesh.node.files.redaction import StoppedFiles
 from zmesh.security import Keystore
 from zmesh.state.protocol.anti_entropy_codec import encode_context, encode_items
-from zmesh.state.protocol.crdt import Context, Dot, Item, ItemKind, ItemRow
+from zmesh.state.protocol.crdt import CausalContext, CrdtItem, Dot, ItemKind, ItemRow
 from zmesh.state.weak.store import FileDisk
 from zmesh.state.weak.tables import SHARDS_FILE, ShardChange, Shards
 
 DOTS = {key: Dot("desk~1", counter) for counter, key in enumerate(("copied", "open", "only here"), 1)}
-ELSEWHERE = {0: Context({"desk~1": 2})}
+ELSEWHERE = {0: CausalContext({"desk~1": 2})}
 
 
 def may_read(key):
@@ -32,10 +32,12 @@ def stopped(tmp_path):
     claim = keystore.claim("desk", client=False, now_ms=now_ms())
     path, rows = claim.state.weak, {}
     for key, dot in DOTS.items():
-        items = (Item(dot, ItemKind.REGISTER, b"", f"VALUE {key}".encode(), 1, 0, 0, ()),)
-        rows[ItemRow(key, ItemKind.REGISTER, b"", items).place] = encode_items(items)
+        items = (CrdtItem(dot, ItemKind.REGISTER, b"", f"VALUE {key}".encode(), 1, 0, 0, ()),)
+        rows[ItemRow(key, ItemKind.REGISTER, b"", items).row_key] = encode_items(items)
     with closing(Journal(path, SHARDS_FILE)) as journal:
-        wait_for(partial(Shards(journal).store, [ShardChange(0, encode_context(Context({"desk~1": 3}), 3), rows)]))
+        wait_for(
+            partial(Shards(journal).store, [ShardChange(0, encode_context(CausalContext({"desk~1": 3}), 3), rows)])
+        )
     claim.release()
     return keystore, path, StoppedFiles(path.parent.parent, print)
 

@@ -22,7 +22,7 @@ from zmesh.security import Keystore, PolicyError
 from zmesh.security.policy.enforcer import Refusal
 from zmesh.security.policy.signed import PolicyOrder
 from zmesh.state.channel import Service
-from zmesh.state.consistency import notes_of
+from zmesh.state.consistency import encode_causes_in_frames
 from zmesh.state.protocol.crdt import shard_of
 from zmesh.state.protocol.kv_codec import encode_raft
 from zmesh.state.protocol.raft.messages import VoteRequest
@@ -569,9 +569,9 @@ async def test_who_may_not_keep_the_strong_store_has_no_say_in_it(home: Path) ->
         hub, phone = await hub_and_phone(mesh)
         await apply(hub, NO_STATE)
         await hub.state.strong("doors.front").put(b"locked")
-        member = node_of(hub).state_host.strong.member
+        member = node_of(hub).state_host.strong.replica
         assert member is not None
-        request = VoteRequest(member.machine.replica.group_id, 1000, 1000, 1000, is_pre_vote=False, is_transfer=True)
+        request = VoteRequest(member.machine.state.group_id, 1000, 1000, 1000, is_pre_vote=False, is_transfer=True)
         node_of(phone).state_host.channel.send("hub", Service.RAFT, encode_raft(request), is_urgent=True)
         await _until_heard(hub, phone)
         assert (await hub.state.strong_status()).term < 1000
@@ -584,7 +584,7 @@ async def test_who_may_use_no_state_cannot_make_others_wait_for_writes(home: Pat
         await apply(hub, NO_STATE)
         causal = zmesh.ConsistencyLevel.CAUSAL
         await hub.state.put("doors.front", b"locked", consistency=causal)
-        for note in notes_of({shard_of("doors.front"): {"phone~1": 7}}):  # a write that will never come
+        for note in encode_causes_in_frames({shard_of("doors.front"): {"phone~1": 7}}):  # a write that will never come
             node_of(phone).state_host.channel.send("hub", Service.CAUSES, note, is_urgent=True)
         await _until_heard(hub, phone)
         found = await hub.state.get("doors.front", consistency=causal, timeout_s=10.0)

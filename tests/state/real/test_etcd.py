@@ -288,7 +288,7 @@ async def test_all_goes_on_where_one_of_three_members_dies(three: Etcd) -> None:
         done = await one.transact(put("k", b"0"), PATIENCE_S)
         lost = asyncio.Event()
         lease = await one.grant(PATIENCE_S, PATIENCE_S, lost.set)
-        lease.trust(1.0)  # it is renewed as often as a short one
+        lease.set_validity(1.0)  # it is renewed as often as a short one
         seen: list[bytes] = []
 
         async def watch() -> None:

@@ -241,7 +241,7 @@ async def again_until(operation: Callable[[], Awaitable[object]]) -> None:
 
 async def until_three_vote(node: zmesh.AgentNetwork) -> None:
     def three_vote() -> bool:
-        member = node_of(node).state_host.strong.member
+        member = node_of(node).state_host.strong.replica
         configuration = member.status().configuration if member is not None else None
         return configuration is not None and len(configuration.voters) == 3 and not configuration.is_joint
 

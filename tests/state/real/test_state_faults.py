@@ -62,7 +62,7 @@ async def child(
 
 def strong(node: zmesh.AgentNetwork) -> RaftStatus | None:
     """What a node knows of the group, if it is in it."""
-    member = node_of(node).state_host.strong.member
+    member = node_of(node).state_host.strong.replica
     return None if member is None else member.status()
 
 

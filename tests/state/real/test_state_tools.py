@@ -14,7 +14,7 @@ import pytest
 import zmesh
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, node_of, until
 from zmesh.state.protocol.raft import RaftSettings
-from zmesh.state.strong.disk import MemberFile
+from zmesh.state.strong.disk import ReplicaFile
 from zmesh.state.strong.store import StrongValue
 from zmesh.state.strong.voters import VoterPlanner
 
@@ -117,7 +117,7 @@ async def test_the_strong_store_reports_its_status_and_changes_its_leader(
         assert sorted(voter.node_id for voter in before.voters) == ["a", "b", "c"]
 
         assert (await client.state.strong_snapshot(timeout_s=PATIENCE_S)).snapshot_index >= before.commit_index
-        members = [node_of(node).state_host.strong.member for node in nodes]
+        members = [node_of(node).state_host.strong.replica for node in nodes]
         assert all(member.status().snapshot_index >= before.commit_index for member in members)
 
         heir = next(name for name in "abc" if name != before.leader)
@@ -134,9 +134,9 @@ async def test_the_strong_store_reports_its_status_and_changes_its_leader(
 async def test_a_snapshot_is_written_after_the_disk_has_failed_once(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store, tries = MemberFile.store_snapshot, 0
+    store, tries = ReplicaFile.store_snapshot, 0
 
-    async def store_snapshot(file: MemberFile, *arguments: Any) -> None:
+    async def store_snapshot(file: ReplicaFile, *arguments: Any) -> None:
         nonlocal tries
         tries += 1
         if tries == 1:
@@ -146,7 +146,7 @@ async def test_a_snapshot_is_written_after_the_disk_has_failed_once(
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
         await a.state.strong("boss").put(b"ann")
-        monkeypatch.setattr(MemberFile, "store_snapshot", store_snapshot)
+        monkeypatch.setattr(ReplicaFile, "store_snapshot", store_snapshot)
         status = await a.state.strong_snapshot(timeout_s=PATIENCE_S)
         assert status.snapshot_index > 0
         assert tries > 1

@@ -11,10 +11,10 @@ import pytest
 
 import zmesh
 from zmesh.state.consistency import Quorum, QuorumOperation
-from zmesh.state.protocol.anti_entropy import AntiEntropy, Copy, QuorumRefused, ReadAnswered
+from zmesh.state.protocol.anti_entropy import AntiEntropy, QuorumRefused, ReadAnswered, ShardCopy
 from zmesh.state.protocol.crdt import SHARDS, shard_of
 from zmesh.state.protocol.kv_store import Get, Put
-from zmesh.state.protocol.placement import Epoch, NodePlace, Placement
+from zmesh.state.protocol.placement import Epoch, Placement, PlacementCandidate
 from zmesh.state.strong.client import StrongClient
 from zmesh.state.weak.placement_epochs import EPOCH_KEY, READY_PREFIX, EpochFollower
 from zmesh.state.weak.store import QuorumAnswer, WeakStore
@@ -263,7 +263,7 @@ class Users:
 
 def key_on(*holders: str) -> str:
     """A key that these of the nodes n0 to n5 hold."""
-    placement = Placement(NodePlace(f"n{number}") for number in range(6))
+    placement = Placement(PlacementCandidate(f"n{number}") for number in range(6))
     keys = (f"key{number}" for number in range(10_000))
     return next(key for key in keys if set(placement.holders(shard_of(key))) == set(holders))
 
@@ -328,7 +328,7 @@ def written_and_read_after_a_restart() -> list[bytes | None]:
 def answer_as_released(monkeypatch: pytest.MonkeyPatch) -> None:
     """Holders answer before they know the epoch."""
 
-    def quorum_copy(self: AntiEntropy, number: int, epoch: int) -> Copy | None:
+    def quorum_copy(self: AntiEntropy, number: int, epoch: int) -> ShardCopy | None:
         copy = self.copies.get(number)
         return copy if copy is not None and copy.is_holder and epoch >= self.epoch else None
 
@@ -438,7 +438,7 @@ def read_after_damage(monkeypatch: pytest.MonkeyPatch) -> list[bytes | None]:
     def open_damaged(self: SimulatedShards, node_id: str, *arguments: Any) -> SimulatedShardsDisk:
         disk = open_disk(self, node_id, *arguments)
         if node_id in damaged:
-            disk.replica += "2"
+            disk.replica_id += "2"
             disk.shards, disk.incomplete = {}, dict.fromkeys(range(SHARDS), "damaged")
         return disk
 

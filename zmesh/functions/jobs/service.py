@@ -119,7 +119,7 @@ class Jobs:
         if len(found) > 1:
             raise UsageError(f"the functions {', '.join(found)} each have a job {job_id!r}: name the function too")
         if not found:
-            why = "" if self._store.is_there else ", or no node that holds the strong store is up"
+            why = "" if self._store.exists else ", or no node that holds the strong store is up"
             raise UnknownJob(f"no function has a job {job_id!r}{why}")
         return self.get(found[0], job_id)
 
@@ -164,7 +164,7 @@ class Jobs:
     async def _functions(self) -> builtins.list[str]:
         """Those with jobs or workers, now or earlier, that this node may see. Asking creates no store."""
         await self._node.initial_sync.wait_until_complete()
-        if not (self._store.is_there or self._store.absence):
+        if not (self._store.exists or self._store.absence):
             return []
         items, _ = await self._store.items(DIRECTORY, self._runtime.patient(5.0))
         names = (each.key.removeprefix(DIRECTORY) for each in items)
@@ -188,7 +188,7 @@ class Jobs:
         return self._ledgers[function]
 
     async def _ledger_with_news(self, function: str) -> JobStore:
-        if not self._store.is_there:  # a node that has just joined must not create a second store
+        if not self._store.exists:  # a node that has just joined must not create a second store
             await self._node.initial_sync.wait_until_complete()
         return self._ledger(function)
 

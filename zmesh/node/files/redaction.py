@@ -28,9 +28,9 @@ from zmesh.security.policy.enforcer import AccessControl, machine_of
 from zmesh.security.policy.rules import ANYTHING, Act, Policy
 from zmesh.state.protocol.anti_entropy import Digest
 from zmesh.state.protocol.anti_entropy_codec import decode_context, decode_items, encode_context, encode_items
-from zmesh.state.protocol.crdt import SHARDS, Context, Dot, key_at
+from zmesh.state.protocol.crdt import SHARDS, CausalContext, Dot, key_of_row
 from zmesh.state.state import StateHost
-from zmesh.state.strong.disk import MemberFileStorage
+from zmesh.state.strong.disk import ReplicaFileStorage
 from zmesh.state.strong.service import StrongService
 from zmesh.state.weak.tables import SHARDS_FILE, ShardChange, Shards
 
@@ -74,7 +74,12 @@ class StoppedFiles:
         return [self._describe(name) for name in names if name not in running]
 
     def clean(
-        self, node: StoppedNode, may_read: MayRead, elsewhere: Mapping[int, Context], *, erases_strong: bool = False
+        self,
+        node: StoppedNode,
+        may_read: MayRead,
+        elsewhere: Mapping[int, CausalContext],
+        *,
+        erases_strong: bool = False,
     ) -> Forbidden | None:
         """Remove the forbidden values that are ``elsewhere``. Returns the rest, or None if the node has changed."""
         files = self._files(node.name)
@@ -82,13 +87,13 @@ class StoppedFiles:
             if not is_locked or self._describe(node.name) != node:
                 return None
             if erases_strong:
-                MemberFileStorage(files.strong).erase()
+                ReplicaFileStorage(files.strong).erase()
             left = Forbidden(has_strong=files.strong.exists())
             if files.weak.exists():
                 with closing(Journal(files.weak, SHARDS_FILE, on_loss=partial(self._on_loss, files.weak))) as journal:
                     shards = Shards(journal)
                     for number in range(SHARDS):
-                        _clean_shard(shards, number, may_read, elsewhere.get(number, Context()), left)
+                        _clean_shard(shards, number, may_read, elsewhere.get(number, CausalContext()), left)
                     wait_for(partial(journal.scrub, rewrites=True))  # free pages may have older values too
             return left
 
@@ -127,19 +132,19 @@ def _inode(path: Path) -> int:
     return 0
 
 
-def _clean_shard(shards: Shards, number: int, may_read: MayRead, elsewhere: Context, left: Forbidden) -> None:
+def _clean_shard(shards: Shards, number: int, may_read: MayRead, elsewhere: CausalContext, left: Forbidden) -> None:
     """The dots go with their items: a context that covered a missing item would remove it on all other nodes."""
     stored = shards.load_now(number)
     rows: dict[str, bytes | None] = {}
     removed: list[Dot] = []
     keys = set()
     for place, blob in stored.items.items():
-        if may_read(key_at(place)):
+        if may_read(key_of_row(place)):
             continue
         items = decode_items(blob)
         staying = tuple(item for item in items if not elsewhere.covers(item.dot))
         if staying:
-            keys.add(key_at(place))
+            keys.add(key_of_row(place))
             left.dots.setdefault(number, []).extend(item.dot for item in staying)
         if len(staying) < len(items):
             removed += (item.dot for item in items if elsewhere.covers(item.dot))
@@ -184,10 +189,10 @@ class StoppedNodeCleaner:
         # until the rights change:
         self._rights: dict[tuple[str, tuple[str, ...]], MayRead | None] = {}  # by machine and roles
         self._found: dict[StoppedNode, Forbidden] = {}
-        self._elsewhere: dict[int, Context] = {}  # by shard in question: the writes that other nodes have stored
+        self._elsewhere: dict[int, CausalContext] = {}  # by shard in question: the writes that other nodes have stored
         self._reported: dict[str, str] = {}
         access.on_policy.append(self._rights_changed.set)
-        shared.weak.on_keepers_digest.append(self._note_digest)
+        shared.weak.on_full_replica_digest.append(self._note_digest)
 
     async def keep(self) -> None:
         """Look at the start, when the policy or a role changes, and every ``LOOK_S`` under a policy."""
@@ -247,10 +252,10 @@ class StoppedNodeCleaner:
             self._found[node] = left
         return left
 
-    async def _ask_keepers(self, dots: Mapping[int, list[Dot]]) -> dict[int, Context]:
+    async def _ask_keepers(self, dots: Mapping[int, list[Dot]]) -> dict[int, CausalContext]:
         """What nodes that may store everything have of these shards."""
-        known = {number: self._elsewhere.setdefault(number, Context()) for number in dots}
-        await self._shared.weak.ask_keepers(dots)
+        known = {number: self._elsewhere.setdefault(number, CausalContext()) for number in dots}
+        await self._shared.weak.query_full_replicas(dots)
         for _ in range(ANSWER_ROUNDS):
             if all(known[number].covers(dot) for number in dots for dot in dots[number]):
                 break

@@ -38,12 +38,12 @@ from zmesh.errors import check
 from zmesh.state.protocol.crdt import (
     BUCKETS,
     SHARDS,
+    CausalContext,
     Commit,
-    Context,
     Count,
+    CrdtItem,
     Delta,
     Dot,
-    Item,
     ItemKind,
     Key,
     KeyDelta,
@@ -75,7 +75,7 @@ __all__ = [
     "ReadAnswered",
     "ReadRequest",
     "ReplicaTransfer",
-    "Send",
+    "SendShardMessage",
     "ShardDigest",
     "ShardPage",
     "Synchronised",
@@ -93,7 +93,7 @@ class ShardDigest(Struct, array_like=True, frozen=True, gc=False):
     """The dots that a copy has seen, and the hash of its items."""
 
     shard: ShardNumber
-    context: Context
+    context: CausalContext
     total: Hash
 
 
@@ -117,7 +117,7 @@ class PageRequest(Struct, array_like=True, frozen=True, gc=False, tag=1):
     """Asks for the items and removals that the sender lacks. ``buckets`` are the hashes of its buckets."""
 
     shard: ShardNumber
-    context: Context
+    context: CausalContext
     buckets: Annotated[tuple[Hash, ...], Meta(min_length=BUCKETS, max_length=BUCKETS)]
     after: Cursor | None  # list only items after this position
 
@@ -126,7 +126,7 @@ class KeyListing(Struct, array_like=True, frozen=True, gc=False):
     """All of the sender's items of a key; of those that the receiver has seen, only the dots."""
 
     key: Key
-    items: tuple[Item, ...]
+    items: tuple[CrdtItem, ...]
     seen: tuple[Dot, ...]
 
 
@@ -138,7 +138,7 @@ class ShardPage(Struct, array_like=True, frozen=True, gc=False, tag=2):
 
     shard: ShardNumber
     total: Hash
-    context: Context
+    context: CausalContext
     buckets: Annotated[tuple[BucketNumber, ...], Meta(max_length=BUCKETS)]  # those that differ
     keys: tuple[KeyListing, ...]
     after: Cursor | None
@@ -177,8 +177,8 @@ class ReadAnswer(Struct, array_like=True, frozen=True, gc=False, tag=6):
     epoch: Count
     shard: ShardNumber
     key: Key
-    items: tuple[Item, ...]
-    context: Context
+    items: tuple[CrdtItem, ...]
+    context: CausalContext
 
 
 class QuorumRefusal(Struct, array_like=True, frozen=True, gc=False, tag=7):
@@ -238,7 +238,7 @@ Message = (
 # -- effects -----------------------------------------------------------------------------------------------------------
 
 
-class Send(NamedTuple):
+class SendShardMessage(NamedTuple):
     """Send a message, over a new connection if there is none. It may be lost. A user is waiting for an urgent one."""
 
     node: str
@@ -293,7 +293,7 @@ class QuorumRefused(NamedTuple):
     epoch: int
 
 
-Effect = Send | KeysChanged | Synchronised | Dropped | Acked | ReadAnswered | QuorumRefused
+Effect = SendShardMessage | KeysChanged | Synchronised | Dropped | Acked | ReadAnswered | QuorumRefused
 
 
 # -- a node's copies ---------------------------------------------------------------------------------------------------
@@ -302,7 +302,7 @@ Effect = Send | KeysChanged | Synchronised | Dropped | Acked | ReadAnswered | Qu
 class PeerCopy(Struct):
     """The state of another node's copy, by its last digest over the present connection."""
 
-    context: Context
+    context: CausalContext
     epoch: int
     # one of the two may have missed a removal although its context covers it: only a listing shows that
     may_differ: bool
@@ -314,12 +314,12 @@ class Download(Struct):
     node: str
     deadline: float | None  # for the next page; None while the last one is being committed
     total: int = 0  # this copy's hash when the page was requested
-    context: Context | None = None  # of the first page: joined when all pages have arrived
+    context: CausalContext | None = None  # of the first page: joined when all pages have arrived
     after: Cursor | None = None
     is_exact: bool = True  # the other copy has listed no item that is known here to be removed
 
 
-class Copy(Struct):
+class ShardCopy(Struct):
     """A shard on this node, and the known state of its copies on other nodes."""
 
     number: int
@@ -472,21 +472,21 @@ class AntiEntropy:
     def __init__(
         self,
         node: str,
-        replica: str,
+        replica_id: str,
         settings: AntiEntropySettings = DEFAULTS,
         *,
         is_ephemeral: bool = False,
         may_forward: Callable[[str], bool] = lambda _node: True,
     ) -> None:
-        """``is_ephemeral``: this node stores nothing on disk, so it leaves its ``replica`` to another one.
+        """``is_ephemeral``: this node stores nothing on disk, so it leaves its ``replica_id`` to another one.
 
         ``may_forward`` tells the holders whose forwarded writes others accept: an observer prefers them as its home.
         """
         self._may_forward = may_forward
         self.node = node
-        self.copies: dict[int, Copy] = {}
+        self.copies: dict[int, ShardCopy] = {}
         self._settings = settings
-        self._replica = replica
+        self._replica = replica_id
         self._is_ephemeral = is_ephemeral
         self._replicas_used = 1  # by this process, of its own names
         self._last_dots: dict[int, Dot] = {}  # of dropped shards: the next write continues after that dot
@@ -521,7 +521,7 @@ class AntiEntropy:
         """Load the disk's contents: copies, and the last counters of dropped shards."""
         self._last_dots.update({number: Dot(self._replica, counter) for number, counter in last_counters.items()})
         for number, shard in shards.items():
-            self.copies[number] = Copy(number, shard)
+            self.copies[number] = ShardCopy(number, shard)
 
     def shard(self, number: int) -> Shard | None:
         copy = self.copies.get(number)
@@ -620,7 +620,7 @@ class AntiEntropy:
 
     def hand_over(self, is_there: Callable[[str], bool]) -> list[Effect]:
         """Before this node leaves, ask holders to fetch data that they may lack. Repeat it until it returns nothing."""
-        asked: dict[str, list[Copy]] = {}
+        asked: dict[str, list[ShardCopy]] = {}
         for copy in self.copies.values():
             for node in copy.holders_lacking_data(is_there):
                 if node in self._stand_ins.get(copy.number, ()):
@@ -650,7 +650,7 @@ class AntiEntropy:
         """Compare each copy with its next peer, and continue downloads."""
         if now >= self._compare_at:
             self._compare_at = now + COMPARE_S
-            due: dict[str, list[Copy]] = {}
+            due: dict[str, list[ShardCopy]] = {}
             for copy in self.copies.values():
                 copy.turn += 1
                 self._find_home(copy, is_reminder=True)
@@ -706,13 +706,13 @@ class AntiEntropy:
 
     # -- pushing changes -----------------------------------------------------------------------------------------------
 
-    def _push(self, copy: Copy, source: str, delta: Delta, tickets: Sequence[int] = ()) -> None:
+    def _push(self, copy: ShardCopy, source: str, delta: Delta, tickets: Sequence[int] = ()) -> None:
         """Send committed changes from ``source`` to all nodes that get them from this one."""
         audience = copy.recipients(source, needs_acks=bool(tickets))
         if audience and delta:
             self._send_delta(copy, with_siblings(copy.shard, delta), audience, tickets)
 
-    def _send_delta(self, copy: Copy, delta: Delta, nodes: Iterable[str], tickets: Sequence[int] = ()) -> None:
+    def _send_delta(self, copy: ShardCopy, delta: Delta, nodes: Iterable[str], tickets: Sequence[int] = ()) -> None:
         """Send a delta in pieces, the tickets with the last one: a connection delivers messages in order.
 
         If there are several pieces, none is urgent: a small last one could overtake the others, and be acknowledged
@@ -742,7 +742,7 @@ class AntiEntropy:
         counts = self.quorum_copy(number, due.epoch) is not None
         self._reply(due.node, (Ack if counts else QuorumRefusal)(due.tickets, self.epoch), is_urgent=True)
 
-    def _joined(self, copy: Copy, source: str, news: Delta) -> None:
+    def _joined(self, copy: ShardCopy, source: str, news: Delta) -> None:
         """Process newly joined changes: users see them at once, other nodes after the commit."""
         if news:
             stamps = [item.stamp for change in news for item in change.added if item.kind != ItemKind.COUNTER]
@@ -752,7 +752,7 @@ class AntiEntropy:
 
     # -- comparing copies ----------------------------------------------------------------------------------------------
 
-    def _send_digest(self, node: str, copies: Iterable[Copy], *, is_answer: bool = False) -> None:
+    def _send_digest(self, node: str, copies: Iterable[ShardCopy], *, is_answer: bool = False) -> None:
         digests = (
             ShardDigest(copy.number, copy.shard.committed_context.shortened(MAX_SPANS), copy.shard.hashes.total())
             for copy in copies
@@ -776,7 +776,7 @@ class AntiEntropy:
         if not digest.is_answer:
             self._send_digest(sender, here, is_answer=True)
 
-    def _note_synchronised(self, copy: Copy) -> None:
+    def _note_synchronised(self, copy: ShardCopy) -> None:
         """Report each node whose writes are now all committed here."""
         for node, peer in copy.peers.items():
             is_told = copy.synchronised.get(node) == peer.epoch
@@ -791,7 +791,7 @@ class AntiEntropy:
             copy.synchronised = {node: epoch for node, epoch in copy.synchronised.items() if epoch < self.epoch}
             self._note_synchronised(copy)
 
-    def _forget_peer(self, now: float, copy: Copy, node: str) -> None:
+    def _forget_peer(self, now: float, copy: ShardCopy, node: str) -> None:
         """Forget the reports made over an earlier connection."""
         self._forget_digest(now, copy, node)
         if copy.home == node:
@@ -799,7 +799,7 @@ class AntiEntropy:
         if not copy.home:
             self._find_home(copy)
 
-    def _forget_digest(self, now: float, copy: Copy, node: str) -> None:
+    def _forget_digest(self, now: float, copy: ShardCopy, node: str) -> None:
         copy.peers.pop(node, None)
         copy.synchronised.pop(node, None)
         if copy.download is not None and copy.download.node == node:
@@ -822,12 +822,12 @@ class AntiEntropy:
                     self._downloads += 1
                     self._request_page(now, copy, copy.download)
 
-    def _end_download(self, copy: Copy) -> None:
+    def _end_download(self, copy: ShardCopy) -> None:
         if copy.download is not None:
             copy.download = None
             self._downloads -= 1
 
-    def _request_page(self, now: float, copy: Copy, download: Download) -> None:
+    def _request_page(self, now: float, copy: ShardCopy, download: Download) -> None:
         """Request the next page, unless the download has ended."""
         if copy.download is download:
             download.deadline = now + PAGE_PATIENCE_S
@@ -866,7 +866,7 @@ class AntiEntropy:
         elif copy.shard.after_commit(NextPage(download)):
             self._request_page(now, copy, download)
 
-    def _finish_download(self, now: float, copy: Copy, download: Download) -> None:
+    def _finish_download(self, now: float, copy: ShardCopy, download: Download) -> None:
         """End a download: all buckets have been compared.
 
         Only now is it certain that dots which the other copy has seen, and for which this one has no item, were
@@ -883,7 +883,7 @@ class AntiEntropy:
 
     # -- quorums -------------------------------------------------------------------------------------------------------
 
-    def _announce(self, copy: Copy, request: AckRequest, nodes: Iterable[str]) -> None:
+    def _announce(self, copy: ShardCopy, request: AckRequest, nodes: Iterable[str]) -> None:
         """Send all committed items of a key, with the ticket."""
         self._announced.setdefault(request.ticket, {})
         items = copy.shard.committed_items(request.key)
@@ -928,7 +928,7 @@ class AntiEntropy:
         self._early.append((sender, question))
         return True
 
-    def quorum_copy(self, number: int, epoch: int) -> Copy | None:
+    def quorum_copy(self, number: int, epoch: int) -> ShardCopy | None:
         """This node's copy, if it counts for the sender: the node is a holder, and knows an epoch, but no later one."""
         copy = self.copies.get(number)
         return copy if copy is not None and copy.is_holder and 0 < self.epoch <= epoch else None
@@ -940,17 +940,17 @@ class AntiEntropy:
         before = self._holders_before[number] if self._holders_before else ()
         return dict.fromkeys((*self._holders[number], *before, *self._stand_ins.get(number, ())))
 
-    def _open(self, number: int) -> Copy:
+    def _open(self, number: int) -> ShardCopy:
         """This node's copy of a shard; a new, empty one if there was none."""
         copy = self.copies.get(number)
         if copy is None:
             last = self._last_dots.pop(number, None)
-            shard = Shard(self._replica) if last is None else Shard(last.replica, last.counter)
-            copy = self.copies[number] = Copy(number, shard)
+            shard = Shard(self._replica) if last is None else Shard(last.replica_id, last.counter)
+            copy = self.copies[number] = ShardCopy(number, shard)
             self._set_holders(copy)
         return copy
 
-    def _set_holders(self, copy: Copy) -> list[str]:
+    def _set_holders(self, copy: ShardCopy) -> list[str]:
         """Set the copy's holders. Returns the new ones among the other nodes."""
         before, holders = copy.holders, self._holders_of(copy.number)
         copy.placed_on = self._holders[copy.number]
@@ -958,7 +958,7 @@ class AntiEntropy:
         copy.holders = tuple(node for node in holders if node != self.node)
         return [node for node in copy.holders if node not in before]
 
-    def _place(self, copy: Copy) -> None:
+    def _place(self, copy: ShardCopy) -> None:
         new = self._set_holders(copy)
         for node in [node for node in copy.observers if node in copy.holders or not copy.is_holder]:
             self._send(node, Unobserve(copy.number))
@@ -967,7 +967,7 @@ class AntiEntropy:
         for node in new if copy.is_holder else ():
             self._send_digest(node, [copy])
 
-    def _find_home(self, copy: Copy, *, is_reminder: bool = False) -> None:
+    def _find_home(self, copy: ShardCopy, *, is_reminder: bool = False) -> None:
         """Ensure that an observer's copy has a home. ``is_reminder``: ask the home again, as it may have forgotten."""
         if copy.is_holder:
             self._leave_home(copy)
@@ -985,7 +985,7 @@ class AntiEntropy:
             self._send(copy.home, observe)
             self._send_digest(copy.home, [copy])
 
-    def _leave_home(self, copy: Copy) -> None:
+    def _leave_home(self, copy: ShardCopy) -> None:
         if copy.home:
             self._send(copy.home, Unobserve(copy.number))
             copy.home = ""
@@ -1019,7 +1019,7 @@ class AntiEntropy:
             self._leave_replicas(copy)
             self._leave_home(copy)
             del self.copies[copy.number]
-            self._last_dots[copy.number] = Dot(copy.shard.replica, copy.shard.last_counter)
+            self._last_dots[copy.number] = Dot(copy.shard.replica_id, copy.shard.last_counter)
             self._effects.append(Dropped(copy.number, copy.shard.last_counter))
 
     # -- replicas that change hands: see ``ReplicaTransfer`` -----------------------------------------------------------
@@ -1030,24 +1030,24 @@ class AntiEntropy:
             copy.free_replicas = [*copy.free_replicas[1 - MAX_FREE_REPLICAS :], transfer.last]
             self._adopt_replica(copy)
 
-    def _adopt_replica(self, copy: Copy) -> None:
+    def _adopt_replica(self, copy: ShardCopy) -> None:
         """Continue as a replica that was left to this copy, if this node has written nothing yet."""
         if self._is_ephemeral and not copy.shard.last_counter:
             last = copy.take_free_replica()
             if last is not None:
                 copy.shard.continue_as(last)
 
-    def _give_replica(self, copy: Copy, node: str) -> None:
+    def _give_replica(self, copy: ShardCopy, node: str) -> None:
         last = copy.take_free_replica()
         if last is not None:
             self._reply(node, ReplicaTransfer(copy.number, last))
 
-    def share_replicas(self, copy: Copy, node: str) -> None:
+    def share_replicas(self, copy: ShardCopy, node: str) -> None:
         """Give a newly connected holder one of several free replicas: the next client may ask there."""
         if node in copy.holders and len(copy.free_replicas) > 1:
             self._give_replica(copy, node)
 
-    def _leave_replicas(self, copy: Copy) -> None:
+    def _leave_replicas(self, copy: ShardCopy) -> None:
         """Give the replicas to a holder with all data, preferably the home, where the next client may ask.
 
         A replica is given away, never lent: if the message is lost, no node writes as that replica any more.
@@ -1057,7 +1057,7 @@ class AntiEntropy:
         if heir is None or not shard.is_clean:
             return
         if self._is_ephemeral and shard.last_counter:
-            copy.free_replicas.append(Dot(shard.replica, shard.last_counter))
+            copy.free_replicas.append(Dot(shard.replica_id, shard.last_counter))
             self._replicas_used += 1
             shard.continue_as(Dot(f"{self._replica}.{self._replicas_used}", 0))
         for last in copy.free_replicas:
@@ -1069,18 +1069,18 @@ class AntiEntropy:
     def _send(self, node: str, message: Message, *, is_urgent: bool = False) -> None:
         """Send only if the node is connected: its next connection begins with digests."""
         if node in self._connected:
-            self._effects.append(Send(node, message, is_urgent))
+            self._effects.append(SendShardMessage(node, message, is_urgent))
 
     def _reply(self, node: str, message: Message, *, is_urgent: bool = False) -> None:
         """Send whether or not the node is connected: it may not be a partner of this one."""
-        self._effects.append(Send(node, message, is_urgent))
+        self._effects.append(SendShardMessage(node, message, is_urgent))
 
     def _take_effects(self) -> list[Effect]:
         effects, self._effects = self._effects, []
         return effects
 
 
-def needs_listing(copy: Copy, before: PeerCopy | None, told: ShardDigest) -> bool:
+def needs_listing(copy: ShardCopy, before: PeerCopy | None, told: ShardDigest) -> bool:
     """Whether only a listing can show what one of the two copies has missed.
 
     Messages of an earlier connection may be lost, and later messages may hide that. A write that was replaced in the
@@ -1091,7 +1091,7 @@ def needs_listing(copy: Copy, before: PeerCopy | None, told: ShardDigest) -> boo
     return bool(told.context) if before is None else before.may_differ
 
 
-def _covers_request(change: KeyDelta | None, copy: Copy, request: AckRequest) -> bool:
+def _covers_request(change: KeyDelta | None, copy: ShardCopy, request: AckRequest) -> bool:
     """Whether a change contains everything to be acknowledged, which may include writes of others to the key."""
     if change is None or any(dot not in change.removed for dot in request.removed):
         return False
@@ -1110,7 +1110,7 @@ def list_page(shard: Shard, request: PageRequest, piece_bytes: int) -> ShardPage
         for bucket, (ours, theirs) in enumerate(zip(shard.hashes.buckets(), request.buckets, strict=True))
         if ours != theirs and (after is None or bucket >= after.bucket)
     )
-    found: dict[str, tuple[list[Item], list[Dot]]] = {}
+    found: dict[str, tuple[list[CrdtItem], list[Dot]]] = {}
     size, until = 0, None
     for cursor, item in _walk(shard, buckets, after):
         is_seen = request.context.covers(item.dot)
@@ -1130,7 +1130,7 @@ def list_page(shard: Shard, request: PageRequest, piece_bytes: int) -> ShardPage
     return ShardPage(request.shard, total_of(request.buckets), context, buckets, keys, after, until)
 
 
-def _walk(shard: Shard, buckets: Sequence[int], after: Cursor | None) -> Iterator[tuple[Cursor, Item]]:
+def _walk(shard: Shard, buckets: Sequence[int], after: Cursor | None) -> Iterator[tuple[Cursor, CrdtItem]]:
     for bucket in buckets:
         for key in shard.hashes.keys(bucket):
             if after is not None and (bucket, key) < (after.bucket, after.key):
@@ -1183,19 +1183,19 @@ T = TypeVar("T")
 
 def dot_bytes(dot: Dot) -> int:
     """The maximum size of a dot."""
-    return len(dot.replica) + NUMBER_BYTES + 2 * HEAD_BYTES
+    return len(dot.replica_id) + NUMBER_BYTES + 2 * HEAD_BYTES
 
 
-def item_bytes(item: Item) -> int:
+def item_bytes(item: CrdtItem) -> int:
     """The maximum size of an item."""
     value = len(item.value) if isinstance(item.value, bytes) else NUMBER_BYTES
     dots = dot_bytes(item.dot) + sum(map(dot_bytes, item.clock))
     return dots + value + len(item.name) + 5 * NUMBER_BYTES + 5 * HEAD_BYTES
 
 
-def context_bytes(context: Context) -> int:
+def context_bytes(context: CausalContext) -> int:
     """The maximum size of a context."""
-    replicas = sum(len(replica) + NUMBER_BYTES + 3 * HEAD_BYTES for replica in (*context.vector, *context.cloud))
+    replicas = sum(len(replica_id) + NUMBER_BYTES + 3 * HEAD_BYTES for replica_id in (*context.vector, *context.cloud))
     return replicas + sum(map(len, context.cloud.values())) * (2 * NUMBER_BYTES + HEAD_BYTES)
 
 

@@ -1,7 +1,7 @@
 """Encoding of anti-entropy's messages and of the weak store's rows (docs/spec/10-anti-entropy.md).
 
 The structures of ``state/protocol/crdt.py`` and ``state/protocol/anti_entropy.py`` define the format and its limits.
-Only a ``Context`` has another form in memory. Elements that a later version appends to an array are ignored.
+Only a ``CausalContext`` has another form in memory. Elements that a later version appends to an array are ignored.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from msgspec import Meta, Struct
 from zmesh.base.decoders import LateDecoder
 from zmesh.errors import ProtocolViolation
 from zmesh.state.protocol.anti_entropy import Message
-from zmesh.state.protocol.crdt import MAX_REPLICA_CHARS, MAX_SUM, Context, Item
+from zmesh.state.protocol.crdt import MAX_REPLICA_CHARS, MAX_SUM, CausalContext, CrdtItem
 
 __all__ = [
     "decode_anti_entropy",
@@ -33,31 +33,33 @@ _Counter = Annotated[int, Meta(ge=1, le=MAX_SUM)]
 class _ReplicaContext(Struct, array_like=True, gc=False):
     """A context's part for one replica: all writes up to ``last``, and spans of later ones."""
 
-    replica: Annotated[str, Meta(min_length=1, max_length=MAX_REPLICA_CHARS)]
+    replica_id: Annotated[str, Meta(min_length=1, max_length=MAX_REPLICA_CHARS)]
     last: _Count
     spans: list[tuple[_Counter, _Counter]]
 
 
 def _encode_context(value: object) -> object:
-    if isinstance(value, Context):
+    if isinstance(value, CausalContext):
         replicas = dict.fromkeys((*value.vector, *value.cloud))
-        return [(replica, value.vector.get(replica, 0), value.cloud.get(replica, ())) for replica in replicas]
+        return [
+            (replica_id, value.vector.get(replica_id, 0), value.cloud.get(replica_id, ())) for replica_id in replicas
+        ]
     raise NotImplementedError(type(value))
 
 
-def _decode_context(_: type, value: object) -> Context:
+def _decode_context(_: type, value: object) -> CausalContext:
     """Raises ``msgspec.ValidationError``, and ``ValueError`` for a span that ends before it begins."""
     found = msgspec.convert(value, list[_ReplicaContext])
     if any(first > last for each in found for first, last in each.spans):
         raise ValueError("a span that ends before it begins")
-    vector = {each.replica: each.last for each in found if each.last}
-    return Context(vector, {each.replica: each.spans for each in found if each.spans})
+    vector = {each.replica_id: each.last for each in found if each.last}
+    return CausalContext(vector, {each.replica_id: each.spans for each in found if each.spans})
 
 
 _encode = msgspec.msgpack.Encoder(enc_hook=_encode_context).encode
 _message = LateDecoder(Message, dec_hook=_decode_context)
-_items = LateDecoder(tuple[Item, ...])
-_context = LateDecoder(tuple[Context, _Count], dec_hook=_decode_context)
+_items = LateDecoder(tuple[CrdtItem, ...])
+_context = LateDecoder(tuple[CausalContext, _Count], dec_hook=_decode_context)
 
 
 def encode_anti_entropy(message: Message) -> bytes:
@@ -65,12 +67,12 @@ def encode_anti_entropy(message: Message) -> bytes:
     return _encode(message)
 
 
-def encode_items(items: Iterable[Item]) -> bytes:
+def encode_items(items: Iterable[CrdtItem]) -> bytes:
     """Encode a row of the weak store's file."""
     return _encode(items)
 
 
-def encode_context(context: Context, last_counter: int) -> bytes:
+def encode_context(context: CausalContext, last_counter: int) -> bytes:
     """Encode the data that the weak store's file has for a shard beside its rows."""
     return _encode((context, last_counter))
 
@@ -81,13 +83,13 @@ def decode_anti_entropy(data: bytes) -> Message:
     return message
 
 
-def decode_items(data: bytes) -> tuple[Item, ...]:
+def decode_items(data: bytes) -> tuple[CrdtItem, ...]:
     """Decode the result of ``encode_items``. Raises ``ProtocolViolation``."""
-    items: tuple[Item, ...] = _decode(_items, data)
+    items: tuple[CrdtItem, ...] = _decode(_items, data)
     return items
 
 
-def decode_context(data: bytes) -> tuple[Context, int]:
+def decode_context(data: bytes) -> tuple[CausalContext, int]:
     """Decode the result of ``encode_context``. Raises ``ProtocolViolation``."""
     context, last_counter = _decode(_context, data)
     return context, last_counter

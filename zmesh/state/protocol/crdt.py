@@ -35,13 +35,13 @@ __all__ = [
     "MAX_SUM",
     "SHARDS",
     "BucketHashes",
+    "CausalContext",
     "Commit",
     "Committed",
-    "Context",
+    "CrdtItem",
     "Delta",
     "Dot",
     "HybridClock",
-    "Item",
     "ItemKind",
     "ItemRow",
     "KeyDelta",
@@ -55,7 +55,7 @@ __all__ = [
     "elements",
     "fields",
     "is_enabled",
-    "key_at",
+    "key_of_row",
     "latest",
     "milliseconds_of",
     "put_versioned",
@@ -101,11 +101,11 @@ class ItemKind(enum.IntEnum):
 class Dot(Struct, array_like=True, frozen=True, order=True, gc=False):
     """Identifies one write: the ``counter``-th of a replica in a shard. Dots are never used twice."""
 
-    replica: _Replica
+    replica_id: _Replica
     counter: _Positive
 
 
-class Item(Struct, array_like=True, frozen=True, gc=False):
+class CrdtItem(Struct, array_like=True, frozen=True, gc=False):
     """The result of one write. It never changes once another node has been told its dot."""
 
     dot: Dot
@@ -121,14 +121,14 @@ class Item(Struct, array_like=True, frozen=True, gc=False):
         return not self.expires_ms or now_ms < self.expires_ms
 
 
-Items = Mapping[Dot, Item]  # of one key
+Items = Mapping[Dot, CrdtItem]  # of one key
 
 
 class KeyDelta(Struct, array_like=True, frozen=True, gc=False):
     """Changes of one key. It says nothing about dots that it does not name."""
 
     key: Key
-    added: tuple[Item, ...]
+    added: tuple[CrdtItem, ...]
     removed: tuple[Dot, ...]  # these have no item any more, or never had one: a removal is a write too
 
 
@@ -148,10 +148,10 @@ class ItemRow(NamedTuple):
     key: str
     kind: ItemKind
     name: bytes
-    items: tuple[Item, ...]
+    items: tuple[CrdtItem, ...]
 
     @property
-    def place(self) -> str:
+    def row_key(self) -> str:
         """The row's primary key in its shard."""
         name = self.name.hex()
         if len(self.name) > SHORT_BYTES:
@@ -159,8 +159,8 @@ class ItemRow(NamedTuple):
         return f"{self.key}\0{self.kind:d}{name}"
 
 
-def key_at(place: str) -> str:
-    """The key to which a row with this ``place`` belongs."""
+def key_of_row(place: str) -> str:
+    """The key to which a row with this ``row_key`` belongs."""
     return place.rpartition("\0")[0]
 
 
@@ -168,7 +168,7 @@ class Commit(NamedTuple):
     """The data to write to the disk in one transaction."""
 
     rows: tuple[ItemRow, ...]
-    context: Context  # of the whole shard; must not be changed
+    context: CausalContext  # of the whole shard; must not be changed
     last_counter: int  # must be kept when the shard is dropped
 
 
@@ -191,11 +191,11 @@ class Shard:
     two commits makes one item.
     """
 
-    def __init__(self, replica: str, last_counter: int = 0) -> None:
-        self.replica = replica
+    def __init__(self, replica_id: str, last_counter: int = 0) -> None:
+        self.replica_id = replica_id
         self.last_counter = last_counter
-        self.context = Context()
-        self.committed_context = Context()  # replaced, never changed
+        self.context = CausalContext()
+        self.committed_context = CausalContext()  # replaced, never changed
         self.hashes = BucketHashes()  # of the committed items
         self._keys: dict[str, KeyItems] = {}
         self.followers: dict[str, list[PartChanges]] = {}  # by key
@@ -209,7 +209,7 @@ class Shard:
         self._committing_context = self.committed_context
         self._expiries: list[tuple[int, str, Dot]] = []  # a heap
 
-    def restore(self, context: Context, rows: Iterable[tuple[str, Iterable[Item]]]) -> None:
+    def restore(self, context: CausalContext, rows: Iterable[tuple[str, Iterable[CrdtItem]]]) -> None:
         """Load the disk's contents: a context, and the items by key."""
         self.context = context
         for key, items in rows:
@@ -275,12 +275,12 @@ class Shard:
         sums[key] = added
         return True
 
-    def put(self, key: str, kind: ItemKind, name: bytes, value: bytes, stamp: int = 0, expires_ms: int = 0) -> Item:
+    def put(self, key: str, kind: ItemKind, name: bytes, value: bytes, stamp: int = 0, expires_ms: int = 0) -> CrdtItem:
         """Write an item that replaces all local ones of its kind and name."""
         key_items = self._items_of(key)
         alike = key_items.alike(kind, name)
         if len(alike) == 1 and self.may_amend(alike[0].dot):
-            item = Item(alike[0].dot, kind, name, value, stamp, expires_ms, 0, ())
+            item = CrdtItem(alike[0].dot, kind, name, value, stamp, expires_ms, 0, ())
             self._put(key, key_items, item)
             return item
         return self.write(key, [item.dot for item in alike], kind, name, value, stamp, expires_ms)
@@ -296,12 +296,12 @@ class Shard:
         expires_ms: int = 0,
         version: int = 0,
         clock: tuple[Dot, ...] = (),
-    ) -> Item:
+    ) -> CrdtItem:
         """Write an item under a new dot. It replaces the items of the dots ``replaced``."""
         key_items, changes = self._items_of(key), self._changes.of(key)
         for dot in replaced:
             changes.drop(dot, self._drop(key, key_items, dot), is_own=True)
-        item = Item(self._next_dot(), kind, name, value, stamp, expires_ms, version, clock)
+        item = CrdtItem(self._next_dot(), kind, name, value, stamp, expires_ms, version, clock)
         changes.add(item)
         self._put(key, key_items, item)
         return item
@@ -345,7 +345,7 @@ class Shard:
 
     def continue_as(self, last: Dot) -> None:
         """Write as another replica from now on. No other node may, and all its writes up to ``last`` must be here."""
-        self.replica, self.last_counter = last.replica, last.counter
+        self.replica_id, self.last_counter = last.replica_id, last.counter
         self._frozen_counter = last.counter
 
     # -- writes of other replicas --------------------------------------------------------------------------------------
@@ -362,16 +362,16 @@ class Shard:
                 news.append(KeyDelta(key, added, removed))
         return tuple(news)
 
-    def join_key(self, key: str, items: Iterable[Item], context: Context) -> Delta:
+    def join_key(self, key: str, items: Iterable[CrdtItem], context: CausalContext) -> Delta:
         """Join another replica's items of a key, and its context as far as it is about the key. Returns the changes."""
         there = {item.dot: item for item in items}
         gone = tuple(dot for dot in self.items(key) if dot not in there and context.covers(dot))
         return self.join((KeyDelta(key, tuple(there.values()), gone),))
 
-    def join_context(self, context: Context) -> None:
+    def join_context(self, context: CausalContext) -> None:
         """Add the other copy's context. Compare all its items before: what is missing then was removed."""
         if not self.context.includes(context):
-            self._skip_forgotten(context.last_of(self.replica))
+            self._skip_forgotten(context.last_of(self.replica_id))
             self.context.join(context)
             self._changes.has_new_context = True
 
@@ -385,10 +385,10 @@ class Shard:
         key_items = self._keys.get(key)
         return (key_items is not None and dot in key_items.items) or not self.context.covers(dot)
 
-    def _take(self, key: str, added: Iterable[Item], removed: Iterable[Dot]) -> None:
+    def _take(self, key: str, added: Iterable[CrdtItem], removed: Iterable[Dot]) -> None:
         key_items, changes = self._items_of(key), self._changes.of(key)
         for item in added:
-            if item.dot.replica == self.replica:
+            if item.dot.replica_id == self.replica_id:
                 self._skip_forgotten(item.dot.counter)
             self.context.add(item.dot)
             changes.add(item)
@@ -429,7 +429,7 @@ class Shard:
         """This replica's own writes, with the present state of their items."""
         delta = []
         for key, changes in log.keys.items():
-            own = [dot for dot in changes.added if dot.replica == self.replica]
+            own = [dot for dot in changes.added if dot.replica_id == self.replica_id]
             if own or changes.own_removals:
                 items = self.items(key)
                 delta.append(KeyDelta(key, tuple([items[dot] for dot in own]), tuple(changes.own_removals)))
@@ -484,7 +484,7 @@ class Shard:
         if not key_items.items:
             self._keys.pop(key, None)
 
-    def _put(self, key: str, key_items: KeyItems, item: Item) -> None:
+    def _put(self, key: str, key_items: KeyItems, item: CrdtItem) -> None:
         before = key_items.items.get(item.dot)
         key_items.put(item)
         if item.expires_ms and not (before is not None and 0 < before.expires_ms <= item.expires_ms):
@@ -492,30 +492,30 @@ class Shard:
         if self.followers:
             self._tell_followers(key, item)
 
-    def _drop(self, key: str, key_items: KeyItems, dot: Dot) -> Item | None:
+    def _drop(self, key: str, key_items: KeyItems, dot: Dot) -> CrdtItem | None:
         item = key_items.drop(dot)
         if self.followers and item is not None:
             self._tell_followers(key, item)
         return item
 
-    def _tell_followers(self, key: str, item: Item) -> None:
+    def _tell_followers(self, key: str, item: CrdtItem) -> None:
         for changes in self.followers.get(key, ()):
             changes.note(item)
 
     def may_amend(self, dot: Dot) -> bool:
-        return dot.counter > self._frozen_counter and dot.replica == self.replica
+        return dot.counter > self._frozen_counter and dot.replica_id == self.replica_id
 
     def _next_dot(self) -> Dot:
         self.last_counter += 1
-        dot = Dot(self.replica, self.last_counter)
+        dot = Dot(self.replica_id, self.last_counter)
         self.context.add(dot)
         return dot
 
-    def _own_sums(self, key: str) -> list[Item]:
+    def _own_sums(self, key: str) -> list[CrdtItem]:
         """This replica's earlier sums: one item, or several if its copy was dropped in between."""
         key_items = self._keys.get(key)
         counted = key_items.alike(ItemKind.COUNTER, b"") if key_items is not None else ()
-        return [item for item in counted if item.dot.replica == self.replica]
+        return [item for item in counted if item.dot.replica_id == self.replica_id]
 
     def _add_up(self, key: str) -> None:
         """Turn the counted amount into an item that includes this replica's earlier sums."""
@@ -530,7 +530,7 @@ class Shard:
         self.write(key, [item.dot for item in own], ItemKind.COUNTER, b"", value, version=first)
 
 
-def _sum_of(counted: Iterable[Item]) -> int:
+def _sum_of(counted: Iterable[CrdtItem]) -> int:
     return sum(item.value for item in counted if isinstance(item.value, int))
 
 
@@ -544,16 +544,16 @@ class KeyItems:
     __slots__ = ("_index", "items")
 
     def __init__(self) -> None:
-        self.items: dict[Dot, Item] = {}
+        self.items: dict[Dot, CrdtItem] = {}
         self._index: dict[tuple[ItemKind, bytes], dict[Dot, None]] | None = None
 
-    def put(self, item: Item) -> None:
+    def put(self, item: CrdtItem) -> None:
         """Add an item. It replaces one with the same dot, which has the same kind and name."""
         self.items[item.dot] = item
         if self._index is not None:
             self._index.setdefault((item.kind, item.name), {})[item.dot] = None
 
-    def drop(self, dot: Dot) -> Item | None:
+    def drop(self, dot: Dot) -> CrdtItem | None:
         item = self.items.pop(dot, None)
         if item is not None and self._index is not None:
             alike = self._index[item.kind, item.name]
@@ -562,7 +562,7 @@ class KeyItems:
                 del self._index[item.kind, item.name]
         return item
 
-    def alike(self, kind: ItemKind, name: bytes) -> list[Item]:
+    def alike(self, kind: ItemKind, name: bytes) -> list[CrdtItem]:
         if self._index is None:
             if len(self.items) <= FEW:
                 return [item for item in self.items.values() if item.kind == kind and item.name == name]
@@ -581,7 +581,7 @@ class PartChanges:
         self._kind = kind
         self._names: dict[bytes, None] | None = None  # None: all, or too many to remember
 
-    def note(self, item: Item) -> None:
+    def note(self, item: CrdtItem) -> None:
         """Note that an item was added or removed."""
         if self._names is not None and item.kind == self._kind:
             self._names[item.name] = None
@@ -604,16 +604,16 @@ class KeyChanges:
 
     def __init__(self) -> None:
         self.added: dict[Dot, None] = {}
-        self.removed: dict[Dot, Item | None] = {}  # with the removed item; None if there was none
+        self.removed: dict[Dot, CrdtItem | None] = {}  # with the removed item; None if there was none
         # the part of ``removed`` that this replica must send: no other node has sent it
         self.own_removals: dict[Dot, None] = {}
         self.cells: dict[tuple[ItemKind, bytes], None] = {}  # kinds and names with changes: one row each
 
-    def add(self, item: Item) -> None:
+    def add(self, item: CrdtItem) -> None:
         self.added[item.dot] = None
         self.cells[item.kind, item.name] = None
 
-    def drop(self, dot: Dot, item: Item | None, *, is_own: bool) -> None:
+    def drop(self, dot: Dot, item: CrdtItem | None, *, is_own: bool) -> None:
         """Note a removed item; None if there was none."""
         if item is not None:
             self.cells[item.kind, item.name] = None
@@ -624,7 +624,7 @@ class KeyChanges:
         if is_own:
             self.own_removals[dot] = None
 
-    def undo(self, items: dict[Dot, Item]) -> None:
+    def undo(self, items: dict[Dot, CrdtItem]) -> None:
         """Restore the key's items from before these changes."""
         for dot in self.added:
             items.pop(dot, None)
@@ -673,7 +673,7 @@ Span = tuple[int, int]  # the first and the last counter
 BEYOND: Final = 1 << 64
 
 
-class Context:
+class CausalContext:
     """A set of dots: a version vector, and a cloud of dots that arrived before their predecessors.
 
     The cloud consists of spans. A long transfer brings dots in any order, and a gap costs two numbers, however wide it
@@ -685,108 +685,108 @@ class Context:
     def __init__(self, vector: Mapping[str, int] | None = None, cloud: Mapping[str, Iterable[Span]] | None = None):
         self.vector: dict[str, int] = dict(vector or {})  # by replica: all its writes up to this one
         self.cloud: dict[str, list[Span]] = {}  # sorted, with gaps between them and before the first
-        for replica, spans in (cloud or {}).items():
-            self._set_cloud(replica, _union((), spans))
+        for replica_id, spans in (cloud or {}).items():
+            self._set_cloud(replica_id, _union((), spans))
 
     def covers(self, dot: Dot) -> bool:
         """Whether this write has been seen."""
-        replica, counter = dot.replica, dot.counter
-        if counter <= self.vector.get(replica, 0):
+        replica_id, counter = dot.replica_id, dot.counter
+        if counter <= self.vector.get(replica_id, 0):
             return True
-        spans = self.cloud.get(replica)
+        spans = self.cloud.get(replica_id)
         return spans is not None and _has_span(spans, counter, counter)
 
     def ends_with(self, dot: Dot) -> bool:
         """Whether this is the replica's last write seen here, and all earlier ones have been seen too."""
-        return self.vector.get(dot.replica) == dot.counter and dot.replica not in self.cloud
+        return self.vector.get(dot.replica_id) == dot.counter and dot.replica_id not in self.cloud
 
-    def last_of(self, replica: str) -> int:
+    def last_of(self, replica_id: str) -> int:
         """The counter of a replica's last write seen here, or 0."""
-        spans = self.cloud.get(replica)
-        return spans[-1][1] if spans else self.vector.get(replica, 0)
+        spans = self.cloud.get(replica_id)
+        return spans[-1][1] if spans else self.vector.get(replica_id, 0)
 
     def add(self, dot: Dot) -> None:
         """Mark a write as seen."""
-        replica, counter = dot.replica, dot.counter
-        last = self.vector.get(replica, 0)
+        replica_id, counter = dot.replica_id, dot.counter
+        last = self.vector.get(replica_id, 0)
         if counter <= last:
             return
-        spans = self.cloud.get(replica)
+        spans = self.cloud.get(replica_id)
         if spans is None and counter == last + 1:
-            self.vector[replica] = counter
+            self.vector[replica_id] = counter
             return
         spans = spans or []
         _insert(spans, counter)
-        self._set_cloud(replica, spans)
+        self._set_cloud(replica_id, spans)
 
-    def join(self, other: Context) -> None:
+    def join(self, other: CausalContext) -> None:
         """Add all dots of the other context."""
-        for replica, last in other.vector.items():
-            if last > self.vector.get(replica, 0):
-                self.vector[replica] = last
-                self._set_cloud(replica, self.cloud.get(replica, []))
-        for replica, spans in other.cloud.items():
-            self._set_cloud(replica, _union(self.cloud.get(replica, ()), spans))
+        for replica_id, last in other.vector.items():
+            if last > self.vector.get(replica_id, 0):
+                self.vector[replica_id] = last
+                self._set_cloud(replica_id, self.cloud.get(replica_id, []))
+        for replica_id, spans in other.cloud.items():
+            self._set_cloud(replica_id, _union(self.cloud.get(replica_id, ()), spans))
 
-    def includes(self, other: Context) -> bool:
+    def includes(self, other: CausalContext) -> bool:
         """Whether this context has all dots of the other one."""
         vector = self.vector
-        if any(last > vector.get(replica, 0) for replica, last in other.vector.items()):
+        if any(last > vector.get(replica_id, 0) for replica_id, last in other.vector.items()):
             return False
         return all(
-            last <= vector.get(replica, 0) or _has_span(self.cloud.get(replica, ()), first, last)
-            for replica, spans in other.cloud.items()
+            last <= vector.get(replica_id, 0) or _has_span(self.cloud.get(replica_id, ()), first, last)
+            for replica_id, spans in other.cloud.items()
             for first, last in spans
         )
 
-    def copy(self) -> Context:
-        copied = Context(self.vector)
-        copied.cloud = {replica: list(spans) for replica, spans in self.cloud.items()}
+    def copy(self) -> CausalContext:
+        copied = CausalContext(self.vector)
+        copied.cloud = {replica_id: list(spans) for replica_id, spans in self.cloud.items()}
         return copied
 
-    def without(self, dots: Iterable[Dot]) -> Context:
+    def without(self, dots: Iterable[Dot]) -> CausalContext:
         """A copy that lacks these dots."""
         holes: dict[str, list[int]] = {}
         for dot in dots:
-            holes.setdefault(dot.replica, []).append(dot.counter)
+            holes.setdefault(dot.replica_id, []).append(dot.counter)
         copied = self.copy()
-        for replica, counters in holes.items():
+        for replica_id, counters in holes.items():
             counters.sort(reverse=True)
             left: list[Span] = []
-            for begin, last in ((1, copied.vector.pop(replica, 0)), *copied.cloud.pop(replica, ())):
+            for begin, last in ((1, copied.vector.pop(replica_id, 0)), *copied.cloud.pop(replica_id, ())):
                 first = begin
                 while counters and counters[-1] <= last:
                     left.append((first, (hole := counters.pop()) - 1))
                     first = max(first, hole + 1)
                 left.append((first, last))
-            copied._set_cloud(replica, [span for span in left if span[0] <= span[1]])
+            copied._set_cloud(replica_id, [span for span in left if span[0] <= span[1]])
         return copied
 
-    def shortened(self, spans: int) -> Context:
+    def shortened(self, spans: int) -> CausalContext:
         """This context, without its cloud if that has more than ``spans`` spans: to report fewer dots does no harm."""
         is_short = sum(map(len, self.cloud.values())) <= spans
-        return self if is_short else Context(self.vector)
+        return self if is_short else CausalContext(self.vector)
 
-    def _set_cloud(self, replica: str, spans: list[Span]) -> None:
+    def _set_cloud(self, replica_id: str, spans: list[Span]) -> None:
         """Replace the replica's spans; those that are adjacent to the vector's entry become part of it."""
-        last = self.vector.get(replica, 0)
+        last = self.vector.get(replica_id, 0)
         done = 0
         while done < len(spans) and spans[done][0] <= last + 1:
             last = max(last, spans[done][1])
             done += 1
         if done:
-            self.vector[replica] = last
+            self.vector[replica_id] = last
             spans = spans[done:]
         if spans:
-            self.cloud[replica] = spans
+            self.cloud[replica_id] = spans
         else:
-            self.cloud.pop(replica, None)
+            self.cloud.pop(replica_id, None)
 
     def __bool__(self) -> bool:
         return bool(self.vector or self.cloud)
 
     def __eq__(self, other: object) -> bool:
-        if not isinstance(other, Context):
+        if not isinstance(other, CausalContext):
             return NotImplemented
         return self.vector == other.vector and self.cloud == other.cloud
 
@@ -843,7 +843,7 @@ def bucket_of(key: str) -> int:
 
 
 def _hash_item(key: str, dot: Dot) -> int:
-    text = f"{key}\0{dot.replica}\0{dot.counter}".encode()
+    text = f"{key}\0{dot.replica_id}\0{dot.counter}".encode()
     return int.from_bytes(blake2b(text, digest_size=8, person=PERSON).digest(), "big")
 
 
@@ -921,21 +921,21 @@ def total(items: Items) -> int:
     return sum(int(item.value) for item in sums if not any(contains_sum(other, item.dot) for other in sums))
 
 
-def contains_sum(later: Item, dot: Dot) -> bool:
-    return later.dot.replica == dot.replica and later.version <= dot.counter < later.dot.counter
+def contains_sum(later: CrdtItem, dot: Dot) -> bool:
+    return later.dot.replica_id == dot.replica_id and later.version <= dot.counter < later.dot.counter
 
 
 def is_enabled(items: Items, now_ms: int) -> bool:
     return any(item.kind == ItemKind.FLAG and item.is_alive(now_ms) for item in items.values())
 
 
-def latest(items: Items, now_ms: int) -> Item | None:
+def latest(items: Items, now_ms: int) -> CrdtItem | None:
     """The value of a register: of concurrent writes, the one with the highest stamp."""
     written = concurrent(items, now_ms, ItemKind.REGISTER)
     return written[-1] if written else None
 
 
-def concurrent(items: Items, now_ms: int, kind: ItemKind = ItemKind.MULTI_REGISTER) -> list[Item]:
+def concurrent(items: Items, now_ms: int, kind: ItemKind = ItemKind.MULTI_REGISTER) -> list[CrdtItem]:
     """All concurrent writes, ordered by their stamps."""
     found = [item for item in items.values() if item.kind == kind and item.is_alive(now_ms)]
     return sorted(found, key=lambda item: (item.stamp, item.dot))
@@ -946,7 +946,7 @@ def elements(items: Items, now_ms: int) -> list[bytes]:
     return sorted({item.name: None for item in items.values() if item.kind == ItemKind.SET and item.is_alive(now_ms)})
 
 
-def fields(items: Items, now_ms: int) -> dict[bytes, Item]:
+def fields(items: Items, now_ms: int) -> dict[bytes, CrdtItem]:
     """The fields of a map, sorted; each with its latest write."""
     found = [item for item in items.values() if item.kind == ItemKind.MAP and item.is_alive(now_ms)]
     return {item.name: item for item in sorted(found, key=lambda item: (item.name, item.stamp, item.dot))}
@@ -965,7 +965,7 @@ def fields(items: Items, now_ms: int) -> dict[bytes, Item]:
 # ``with_siblings`` ensures that.
 
 
-def siblings(items: Items, now_ms: int) -> list[Item]:
+def siblings(items: Items, now_ms: int) -> list[CrdtItem]:
     """The values of a key, the latest last; without those that the writer of another one had seen."""
     found = [item for item in items.values() if item.kind == ItemKind.VERSIONED]
     if len(found) > 1:
@@ -973,34 +973,36 @@ def siblings(items: Items, now_ms: int) -> list[Item]:
     return sorted((item for item in found if item.is_alive(now_ms)), key=lambda item: (item.stamp, item.dot))
 
 
-def _is_seen(dot: Dot, found: list[Item]) -> bool:
-    return any(seen.counter >= dot.counter for item in found for seen in item.clock if seen.replica == dot.replica)
+def _is_seen(dot: Dot, found: list[CrdtItem]) -> bool:
+    return any(
+        seen.counter >= dot.counter for item in found for seen in item.clock if seen.replica_id == dot.replica_id
+    )
 
 
-def clock_of(found: Iterable[Item]) -> dict[str, int]:
+def clock_of(found: Iterable[CrdtItem]) -> dict[str, int]:
     """The vector clock of a reader that has seen all these items."""
     clock: dict[str, int] = {}
     for item in found:
         for dot in (*item.clock, item.dot):
-            clock[dot.replica] = max(dot.counter, clock.get(dot.replica, 0))
+            clock[dot.replica_id] = max(dot.counter, clock.get(dot.replica_id, 0))
     return clock
 
 
 def put_versioned(
     shard: Shard, key: str, value: bytes, stamp: int, *, seen: Mapping[str, int] | None = None, expires_ms: int = 0
-) -> Item:
+) -> CrdtItem:
     """Write a value that replaces the siblings covered by the clock ``seen``, or all local ones.
 
     Each write has its own dot, even between two commits: users get clocks, and may return them later.
     """
     there = [item for item in shard.items(key).values() if item.kind == ItemKind.VERSIONED]
     if seen is not None:
-        there = [item for item in there if item.dot.counter <= seen.get(item.dot.replica, 0)]
+        there = [item for item in there if item.dot.counter <= seen.get(item.dot.replica_id, 0)]
     clock = clock_of(there)
-    for replica, counter in (seen or {}).items():
-        clock[replica] = max(counter, clock.get(replica, 0))
+    for replica_id, counter in (seen or {}).items():
+        clock[replica_id] = max(counter, clock.get(replica_id, 0))
     version = 1 + max((item.version for item in there), default=0)
-    dots = tuple([Dot(replica, counter) for replica, counter in sorted(clock.items())])
+    dots = tuple([Dot(replica_id, counter) for replica_id, counter in sorted(clock.items())])
     replaced = [item.dot for item in there]
     return shard.write(key, replaced, ItemKind.VERSIONED, b"", value, stamp, expires_ms, version, dots)
 

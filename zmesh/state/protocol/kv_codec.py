@@ -83,7 +83,7 @@ def histories_in(data: bytes, message: RaftMessage) -> dict[str, History] | None
 def _check_entries(message: Append) -> None:
     """Check that terms never decrease in the log, and do not exceed the leader's."""
     term = message.previous_term
-    for run in message.runs:
+    for run in message.batches:
         if not term <= run.term <= message.term:
             reason = f"an entry of term {run.term} after {term}, in term {message.term}"
             raise ProtocolViolation("malformed_raft", reason)

@@ -183,7 +183,7 @@ class LeasesEnded(Struct, array_like=True, frozen=True, gc=False, tag=2):
     leases: tuple[int, ...]
 
 
-class Reason(enum.IntEnum):
+class CommandRefusalReason(enum.IntEnum):
     """Why a command had no effect."""
 
     NO_LEASE = 0  # a put names a lease that has ended or never existed
@@ -195,7 +195,7 @@ class Reason(enum.IntEnum):
 class CommandRefused(Struct, array_like=True, frozen=True, gc=False, tag=3):
     """The command had no effect this time."""
 
-    reason: Reason
+    reason: CommandRefusalReason
 
 
 Result = TxnDone | LeaseGranted | LeasesEnded | CommandRefused
@@ -294,7 +294,7 @@ class KeyValueStore:
     def _apply_in_session(self, call: SessionCommand) -> Result:
         lease = self._leases.get(call.lease)
         if lease is None:
-            return CommandRefused(Reason.SESSION_ENDED)
+            return CommandRefused(CommandRefusalReason.SESSION_ENDED)
         answer = lease.answer_to(call)
         if answer is None:
             answer = lease.answers[call.sequence] = _APPLY[type(call.command)](self, call.command)
@@ -310,7 +310,7 @@ class KeyValueStore:
         operations = txn.then if succeeded else txn.else_
         for operation in operations:
             if isinstance(operation, Put) and operation.lease and operation.lease not in self._leases:
-                return CommandRefused(Reason.NO_LEASE)
+                return CommandRefused(CommandRefusalReason.NO_LEASE)
         return self._carry_out(succeeded, operations)
 
     def _carry_out(self, succeeded: bool, operations: tuple[Operation, ...]) -> TxnDone:
@@ -381,9 +381,9 @@ class Lease:
         """The earlier answer to this command, or its refusal. None if the command is new."""
         self.forget_answers(call.answered)
         if call.sequence < self.answered:
-            return CommandRefused(Reason.ANSWERED)
+            return CommandRefused(CommandRefusalReason.ANSWERED)
         if call.sequence >= self.answered + WINDOW:
-            return CommandRefused(Reason.TOO_MANY_UNANSWERED)
+            return CommandRefused(CommandRefusalReason.TOO_MANY_UNANSWERED)
         return self.answers.get(call.sequence)
 
     def forget_answers(self, answered: int) -> None:
@@ -830,22 +830,22 @@ class HeldLease:
     The holder counts from before it sent the request, the leader from the later moment at which it granted it.
     """
 
-    __slots__ = ("_asked_at", "_promised_until", "lease_id", "trust_s", "ttl_s")
+    __slots__ = ("_asked_at", "_promised_until", "lease_id", "ttl_s", "validity_s")
 
     def __init__(self, lease_id: int, ttl_s: float, asked_at: float) -> None:
         """``asked_at`` is when the ``GrantLease`` was first sent."""
         self.lease_id = lease_id
-        self.ttl_s = self.trust_s = ttl_s
+        self.ttl_s = self.validity_s = ttl_s
         self._asked_at = asked_at
         self._promised_until = 0.0
 
-    def trust(self, for_s: float, *, is_in_use: bool = False) -> None:
+    def set_validity(self, for_s: float, *, is_in_use: bool = False) -> None:
         """Rely on the lease for only ``for_s`` after each renewal, and renew it correspondingly more often.
 
         If the lease ``is_in_use``, a shorter time applies from the next renewal on.
         """
-        self._promised_until = self.trusted_until if is_in_use else 0.0
-        self.trust_s = min(for_s, self.ttl_s)
+        self._promised_until = self.valid_until if is_in_use else 0.0
+        self.validity_s = min(for_s, self.ttl_s)
 
     def renewed(self, asked_at: float) -> None:
         """Note a granted renewal, whose request was sent at ``asked_at``. Answers may arrive in any order."""
@@ -861,13 +861,13 @@ class HeldLease:
         return self._asked_at + self.ttl_s
 
     @property
-    def trusted_until(self) -> float:
-        """As ``ends_at``, but with the shorter time set by ``trust``."""
-        return max(self._asked_at + self.trust_s, self._promised_until)
+    def valid_until(self) -> float:
+        """As ``ends_at``, but with the shorter time set by ``set_validity``."""
+        return max(self._asked_at + self.validity_s, self._promised_until)
 
     @property
     def renew_at(self) -> float:
-        return self._asked_at + self.trust_s / RENEWALS
+        return self._asked_at + self.validity_s / RENEWALS
 
 
 # -- watchers ----------------------------------------------------------------------------------------------------------

@@ -23,8 +23,8 @@ __all__ = [
     "EpochPlannerSettings",
     "MoveProgress",
     "Moves",
-    "NodePlace",
     "Placement",
+    "PlacementCandidate",
     "QuorumTally",
     "holders_in",
     "lose_majority",
@@ -35,7 +35,7 @@ REPLICAS: Final = 3
 FEWEST: Final = 2  # a majority of them
 
 
-class NodePlace(NamedTuple):
+class PlacementCandidate(NamedTuple):
     """A node and its zone. Nodes of one zone may fail together."""
 
     node: str
@@ -46,8 +46,8 @@ class Epoch(NamedTuple):
     """The nodes that hold the shards. ``before`` are the previous holders, while shards are moving from them."""
 
     number: int
-    nodes: tuple[NodePlace, ...]
-    before: tuple[NodePlace, ...] = ()
+    nodes: tuple[PlacementCandidate, ...]
+    before: tuple[PlacementCandidate, ...] = ()
 
 
 class EpochPlannerSettings(Struct, frozen=True):
@@ -70,7 +70,7 @@ class EpochPlanner:
         self,
         now: float,
         epoch: Epoch | None,
-        there: Iterable[NodePlace],
+        there: Iterable[PlacementCandidate],
         ready: Mapping[str, int],
         leaving: Container[str] = (),
         barred: Container[str] = (),
@@ -94,8 +94,13 @@ class EpochPlanner:
         return None
 
     def _next_nodes(
-        self, now: float, epoch: Epoch, places: Mapping[str, NodePlace], leaving: Container[str], barred: Container[str]
-    ) -> tuple[NodePlace, ...]:
+        self,
+        now: float,
+        epoch: Epoch,
+        places: Mapping[str, PlacementCandidate],
+        leaving: Container[str],
+        barred: Container[str],
+    ) -> tuple[PlacementCandidate, ...]:
         named = {place.node: place for place in epoch.nodes}
         self._gone_since = {node: self._gone_since.get(node, now) for node in named if node not in places}
         staying = [places[node] for node in named if node in places and node not in leaving]
@@ -133,7 +138,7 @@ class Placement:
     rendezvous", 1998.
     """
 
-    def __init__(self, places: Iterable[NodePlace] = (), replicas: int = REPLICAS) -> None:
+    def __init__(self, places: Iterable[PlacementCandidate] = (), replicas: int = REPLICAS) -> None:
         self._replicas = replicas
         self._zones: dict[str, str] = {}
         self._scores: dict[str, tuple[bytes, ...]] = {}  # by node: its score for each shard
@@ -148,7 +153,7 @@ class Placement:
         """The holders of each shard."""
         return list(self._holders)
 
-    def move_to(self, places: Iterable[NodePlace]) -> list[int]:
+    def move_to(self, places: Iterable[PlacementCandidate]) -> list[int]:
         """Place the shards on these nodes. Returns the shards whose holders have changed."""
         zones = {place.node: place.zone for place in places}
         gone = {node: None for node, zone in self._zones.items() if zones.get(node) != zone}
@@ -191,7 +196,7 @@ def _scores_of(node: str) -> tuple[bytes, ...]:
     return tuple(digests[at : at + SCORE_BYTES] for at in range(0, len(digests), SCORE_BYTES))
 
 
-def holders_in(places: Iterable[NodePlace]) -> list[tuple[str, ...]]:
+def holders_in(places: Iterable[PlacementCandidate]) -> list[tuple[str, ...]]:
     """The holders of each shard if the shards are placed on these nodes."""
     return Placement(places).all_holders()
 

@@ -49,7 +49,7 @@ Need = tuple[Act, str]
 PLACING: Final = (Act.WRITE, ANYTHING)  # to change where shared state is stored, for nodes that may hold all of it
 
 
-class StrongGuard:
+class StrongAccessCheck:
     """Applies the mesh's policy to the strong store. Used on the event loop's thread."""
 
     def __init__(self, own: str, access: AccessControl, keys_of: Callable[[int], Iterable[str]]) -> None:

@@ -39,7 +39,7 @@ def explain_missing(missing: Sequence[str]) -> str:
     )
 
 
-class Attendance:
+class QuorumMonitor:
     """Knows the voters, and which of them are up. Used on the event loop's thread.
 
     The leader names the voters in its record. A node that doubts the store sends it an empty read, and calls it absent

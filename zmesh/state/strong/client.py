@@ -37,6 +37,7 @@ from zmesh.state.protocol.kv_codec import (
     encode_command,
 )
 from zmesh.state.protocol.kv_store import (
+    CommandRefusalReason,
     CommandRefused,
     Delete,
     GrantLease,
@@ -46,14 +47,13 @@ from zmesh.state.protocol.kv_store import (
     Put,
     Range,
     Read,
-    Reason,
     Result,
     RevokeLease,
     SessionCommand,
     Txn,
     TxnDone,
 )
-from zmesh.state.strong.availability import Attendance, explain_missing
+from zmesh.state.strong.availability import QuorumMonitor, explain_missing
 from zmesh.state.strong.store import (
     REFUSED_RETRY,
     TIMEOUT_S,
@@ -63,7 +63,7 @@ from zmesh.state.strong.store import (
     StrongStore,
     unexpected,
 )
-from zmesh.state.strong.voters import ADDED, CHOICE_PREFIX, REMOVED, VOTERS_PREFIX, AvailableNode, Seating, refusal_of
+from zmesh.state.strong.voters import ADDED, CHOICE_PREFIX, REMOVED, VOTERS_PREFIX, AvailableNode, VoterPlan, refusal_of
 
 SESSION_S: Final = 30.0  # how long the store keeps the session of a node that no longer renews it
 SESSION_RETRY_S: Final = 0.01
@@ -89,7 +89,7 @@ class StrongClient(StrongStore):
         requests: GroupRequests,
         watches: WatchClient,
         exists: Callable[[], bool],
-        attendance: Attendance,
+        attendance: QuorumMonitor,
         candidates: Callable[[], Sequence[AvailableNode]],
         check: Check = nothing_refused,
         least_wait_s: float = 0.0,
@@ -107,7 +107,7 @@ class StrongClient(StrongStore):
         self._slots = asyncio.Semaphore(IN_FLIGHT)
 
     @property
-    def is_there(self) -> bool:
+    def exists(self) -> bool:
         return self._exists()
 
     @property
@@ -134,7 +134,7 @@ class StrongClient(StrongStore):
         result = await self.execute(txn, timeout_s)
         if isinstance(result, TxnDone):
             return result
-        raise LeaseGone if result == CommandRefused(Reason.NO_LEASE) else unexpected(result)
+        raise LeaseGone if result == CommandRefused(CommandRefusalReason.NO_LEASE) else unexpected(result)
 
     async def read(self, reads: tuple[Read, ...], timeout_s: float) -> TxnDone:
         txn = Txn((), reads)
@@ -159,10 +159,10 @@ class StrongClient(StrongStore):
             while True:
                 session = await self._open_session(deadline)
                 result, sent = await self._execute_in(session, command, deadline)
-                if result == CommandRefused(Reason.TOO_MANY_UNANSWERED) and sent == 1:
+                if result == CommandRefused(CommandRefusalReason.TOO_MANY_UNANSWERED) and sent == 1:
                     await asyncio.sleep(SESSION_RETRY_S)  # wait until an earlier command is answered
                     continue
-                if not isinstance(result, CommandRefused) or result.reason is Reason.NO_LEASE:
+                if not isinstance(result, CommandRefused) or result.reason is CommandRefusalReason.NO_LEASE:
                     return result
                 session.end()
                 if sent > 1:
@@ -273,7 +273,7 @@ class StrongClient(StrongStore):
             items, _ = await self.items(VOTERS_PREFIX, timeout_s)
         except MinorityPartition as error:
             return replace(status, absence=self.absence or str(error))
-        choices = Seating.of(items).choices
+        choices = VoterPlan.of(items).choices
         added, removed = (tuple(name for name in choices if choices[name] is vote) for vote in (True, False))
         return replace(status, keys=max(0, status.keys - len(items)), added=added, removed=removed)
 
@@ -282,7 +282,7 @@ class StrongClient(StrongStore):
         key = f"{CHOICE_PREFIX}{name}"
         choice = Delete(key) if vote is None else Put(key, ADDED if vote else REMOVED)
         self._check(Txn((), (choice,)))
-        seating, nodes = Seating.of((await self.items(VOTERS_PREFIX, timeout_s))[0]), self._candidates()
+        seating, nodes = VoterPlan.of((await self.items(VOTERS_PREFIX, timeout_s))[0]), self._candidates()
         names = [node.name for node in nodes] + [member.node_id for member in (*status.voters, *status.learners)]
         names += [*seating.seniors, *seating.choices]
         if not vote and name not in names and name not in [each.partition("/")[0] for each in names]:

@@ -1,4 +1,4 @@
-"""The disk of a member of the strong store's group: a ``MemberFile``, or one of the simulator."""
+"""The disk of a member of the strong store's group: a ``ReplicaFile``, or one of the simulator."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from zmesh.state.protocol.kv_store import KeyValueStore, StoreSnapshot, load_sna
 from zmesh.state.protocol.raft import (
     LOG_START,
     Configuration,
+    EntryBatch,
     EntryKind,
-    EntryRun,
     HardState,
     InstallSnapshot,
     Persist,
@@ -31,10 +31,10 @@ from zmesh.state.protocol.raft import (
 )
 from zmesh.state.strong.tables import RAFT_FILE, RaftLog, StoredEntries, StoredHardState, StoredSnapshot
 
-Told = Callable[[int, Exception | None], None]  # gets the token of a write, and its error if it failed
+OnWritten = Callable[[int, Exception | None], None]  # gets the token of a write, and its error if it failed
 
 
-class MemberDisk(Protocol):
+class ReplicaDisk(Protocol):
     """Stores a member's log, hard state and snapshots. Writes happen in order. If one fails, all later ones fail."""
 
     group_id: bytes  # b"" until it belongs to a group
@@ -48,7 +48,7 @@ class MemberDisk(Protocol):
     def take_stored(self) -> StoredState:
         """The state that the Raft machine starts from. Call this once."""
 
-    async def found(self, group_id: bytes, node_id: str) -> None:
+    async def bootstrap(self, group_id: bytes, node_id: str) -> None:
         """Create a group with this node as its only voter. Raises ``JournalError``."""
 
     async def enter(self, group_id: bytes, node_id: str) -> None:
@@ -57,7 +57,7 @@ class MemberDisk(Protocol):
     async def reset(self, group_id: bytes, node_id: str, term: int, leader: str) -> None:
         """Start with an empty log, after the leader removed this member in ``term``. Raises ``JournalError``."""
 
-    async def condemn(self, reason: str) -> None:
+    async def mark_invalid(self, reason: str) -> None:
         """Mark the stored data as not to be used, until ``reset``. Raises ``JournalError``."""
 
     def persist(self, effect: Persist, *, may_use_headroom: bool = False) -> None:
@@ -82,16 +82,16 @@ class MemberDisk(Protocol):
         """Commit everything, and close. Blocks."""
 
 
-class MemberStorage(Protocol):
-    """The location of a ``MemberDisk``, which may not exist yet. Its ``str`` is shown to the user."""
+class ReplicaStorage(Protocol):
+    """The location of a ``ReplicaDisk``, which may not exist yet. Its ``str`` is shown to the user."""
 
     def exists(self) -> bool:
         """Whether this node was a member before."""
 
     def open(
-        self, node_id: str, call: Callable[..., object], told: Told, on_loss: Callable[[JournalLoss], None]
-    ) -> MemberDisk:
-        """Open the disk, or create it. ``call`` runs ``told`` on the event loop's thread.
+        self, node_id: str, call: Callable[..., object], on_done: OnWritten, on_loss: Callable[[JournalLoss], None]
+    ) -> ReplicaDisk:
+        """Open the disk, or create it. ``call`` runs ``on_done`` on the event loop's thread.
 
         Blocks. Raises ``JournalError``.
         """
@@ -106,37 +106,37 @@ class MemberStorage(Protocol):
         """Store what this node remembers of the members' disks."""
 
     @property
-    def founded_note(self) -> str:
-        """The place of the note of ``note_founded``, for the user."""
+    def founder_marker_path(self) -> str:
+        """The place of the note of ``write_founder_marker``, for the user."""
 
-    def founded(self) -> bytes:
-        """The group of ``note_founded``, or b""."""
+    def read_founder_marker(self) -> bytes:
+        """The group of ``write_founder_marker``, or b""."""
 
-    def note_founded(self, group_id: bytes) -> None:
+    def write_founder_marker(self, group_id: bytes) -> None:
         """Note that this machine has created the group. The note outlasts the node's files."""
 
 
-class MemberFile:
-    """A member's SQLite file, with the tables of ``zmesh.state.strong.tables``. See ``MemberDisk``."""
+class ReplicaFile:
+    """A member's SQLite file, with the tables of ``zmesh.state.strong.tables``. See ``ReplicaDisk``."""
 
     def __init__(
         self,
         path: Path,
         node_id: str,
         call: Callable[..., object],
-        told: Told,
+        on_done: OnWritten,
         on_loss: Callable[[JournalLoss], None],
     ) -> None:
         """Open the file and read it. Blocks. Raises ``JournalError``."""
-        self._note = note_of(path)
+        self._note = member_marker_path(path)
         is_lost = is_there(self._note) and not path.exists()
         self._journal = Journal(path, RAFT_FILE, call=call, on_loss=on_loss)
-        self._told = told
+        self._on_done = on_done
         try:
             self._log = RaftLog(self._journal)
             # without the file, this node could vote twice in a term, and lacks entries that it acknowledged
             if is_lost:
-                self._log.condemn("this node was a member, and its file is gone")
+                self._log.mark_invalid("this node was a member, and its file is gone")
             found = self._log.load_now()
             state = found.hard_state or StoredHardState(0, "", 0, b"", node_id)
             self.group_id = state.group_id
@@ -157,13 +157,13 @@ class MemberFile:
         entries, self._entries = self._entries, []
         snapshot = self._snapshot
         point = LOG_START if snapshot is None else _point_of(snapshot)
-        runs = tuple(EntryRun(term, EntryKind(kind), payloads) for _, term, kind, payloads in entries)
+        runs = tuple(EntryBatch(term, EntryKind(kind), payloads) for _, term, kind, payloads in entries)
         return StoredState(HardState(self._hard_state.term, self._hard_state.vote), point, point.index + 1, runs)
 
     # -- joining a group -----------------------------------------------------------------------------------------------
 
-    async def found(self, group_id: bytes, node_id: str) -> None:
-        """See ``MemberDisk``. Also raises ``KeystoreError``."""
+    async def bootstrap(self, group_id: bytes, node_id: str) -> None:
+        """See ``ReplicaDisk``. Also raises ``KeystoreError``."""
         founder = SnapshotPoint(0, 0, *Configuration((node_id,)))
         # first, so that a file that names its group is complete
         await self.store_snapshot(founder, KeyValueStore().freeze())
@@ -180,15 +180,15 @@ class MemberFile:
         self.group_id, self.node_id, self._hard_state = group_id, node_id, state
 
     async def reset(self, group_id: bytes, node_id: str, term: int, leader: str) -> None:
-        """See ``MemberDisk``. The file is damaged, so its old contents are not used."""
+        """See ``ReplicaDisk``. The file is damaged, so its old contents are not used."""
         state = StoredHardState(term, leader, 0, group_id, node_id)
         await in_thread(write_private, self._note, group_id)
         await wait_for_callback(lambda done: self._log.reset(state, done))
         self.group_id, self.node_id = group_id, node_id
         self._hard_state, self._snapshot, self._entries, self.store = state, None, [], KeyValueStore()
 
-    async def condemn(self, reason: str) -> None:
-        await in_thread(self._log.condemn, reason)
+    async def mark_invalid(self, reason: str) -> None:
+        await in_thread(self._log.mark_invalid, reason)
 
     # -- writes --------------------------------------------------------------------------------------------------------
 
@@ -198,7 +198,7 @@ class MemberFile:
             term, vote = effect.hard_state
             state = self._hard_state = self._hard_state._replace(term=term, vote=vote)
         entries, first = [], effect.first
-        for run in effect.runs:
+        for run in effect.batches:
             entries.append(StoredEntries(first, *run))
             first += len(run.payloads)
         self._submit(
@@ -228,14 +228,14 @@ class MemberFile:
 
     def _submit(self, token: int, submit: Callable[[Callable[[None, Exception | None], None]], object]) -> None:
         try:
-            submit(lambda _, error: self._told(token, error))
+            submit(lambda _, error: self._on_done(token, error))
         except JournalError:
             return  # the node leaves, and sends no message that depends on this write
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
     async def store_snapshot(self, point: SnapshotPoint, snapshot: StoreSnapshot) -> None:
-        """See ``MemberDisk``. Writes piece by piece, so that other writes can go on meanwhile."""
+        """See ``ReplicaDisk``. Writes piece by piece, so that other writes can go on meanwhile."""
         snapshots, pieces = self._log.snapshots, 0
         await wait_for_callback(snapshots.begin)
         try:
@@ -266,8 +266,8 @@ class MemberFile:
         self._journal.close()
 
 
-class MemberFileStorage:
-    """The path of a member's file. See ``MemberStorage``."""
+class ReplicaFileStorage:
+    """The path of a member's file. See ``ReplicaStorage``."""
 
     def __init__(self, path: Path) -> None:
         """``path`` is ``MESH/nodes/NAME/strong.sqlite``."""
@@ -279,12 +279,12 @@ class MemberFileStorage:
         return str(self._path)
 
     def exists(self) -> bool:
-        return self._path.exists() or is_there(note_of(self._path))
+        return self._path.exists() or is_there(member_marker_path(self._path))
 
     def open(
-        self, node_id: str, call: Callable[..., object], told: Told, on_loss: Callable[[JournalLoss], None]
-    ) -> MemberFile:
-        return MemberFile(self._path, node_id, call, told, on_loss)
+        self, node_id: str, call: Callable[..., object], on_done: OnWritten, on_loss: Callable[[JournalLoss], None]
+    ) -> ReplicaFile:
+        return ReplicaFile(self._path, node_id, call, on_done, on_loss)
 
     def erase(self) -> None:
         with explained("delete", self._path):
@@ -299,17 +299,17 @@ class MemberFileStorage:
         write_private(self._histories, data)
 
     @property
-    def founded_note(self) -> str:
+    def founder_marker_path(self) -> str:
         return str(self._founded)
 
-    def founded(self) -> bytes:
+    def read_founder_marker(self) -> bytes:
         return read_private(self._founded) or b""
 
-    def note_founded(self, group_id: bytes) -> None:
+    def write_founder_marker(self, group_id: bytes) -> None:
         write_private(self._founded, group_id)
 
 
-def note_of(path: Path) -> Path:
+def member_marker_path(path: Path) -> Path:
     """The path of a note beside a member's file. If the file is lost, the note shows that the node was a member."""
     return path.with_name(f"{path.name}.member")
 

@@ -155,13 +155,13 @@ class EtcdStore(StrongStore):
         super().__init__(clock, incidents)
         self.gateway = EtcdClient(address, clock, IF_SILENT, least_wait_s)
         self._keys = KeySpace(mesh_id)
-        self.session: Session | None = None
+        self.session: EtcdSession | None = None
         self._opening = asyncio.Lock()
         self._machines, self._least_wait_s = ", ".join(address.endpoints), least_wait_s
         self._absence = ""
 
     @property
-    def is_there(self) -> bool:
+    def exists(self) -> bool:
         return True
 
     # -- absence -------------------------------------------------------------------------------------------------------
@@ -217,7 +217,7 @@ class EtcdStore(StrongStore):
         said = await self._ask(unguarded(txn, self._keys), timeout_s)
         return TxnDone(said.succeeded, said.header.revision, self._keys.answers(said.responses))
 
-    async def _transact_in(self, session: Session, txn: Txn, deadline: float) -> TxnDone | None:
+    async def _transact_in(self, session: EtcdSession, txn: Txn, deadline: float) -> TxnDone | None:
         """Returns None if nothing happened, because the session's lease ended."""
         guard = session.take()
         try:
@@ -235,7 +235,7 @@ class EtcdStore(StrongStore):
         return TxnDone(inner.succeeded, said.header.revision, self._keys.answers(inner.responses[:-1]))
 
     async def _recall(
-        self, session: Session, guard: TransactionGuard, txn: Txn, said: TxnResponse, deadline: float
+        self, session: EtcdSession, guard: TransactionGuard, txn: Txn, said: TxnResponse, deadline: float
     ) -> TxnDone:
         """Restore the result of an attempt that took effect, but whose answer was lost, from etcd's history."""
         found = said.responses[0].response_range
@@ -261,12 +261,12 @@ class EtcdStore(StrongStore):
             )
         return said
 
-    async def _open_session(self, deadline: float) -> Session:
+    async def _open_session(self, deadline: float) -> EtcdSession:
         async with self._opening:
             session = self.session
             if session is None or session.is_over or not self.is_held(session.lease):
                 lease = await self._grant(SESSION_S, deadline - self.clock())
-                session = self.session = Session(lease, self._keys.guards)
+                session = self.session = EtcdSession(lease, self._keys.guards)
                 self.held_leases.hold(lease, session.end)
             return session
 
@@ -358,7 +358,7 @@ class TransactionGuard:
         self.version = 0
 
 
-class Session:
+class EtcdSession:
     """The guards under one lease."""
 
     def __init__(self, lease: HeldLease, prefix: bytes) -> None:

@@ -65,8 +65,8 @@ from zmesh.state.protocol.kv_store import (
 from zmesh.state.protocol.raft import (
     Apply,
     Compact,
+    EntryBatch,
     EntryKind,
-    EntryRun,
     InstallSnapshot,
     Persist,
     Raft,
@@ -86,7 +86,7 @@ from zmesh.state.protocol.raft import (
     VoteRequest,
     count_entries,
 )
-from zmesh.state.strong.disk import MemberDisk
+from zmesh.state.strong.disk import ReplicaDisk
 
 logger = logging.getLogger("zmesh.strong")
 
@@ -106,7 +106,7 @@ class SendRaft(Protocol):
     def __call__(self, node_id: str, data: bytes, *, is_election: bool) -> None: ...
 
 
-class Member:
+class RaftReplica:
     """Drives the Raft machine, and applies the log to ``store``.
 
     All inputs go to the machine, and ``perform`` carries out the effects that it returns.
@@ -116,7 +116,7 @@ class Member:
         self,
         loop: asyncio.AbstractEventLoop,
         clock: Callable[[], float],
-        file: MemberDisk,
+        file: ReplicaDisk,
         send: SendRaft,
         server: StrongServer,
         settings: RaftSettings,
@@ -242,15 +242,15 @@ class Member:
         self._server.restored()
 
     def _committed(self, effect: Apply) -> None:
-        if not self._backlog and count_entries(effect.runs) <= APPLIED_AT_ONCE:
+        if not self._backlog and count_entries(effect.batches) <= APPLIED_AT_ONCE:
             self._apply(effect)
             return
         if not self._backlog:
             self._loop.call_soon(self._catch_up)
         first = effect.first
-        for term, kind, payloads in effect.runs:
+        for term, kind, payloads in effect.batches:
             for at in range(0, len(payloads), APPLIED_AT_ONCE):
-                self._backlog.append(Apply(first + at, (EntryRun(term, kind, payloads[at : at + APPLIED_AT_ONCE]),)))
+                self._backlog.append(Apply(first + at, (EntryBatch(term, kind, payloads[at : at + APPLIED_AT_ONCE]),)))
             first += len(payloads)
 
     def _catch_up(self) -> None:
@@ -259,7 +259,7 @@ class Member:
         while self._backlog and left > 0 and not self._is_closed:
             effect = self._backlog.popleft()
             if isinstance(effect, Apply):
-                left -= count_entries(effect.runs)
+                left -= count_entries(effect.batches)
                 self._apply(effect)
             else:
                 self.pending.readable(effect.ticket, True)
@@ -268,7 +268,7 @@ class Member:
 
     def _apply(self, effect: Apply) -> None:
         index = effect.first
-        for term, kind, payloads in effect.runs:
+        for term, kind, payloads in effect.batches:
             if kind is EntryKind.COMMAND:
                 self._apply_commands(index, term, payloads)
             else:
@@ -348,7 +348,7 @@ class Member:
         self.stop()
         await self._tasks.close()
 
-    _performers: ClassVar[Mapping[type, Callable[[Member, Any], None]]] = {
+    _performers: ClassVar[Mapping[type, Callable[[RaftReplica, Any], None]]] = {
         Send: _tell,
         Persist: _persist,
         StorePiece: _store_piece,
@@ -509,7 +509,7 @@ class StrongServer:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._member: Member | None = None
+        self._member: RaftReplica | None = None
         self._watches: WatchServer | None = None
         # numbers of the watches, by the node and the number that it uses
         self._numbers: dict[str, dict[int, int]] = {}
@@ -518,7 +518,7 @@ class StrongServer:
         self._follows = asyncio.Event()
         self._alone_since: float | None = clock()  # None while there is a leader
 
-    def serve(self, member: Member) -> None:
+    def serve(self, member: RaftReplica) -> None:
         """Start to answer for a member, which reports every change to this object."""
         self._member, self._watches = member, WatchServer(member.store)
 
@@ -647,7 +647,7 @@ class StrongServer:
         reply(GroupDescription(message.ticket, role, status.term, leader, *log, store.revision, len(store), members))
 
     @property
-    def _open_member(self) -> Member:
+    def _open_member(self) -> RaftReplica:
         if self._member is None:
             raise ProtocolViolation("no_strong_store", "this node is not in the group")
         return self._member

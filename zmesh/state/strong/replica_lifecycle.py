@@ -33,7 +33,7 @@ from zmesh.state.protocol.kv_codec import (
 )
 from zmesh.state.protocol.raft import (
     Append,
-    LogEnd,
+    RaftLogEnd,
     RaftMessage,
     RaftSettings,
     SnapshotPiece,
@@ -41,9 +41,9 @@ from zmesh.state.protocol.raft import (
     VoteAnswer,
     VoteRequest,
 )
-from zmesh.state.protocol.raft.rollback_detection import Histories, History, HistoryTable
-from zmesh.state.strong.disk import MemberDisk, MemberStorage
-from zmesh.state.strong.replica import Member, StrongServer
+from zmesh.state.protocol.raft.rollback_detection import History, HistoryTable, RollbackDetector
+from zmesh.state.strong.disk import ReplicaDisk, ReplicaStorage
+from zmesh.state.strong.replica import RaftReplica, StrongServer
 
 logger = logging.getLogger("zmesh.strong")
 
@@ -55,17 +55,17 @@ SAVE_S: Final = 1.0  # between two writes of the histories, unless a member has 
 ASK_S: Final = 1.0  # between two requests to be admitted again
 WANTED_S: Final = 10.0  # a node without a log counts as a voter that is missing for so long after it was last asked
 UNKNOWN: Final = 1 << 62  # above all terms and indexes
-NO_VOTE: Final = LogEnd(UNKNOWN, UNKNOWN)
-NO_FLOOR: Final = LogEnd(0, 0)
+NO_VOTE: Final = RaftLogEnd(UNKNOWN, UNKNOWN)
+NO_FLOOR: Final = RaftLogEnd(0, 0)
 
 
-class SeatSettings(Protocol):
-    """The part of the node's ``MemberSettings`` that its seat needs."""
+class LifecycleSettings(Protocol):
+    """The part of the node's ``ReplicaSettings`` that its seat needs."""
 
     @property
     def own(self) -> str: ...
     @property
-    def storage(self) -> MemberStorage | None: ...
+    def storage(self) -> ReplicaStorage | None: ...
     @property
     def founder(self) -> Callable[[], tuple[bytes, str]] | None: ...
     @property
@@ -81,7 +81,7 @@ class StoredHistories(Struct, frozen=True):
 
     format: int = 1
     group_id: bytes = b""
-    floor: LogEnd = NO_FLOOR  # see ``Raft.set_floor``
+    floor: RaftLogEnd = NO_FLOOR  # see ``Raft.set_floor``
     table: HistoryTable = {}
 
 
@@ -90,12 +90,12 @@ class _Told(NamedTuple):
     at: float
 
 
-class Seat:
-    """Opens, founds, enters and resets the member's file. ``member`` is None while this node is not in the group."""
+class ReplicaLifecycle:
+    """Opens, founds, enters and resets the member's file. ``replica`` is None while this node is not in the group."""
 
     def __init__(
         self,
-        settings: SeatSettings,
+        settings: LifecycleSettings,
         channel: Channel,
         server: StrongServer,
         clock: Callable[[], float],
@@ -106,18 +106,18 @@ class Seat:
         members_up: Callable[[], Sequence[str]],
         changed: Callable[[], None],
     ) -> None:
-        """``changed`` is called when ``member`` has changed."""
-        self.member: Member | None = None
+        """``changed`` is called when ``replica`` has changed."""
+        self.replica: RaftReplica | None = None
         self._settings, self._own = settings, settings.own
         self._channel, self._server, self._clock, self._incidents = channel, server, clock, incidents
         self._is_up, self._has_met, self._members_up, self._changed = is_up, has_met, members_up, changed
         self._loop = asyncio.get_running_loop()
         self._tasks = Tasks(incidents)
-        self._file: MemberDisk | None = None
+        self._file: ReplicaDisk | None = None
         self._opening: asyncio.Task[None] | None = None
         self._is_leaving = False
         self._damage = ""  # why the file must not be used
-        self._histories = Histories(self._own, {}, 0, 0)
+        self._histories = RollbackDetector(self._own, {}, 0, 0)
         self._last_start = 0  # the latest of this node that any history has
         self._rng = random.Random(f"{self._own} {settings.incarnation} starts")
         self._floor = NO_FLOOR
@@ -133,7 +133,7 @@ class Seat:
         return self._file.group_id if self._file is not None else b""
 
     @property
-    def _storage(self) -> MemberStorage:
+    def _storage(self) -> ReplicaStorage:
         if self._settings.storage is None:
             raise JournalError("this node keeps no files")
         return self._settings.storage
@@ -147,7 +147,7 @@ class Seat:
 
     def begin(self, work: Coroutine[Any, Any, None]) -> None:
         """Work on the file in the background, unless other work is running, or this node is a member."""
-        is_free = self.member is None and (self._opening is None or self._opening.done())
+        is_free = self.replica is None and (self._opening is None or self._opening.done())
         if is_free and self._settings.storage is not None and not self._is_leaving:
             self._opening = self._tasks.spawn(self._attempt(work), "opening the strong store")
         else:
@@ -160,7 +160,7 @@ class Seat:
             reason = f"this node cannot hold the strong store: {error}"
             self._incidents.begin(IncidentKind.STRONG_FAILED, source=str(self._storage), reason=reason)
 
-    async def _open(self) -> MemberDisk:
+    async def _open(self) -> ReplicaDisk:
         if self._file is None:
             call = self._tasks.caller(self._loop, "journal of the strong store")
             self._file = await in_thread(self._storage.open, self._own, call, self._written, self._found_loss)
@@ -170,8 +170,8 @@ class Seat:
         return self._file
 
     def _written(self, token: int, error: Exception | None) -> None:
-        if self.member is not None:
-            self.member.written(token, error)
+        if self.replica is not None:
+            self.replica.written(token, error)
 
     def _found_loss(self, loss: JournalLoss) -> None:
         self._incidents.report(IncidentKind(loss.cause), source=str(self._storage), reason=loss.detail)
@@ -186,7 +186,7 @@ class Seat:
             self._take_seat(file, stored.table, stored.floor)
             if self._histories.is_log_older:
                 self._condemn("its file is older than it was when this node last ran")
-            elif self.member is not None and (self._others(self.member) or not self._has_met()):
+            elif self.replica is not None and (self._others(self.replica) or not self._has_met()):
                 self._check = _StartCheck()
                 self._set_floor(NO_VOTE)
 
@@ -200,43 +200,43 @@ class Seat:
         return stored if stored.group_id == group_id else StoredHistories()
 
     def _note_founded(self, founder: Callable[[], tuple[bytes, str]]) -> None:
-        if not self._storage.founded():
-            self._storage.note_founded(founder()[0])
+        if not self._storage.read_founder_marker():
+            self._storage.write_founder_marker(founder()[0])
 
-    def _take_seat(self, file: MemberDisk, table: Mapping[str, History], floor: LogEnd) -> None:
+    def _take_seat(self, file: ReplicaDisk, table: Mapping[str, History], floor: RaftLogEnd) -> None:
         if self._is_leaving:
             return
         settings = self._settings
-        self.member = Member(
+        self.replica = RaftReplica(
             self._loop, self._clock, file, self._send, self._server, settings.raft, settings.rng, Tasks(self._incidents)
         )
-        status = self.member.status()
+        status = self.replica.status()
         self._last_start = max(self._last_start, table[self._own][-1].start if self._own in table else 0)
-        self._histories = Histories(self._own, table, status.term, status.last_index)
+        self._histories = RollbackDetector(self._own, table, status.term, status.last_index)
         self._floor, self._saved, self._told, self._is_start_saved = floor, _Told(0, 0.0), {}, False
-        self._server.serve(self.member)
+        self._server.serve(self.replica)
         self._set_floor(floor)
         self._incidents.end(IncidentKind.STRONG_FAILED, source=str(self._storage))
         self._changed()
 
-    def _set_floor(self, floor: LogEnd) -> None:
-        if self.member is not None:
-            self.member.perform(self.member.machine.set_floor(self._clock(), floor))
+    def _set_floor(self, floor: RaftLogEnd) -> None:
+        if self.replica is not None:
+            self.replica.perform(self.replica.machine.set_floor(self._clock(), floor))
 
     # -- beginning with an empty log -----------------------------------------------------------------------------------
 
-    async def found(self, group_id: bytes) -> bool:
+    async def bootstrap(self, group_id: bytes) -> bool:
         """Create the group, or open it. Returns False if it exists, and this node has lost its copy."""
         if self._storage.exists():
             await self._resume()
-        if self.member is not None or self._damage:
-            return self.member is not None
-        if self._members_up() or await in_thread(self._storage.founded) == group_id:
+        if self.replica is not None or self._damage:
+            return self.replica is not None
+        if self._members_up() or await in_thread(self._storage.read_founder_marker) == group_id:
             self._wanted_until = self._clock() + WANTED_S
             return False
         file = await self._open()
         if not file.group_id:
-            await file.found(group_id, self._own)
+            await file.bootstrap(group_id, self._own)
         await self._resume()
         return True
 
@@ -252,16 +252,16 @@ class Seat:
             await self._write_histories(StoredHistories(group_id=message.group_id, floor=floor))
             await file.enter(message.group_id, self._own)
             self._take_seat(file, table, floor)
-            if self.member is not None:
-                self._pass_on(leader, message, self.member)
+            if self.replica is not None:
+                self._pass_on(leader, message, self.replica)
 
     def readmit(self, group_id: bytes, term: int, leader: str) -> None:
         """Start with an empty file. The leader has removed this member because it asked for that."""
         if self._damage and self._file is not None:
             self.begin(self._reset(self._file, group_id, term, leader))
 
-    async def _reset(self, file: MemberDisk, group_id: bytes, term: int, leader: str) -> None:
-        floor = LogEnd(term, UNKNOWN)  # until the leader has said how long its log is
+    async def _reset(self, file: ReplicaDisk, group_id: bytes, term: int, leader: str) -> None:
+        floor = RaftLogEnd(term, UNKNOWN)  # until the leader has said how long its log is
         await self._write_histories(StoredHistories(group_id=group_id, floor=floor))
         await file.reset(group_id, self._own, term, leader)
         self._damage, self._is_readmitted, self._wanted_until = "", True, self._clock() + WANTED_S
@@ -270,7 +270,7 @@ class Seat:
 
     def _condemn(self, reason: str) -> None:
         """Stop voting at once, and mark the file, so that it does not vote after a restart either."""
-        member, self.member, self._check, self._damage = self.member, None, None, reason
+        member, self.replica, self._check, self._damage = self.replica, None, None, reason
         if member is not None:
             member.stop()
             self._server.stop()
@@ -278,11 +278,11 @@ class Seat:
         self._report()
         self._opening = self._tasks.spawn(self._attempt(self._mark(member, self._opening)), "marking the strong store")
 
-    async def _mark(self, member: Member | None, before: asyncio.Task[None] | None) -> None:
+    async def _mark(self, member: RaftReplica | None, before: asyncio.Task[None] | None) -> None:
         if member is not None:
             await member.close()
         await _ended(before, self._saving)
-        await (await self._open()).condemn(self._damage)
+        await (await self._open()).mark_invalid(self._damage)
 
     @property
     def has_file(self) -> bool:
@@ -294,7 +294,7 @@ class Seat:
         await _ended(self._opening)
         if self._is_leaving or (self._opening is not None and not self._opening.done()):
             return
-        member, self.member, self._check = self.member, None, None
+        member, self.replica, self._check = self.replica, None, None
         if member is not None:
             member.stop()
             self._server.stop()
@@ -302,11 +302,11 @@ class Seat:
         self._opening = self._tasks.spawn(self._attempt(self._delete(member)), "deleting the strong store")
         await _ended(self._opening)
 
-    async def _delete(self, member: Member | None) -> None:
+    async def _delete(self, member: RaftReplica | None) -> None:
         if member is not None:
             await member.close()
         await _ended(self._saving)
-        self._histories, self._floor = Histories(self._own, {}, 0, 0), NO_FLOOR
+        self._histories, self._floor = RollbackDetector(self._own, {}, 0, 0), NO_FLOOR
         if self._file is not None:
             await in_thread(self._file.close)
         await in_thread(self._storage.erase)
@@ -320,7 +320,7 @@ class Seat:
         table = histories_in(data, message)
         if table is not None and self._own in table:
             self._last_start = max(self._last_start, min(table[self._own][-1].start, UNKNOWN))
-        if self.member is None:
+        if self.replica is None:
             self._receive_outside(node_id, message, table or {})
             return True
         if message.group_id != self.group_id:
@@ -334,12 +334,12 @@ class Seat:
             self._send(node_id, encode_raft(VoteAnswer(message.group_id, 0, False, True)), is_election=True)
         elif self._check is not None:
             self._check.heard[node_id] = message
-            self._review_check(self._clock(), self._check, self.member)
+            self._review_check(self._clock(), self._check, self.replica)
         else:
-            self._pass_on(node_id, message, self.member)
+            self._pass_on(node_id, message, self.replica)
         return True
 
-    def _pass_on(self, node_id: str, message: RaftMessage, member: Member) -> None:
+    def _pass_on(self, node_id: str, message: RaftMessage, member: RaftReplica) -> None:
         floor = self._floor
         if floor.entries == UNKNOWN and isinstance(message, Append | SnapshotPiece) and message.term >= floor.term:
             self._floor = _floor_of(message)
@@ -371,7 +371,7 @@ class Seat:
 
     def _send(self, node_id: str, data: bytes, *, is_election: bool) -> None:
         """Send a message, with the histories if they are due. No vote is asked for or given without them."""
-        now, told, member = self._clock(), self._told.get(node_id), self.member
+        now, told, member = self._clock(), self._told.get(node_id), self.replica
         if member is not None and (is_election or told is None or now - told.at >= TELL_S) and len(data) < ROOM_BYTES:
             self._histories.reached(*member.machine.kept)
             version = self._histories.version
@@ -386,12 +386,12 @@ class Seat:
 
     # -- the check at the start ----------------------------------------------------------------------------------------
 
-    def _others(self, member: Member) -> list[str]:
+    def _others(self, member: RaftReplica) -> list[str]:
         """The other members. A disk that was set back does not know those that were added since."""
         names = dict.fromkeys((*member.status().configuration.members, *self._members_up()))
         return [name for name in names if name != self._own]
 
-    def _review_check(self, now: float, check: _StartCheck, member: Member) -> None:
+    def _review_check(self, now: float, check: _StartCheck, member: RaftReplica) -> None:
         """Ask the members that are up what they remember. A request for a vote in term 0 is refused by all versions."""
         configuration = member.status().configuration
         unheard = [name for name in self._others(member) if name not in check.heard and self._is_up(name)]
@@ -418,7 +418,7 @@ class Seat:
 
     def review(self, now: float) -> None:
         """Call this about every 250 ms."""
-        member = self.member
+        member = self.replica
         if member is not None and self._check is not None:
             self._review_check(now, self._check, member)
         elif member is not None and self._histories.has_begun:
@@ -438,10 +438,10 @@ class Seat:
         is_wanted = self._clock() < self._wanted_until
         if self._damage:
             reason = f"this node does not vote until the leader has added it again: {self._damage}. {REMEDY}"
-        elif is_wanted and self.member is None:
+        elif is_wanted and self.replica is None:
             reason = (
                 "the mesh has a strong store, and this node has lost its copy. It does not vote, and begins no second "
-                f"store. {REMEDY}. If no node has a copy, restore a backup, or remove {self._storage.founded_note}"
+                f"store. {REMEDY}. If no node has a copy, restore a backup, or remove {self._storage.founder_marker_path}"
             )
         elif is_wanted and self._is_readmitted:
             reason = "this node has lost its copy of the strong store, and does not vote until it has a new one"
@@ -482,7 +482,7 @@ class Seat:
     async def leave(self) -> None:
         """Stop being a member."""
         self._is_leaving = True
-        member, self.member = self.member, None
+        member, self.replica = self.replica, None
         if member is not None:
             self._histories.reached(*member.machine.kept)
             await member.close()
@@ -513,11 +513,11 @@ class _StartCheck:
         self.until = float("inf")
 
 
-def _floor_of(message: Append | SnapshotPiece) -> LogEnd:
+def _floor_of(message: Append | SnapshotPiece) -> RaftLogEnd:
     """How far the leader's log reaches at least, by its first message."""
     if isinstance(message, Append):
-        return LogEnd(message.term, max(message.commit, message.previous_index))
-    return LogEnd(message.term, message.point.index)
+        return RaftLogEnd(message.term, max(message.commit, message.previous_index))
+    return RaftLogEnd(message.term, message.point.index)
 
 
 async def _ended(*tasks: asyncio.Task[None] | None) -> None:

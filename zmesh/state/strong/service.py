@@ -49,14 +49,14 @@ from zmesh.state.protocol.kv_codec import (
 from zmesh.state.protocol.kv_store import Put, Range, ReadResult, Txn
 from zmesh.state.protocol.raft import ChangeResult, Configuration, RaftSettings, RaftStatus
 from zmesh.state.storage import VoterMemory
-from zmesh.state.strong.access_check import PLACING, StrongGuard, needs_of
-from zmesh.state.strong.availability import MEETING_S, Attendance
+from zmesh.state.strong.access_check import PLACING, StrongAccessCheck, needs_of
+from zmesh.state.strong.availability import MEETING_S, QuorumMonitor
 from zmesh.state.strong.client import GroupRequests, StrongClient, WatchClient
-from zmesh.state.strong.disk import MemberStorage
-from zmesh.state.strong.replica import Member, StrongServer
-from zmesh.state.strong.replica_lifecycle import Seat
+from zmesh.state.strong.disk import ReplicaStorage
+from zmesh.state.strong.replica import RaftReplica, StrongServer
+from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle
 from zmesh.state.strong.store import TIMEOUT_S, StrongValue
-from zmesh.state.strong.voters import SENIORS_KEY, VOTERS_PREFIX, AvailableNode, Seating, VoterPlanner, VoterSettings
+from zmesh.state.strong.voters import SENIORS_KEY, VOTERS_PREFIX, AvailableNode, VoterPlan, VoterPlanner, VoterSettings
 
 logger = logging.getLogger("zmesh.strong")
 
@@ -76,11 +76,11 @@ LEAVING_S: Final = 10.0  # by then the other nodes have noticed that it is gone
 ANSWERS: Final = (CommandResults, WatchBroken, GroupDescription, NotLeader, KeyEvents, LeasesRenewed, StrongRefused)
 
 
-class MemberSettings(Struct, frozen=True):
+class ReplicaSettings(Struct, frozen=True):
     """The settings of a node that can be a member of the group."""
 
     own: str  # this node's name
-    storage: MemberStorage | None  # None if the node can store no file: it never becomes a member then
+    storage: ReplicaStorage | None  # None if the node can store no file: it never becomes a member then
     # returns the group's id and its founder's name, and blocks; None on a machine without the mesh's authority
     founder: Callable[[], tuple[bytes, str]] | None
     raft: RaftSettings
@@ -99,7 +99,7 @@ class StrongService:
     """This node's part in the strong store. Used on the event loop's thread.
 
     The node where the mesh was founded creates the group when the store is first used. From then on, the leader adds
-    members, and each opens its file when the group first writes to it. ``member`` is None while this node is not in the
+    members, and each opens its file when the group first writes to it. ``replica`` is None while this node is not in the
     group.
     """
 
@@ -109,7 +109,7 @@ class StrongService:
         registry: Registry,
         clock: Callable[[], float],
         lease_clock: Callable[[], float],
-        settings: MemberSettings,
+        settings: ReplicaSettings,
         planning: VoterSettings,
         announce: Announce,
         incidents: IncidentLog,
@@ -133,11 +133,11 @@ class StrongService:
         self._review_at = self._seek_at = 0.0
         self._sought = 0
         self._damaged: dict[str, None] = {}  # members with damaged files, to be removed from the group
-        self._access, self._guard = access, StrongGuard(self._own, access, self._keys_of)
+        self._access, self._guard = access, StrongAccessCheck(self._own, access, self._keys_of)
         self._server = StrongServer(clock)
         self._tasks = Tasks(incidents)
         self._erasing: asyncio.Task[None] | None = None
-        self._attendance = attendance = Attendance(
+        self._attendance = attendance = QuorumMonitor(
             self._own,
             registry,
             peers,
@@ -147,7 +147,7 @@ class StrongService:
             self._send_check,
             lambda: self._requests.is_leaderless,
         )
-        self._seat = Seat(
+        self._seat = ReplicaLifecycle(
             settings,
             channel,
             self._server,
@@ -183,27 +183,27 @@ class StrongService:
     # -- members of the group ------------------------------------------------------------------------------------------
 
     @property
-    def member(self) -> Member | None:
-        return self._seat.member
+    def replica(self) -> RaftReplica | None:
+        return self._seat.replica
 
     def _seat_changed(self) -> None:
         self._timers.wake()
-        self._announce(strong=self.part if self.member is None else StrongPart.MEMBER)
+        self._announce(strong=self.part if self.replica is None else StrongPart.MEMBER)
 
     def members(self) -> list[str]:
         """The nodes that may know the leader. If there are none, ask a node to create the store."""
         found = [name for name in self._attendance.members_up() if name != self._own]
-        if self.member is not None:
+        if self.replica is not None:
             return [self._own, *found]
         if not found:
             self._seek_founder()
         return found
 
     def _keys_of(self, lease: int) -> list[str]:
-        return self.member.store.keys_of(lease) if self.member is not None else []
+        return self.replica.store.keys_of(lease) if self.replica is not None else []
 
     def _exists(self) -> bool:
-        return self.member is not None or bool(self._attendance.members_up())
+        return self.replica is not None or bool(self._attendance.members_up())
 
     def _candidates(self) -> list[AvailableNode]:
         """The nodes that are up, and may hold the store."""
@@ -269,11 +269,11 @@ class StrongService:
         if isinstance(message, ANSWERS):
             self._receive_answer(node_id, message)
         elif isinstance(message, MemberDamaged):
-            if self.member is not None and self.member.is_leader:
+            if self.replica is not None and self.replica.is_leader:
                 self._damaged[node_id], self._review_at = None, 0.0
         elif isinstance(message, Readmit):
             self._seat.readmit(message.group_id, message.term, node_id)
-        elif self.member is not None:
+        elif self.replica is not None:
             if isinstance(message, RenewLeases):
                 message = self._guard.renewable(node_id, message)
             self._server.receive(node_id, message, partial(self._answer, node_id))
@@ -281,7 +281,7 @@ class StrongService:
             self._answer_as_outsider(node_id, message)
 
     def _answer(self, node_id: str, message: StrongMessage) -> None:
-        failure = self.member.failure if isinstance(message, NotLeader) and self.member is not None else ""
+        failure = self.replica.failure if isinstance(message, NotLeader) and self.replica is not None else ""
         if failure and self._knows_refusals(node_id):
             self._send(node_id, StrongRefused(WRITE_FAILED, failure))
         self._send(node_id, message)
@@ -314,7 +314,7 @@ class StrongService:
         for node_id in self._server.watchers:
             self._server.node_lost(node_id, partial(self._send, node_id))
         self.client.rights_changed()
-        if self.member is not None:
+        if self.replica is not None:
             self._access.count_replica_refusal()
 
     def _review_own_copy(self) -> None:
@@ -362,9 +362,9 @@ class StrongService:
 
     def _may_speak(self, node_id: str) -> bool:
         """A member that may no longer hold the store still takes part, also to hand it to one that has no log yet."""
-        if self.member is None or self._access.may_replicate_state(node_id):
+        if self.replica is None or self._access.may_replicate_state(node_id):
             return True
-        status = self.member.status()
+        status = self.replica.status()
         return node_id in (status.leader, *status.configuration.members) or not status.configuration.members
 
     def _report_other_store(self, node_id: str) -> None:
@@ -389,8 +389,8 @@ class StrongService:
         self._seat.peer_changed(node_id)
         self._requests.node_lost(node_id)
         self._watches.node_lost(node_id)
-        if self.member is not None:
-            self.member.peer_lost(node_id)
+        if self.replica is not None:
+            self.replica.peer_lost(node_id)
 
     def session_began(self, node_id: str) -> None:
         """Forget how far a member's log was: its new process may have an older disk.
@@ -398,7 +398,7 @@ class StrongService:
         ``disconnected`` is not enough, because a goodbye can end a link before its connection breaks.
         """
         self._seat.peer_changed(node_id)
-        member = self.member
+        member = self.replica
         if member is not None and any(peer.name == node_id and peer.match for peer in member.status().peers):
             member.peer_lost(node_id)
 
@@ -427,7 +427,7 @@ class StrongService:
         """Create the group if this node is its founder. If the founder is gone, answer with its name."""
         group_id, name = await in_thread(founder)
         if name == self._own:
-            if not await self._seat.found(group_id) and (known := self._attendance.known):
+            if not await self._seat.bootstrap(group_id) and (known := self._attendance.known):
                 self._send(asked_by, NotLeader(FOUNDING, "", list(known)))
         elif not self._attendance.is_up(name) and self._clock() - self._began_at > MEETING_S:
             if not self._attendance.known:  # else the store's absence is reported, with the present voters
@@ -442,7 +442,7 @@ class StrongService:
     def handle_timeout(self, now: float) -> float:
         """Returns when to call this again."""
         has_requests = self._requests.handle_timeout(now)
-        is_idle = not (has_requests or self._is_used or self.member is not None or self._seat.has_file)
+        is_idle = not (has_requests or self._is_used or self.replica is not None or self._seat.has_file)
         later_s = max(0.0, IDLE_REVIEW_S * self._registry.table.count() - REVIEW_S) if is_idle else 0.0
         if now >= self._review_at + later_s:
             self._review_at = now + REVIEW_S
@@ -454,7 +454,7 @@ class StrongService:
         """Returns whether the next review is needed even if nothing happens until then."""
         self._seat.review(now)
         self._review_own_copy()
-        member = self.member
+        member = self.replica
         status = member.status() if member is not None else None
         if self._attendance.review(now, status):
             self._timers.wake()  # others ask whether there is a majority
@@ -491,7 +491,7 @@ class StrongService:
             reason = f"this node asks for {own} voters, and {name} for {count}, which applies: give all the same count"
             self._incidents.begin(IncidentKind.STRONG_VOTERS_DIFFER, source="", reason=reason)
 
-    def _review_members(self, now: float, member: Member, heirs: Sequence[str] | None = None) -> None:
+    def _review_members(self, now: float, member: RaftReplica, heirs: Sequence[str] | None = None) -> None:
         """As the leader, make the next change towards the members that the group should have."""
         if member.is_behind:
             return
@@ -526,21 +526,21 @@ class StrongService:
         If the remaining voters would be no majority without this node, it gives up its vote before that. Returns
         whether other nodes have votes.
         """
-        if self.member is not None and self._own not in self.member.status().configuration.electorate:
+        if self.replica is not None and self._own not in self.replica.status().configuration.electorate:
             self._announce(voter_preference=VoterPreference.NO_VOTE)  # a vote that it gets now would be lost with it
-        elif self.member is not None:
+        elif self.replica is not None:
             wait_s = max(GIVE_UP_VOTE_S, self._least_wait_s)
             with suppress(NetworkError, TimeoutError):
                 async with asyncio.timeout(wait_s):
-                    await self._give_up_vote(self.member, wait_s)
-        is_sole_voter = self.member is not None and self.member.status().configuration.voters == (self._own,)
+                    await self._give_up_vote(self.replica, wait_s)
+        is_sole_voter = self.replica is not None and self.replica.status().configuration.voters == (self._own,)
         await self._leave_group()
         return not is_sole_voter
 
     async def _leave_group(self) -> None:
         self._is_leaving = True
         self._seat.refuse_work()
-        member, deadline = self.member, self._clock() + HAND_OVER_S
+        member, deadline = self.replica, self._clock() + HAND_OVER_S
         if member is None:
             return
         if member.is_leader and member.status().configuration.voters != (self._own,):
@@ -548,7 +548,7 @@ class StrongService:
             await self._server.wait_until_led_by_another(deadline)
         await self._seat.leave()
 
-    async def _give_up_vote(self, member: Member, wait_s: float) -> None:
+    async def _give_up_vote(self, member: RaftReplica, wait_s: float) -> None:
         """Leave the voters if the others need that: if they would be no majority, counting without those that leave."""
         voters = list(member.status().configuration.electorate)
         if not self.successors():
@@ -572,7 +572,7 @@ class StrongService:
             await asyncio.sleep(GIVE_UP_STEP_S)
             voters = [voter.node_id for voter in (await self.client.status(wait_s)).voters]
 
-    def _heirs(self, member: Member, voters: Sequence[str]) -> list[str]:
+    def _heirs(self, member: RaftReplica, voters: Sequence[str]) -> list[str]:
         available, successors = self._available(), self.successors()
         own = next(node for node in available if node.name == self._own)
         others = [node for node in available if node.name in successors]
@@ -592,6 +592,6 @@ class StrongService:
         await self._seat.close()
 
 
-def _seating_in(member: Member) -> Seating:
+def _seating_in(member: RaftReplica) -> VoterPlan:
     (found,) = member.store.read((Range(VOTERS_PREFIX),)).answers
-    return Seating.of(found.items if isinstance(found, ReadResult) else ())
+    return VoterPlan.of(found.items if isinstance(found, ReadResult) else ())

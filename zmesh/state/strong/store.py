@@ -91,7 +91,7 @@ class StrongStore(ABC):
 
     @property
     @abstractmethod
-    def is_there(self) -> bool:
+    def exists(self) -> bool:
         """Whether the mesh has a strong store. If there is none, the first call of another method creates it."""
 
     @abstractmethod
@@ -276,8 +276,8 @@ class HeldLeases:
             self._renewing = self._tasks.supervise("leases", self._renew)
 
     def rely_on(self, lease: HeldLease, trust_s: float) -> None:
-        """Note that a lease holds a lock now. See ``HeldLease.trust``."""
-        lease.trust(trust_s)
+        """Note that a lease holds a lock now. See ``HeldLease.set_validity``."""
+        lease.set_validity(trust_s)
         self._has_changed.set()
 
     def name(self, lease: int, name: str) -> None:
@@ -326,7 +326,7 @@ class HeldLeases:
             self._has_changed.clear()
             await asyncio.sleep(TICK_S)
             leases = [lease for lease, _ in self._held.values()]
-            if leases and not self._names and all(lease.trust_s == lease.ttl_s for lease in leases):
+            if leases and not self._names and all(lease.validity_s == lease.ttl_s for lease in leases):
                 with suppress(TimeoutError):
                     async with asyncio.timeout(min(lease.renew_at for lease in leases) - self._clock()):
                         await self._has_changed.wait()
@@ -664,7 +664,7 @@ class Lock:
     ) -> None:
         """``queued`` is called each time this object has entered the queue.
 
-        The holder relies on the lock for ``trust_s`` after each renewal, but never longer than its lease lasts.
+        The holder relies on the lock for ``validity_s`` after each renewal, but never longer than its lease lasts.
         """
         check_timeout(timeout_s)
         self._queued, self._trust_s = queued, trust_s
@@ -682,7 +682,7 @@ class Lock:
     @property
     def held_until(self) -> float:
         """The time until which the lock is held in any case, by the store's clock; 0 if it is lost."""
-        return 0.0 if self._lease is None or self._lost.is_set() else self._lease.trusted_until
+        return 0.0 if self._lease is None or self._lost.is_set() else self._lease.valid_until
 
     @property
     def is_lost(self) -> bool:
@@ -852,13 +852,13 @@ def token_of(done: TxnDone) -> int:
 
 def holder(waiting: Iterable[KeyValue]) -> KeyValue | None:
     """The key that holds the lock, out of all keys under its prefix."""
-    return min(waiting, key=turn_of, default=None)
+    return min(waiting, key=queue_position, default=None)
 
 
 def ahead_of(waiting: Iterable[KeyValue], token: int) -> KeyValue | None:
     """The key just before this token's in the queue: watch its deletion. None: the token holds the lock."""
-    return max((item for item in waiting if item.create_revision < token), key=turn_of, default=None)
+    return max((item for item in waiting if item.create_revision < token), key=queue_position, default=None)
 
 
-def turn_of(item: KeyValue) -> int:
+def queue_position(item: KeyValue) -> int:
     return item.create_revision

@@ -52,10 +52,10 @@ class RaftLog:
 
     @property
     def is_damaged(self) -> bool:
-        """Whether this node must neither vote nor serve, until ``reset`` or ``found_new_group``."""
+        """Whether this node must neither vote nor serve, until ``reset`` or ``bootstrap_new_group``."""
         return self.damage != ""
 
-    def condemn(self, reason: str) -> None:
+    def mark_invalid(self, reason: str) -> None:
         """Mark the file as damaged, for a reason outside of it. Blocks."""
         self._journal.run(lambda connection: mark_damaged(connection, [_WHOLE], reason))
         self.damage = reason
@@ -118,7 +118,7 @@ class RaftLog:
 
         self._admit(write, done)
 
-    def found_new_group(self, group_id: bytes, node: str, done: Done[None] | None = None) -> None:
+    def bootstrap_new_group(self, group_id: bytes, node: str, done: Done[None] | None = None) -> None:
         """Make a restored file the only member of a new group, if no voter of the old group is left.
 
         The new ``group_id`` keeps members of the old group away. The file still contains the old configuration.
@@ -155,13 +155,13 @@ class RaftLog:
             unmark(connection, [_WHOLE])
             self.damage = ""
 
-        def told(value: None, error: Exception | None) -> None:
+        def on_done(value: None, error: Exception | None) -> None:
             if error is not None:
                 self.damage = before
             if done is not None:
                 done(value, error)
 
-        self._chain.submit(admit, told)
+        self._chain.submit(admit, on_done)
 
     def _load(self, connection: sqlite3.Connection) -> StoredLog:
         return StoredLog(None, None, []) if self.is_damaged else self._explained(_read, connection)

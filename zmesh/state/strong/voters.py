@@ -12,7 +12,7 @@ from zmesh.base.records import NodeRecord, VoterPreference
 from zmesh.state.protocol.kv_store import KeyValue
 from zmesh.state.protocol.raft import Configuration
 
-VOTERS_PREFIX: Final = "~voters/"  # the keys of ``Seating``
+VOTERS_PREFIX: Final = "~voters/"  # the keys of ``VoterPlan``
 SENIORS_KEY: Final = f"{VOTERS_PREFIX}seniors"
 CHOICE_PREFIX: Final = f"{VOTERS_PREFIX}choice/"  # then comes a node's name
 ADDED, REMOVED = b"add", b"remove"  # the values of those keys
@@ -77,14 +77,14 @@ class PlannedMembers(NamedTuple):
     learners: tuple[str, ...]
 
 
-class Seating(NamedTuple):
+class VoterPlan(NamedTuple):
     """What the store itself holds about its voters, so that every leader plans the same."""
 
     seniors: tuple[str, ...] = ()  # the nodes that have had a vote, in the order in which they first got it
     choices: Mapping[str, bool] = {}  # the nodes that an operator has added or removed
 
     @classmethod
-    def of(cls, items: Iterable[KeyValue]) -> Seating:
+    def of(cls, items: Iterable[KeyValue]) -> VoterPlan:
         """Read the keys below ``VOTERS_PREFIX``."""
         values = {item.key: item.value for item in items}
         choices = {
@@ -204,7 +204,7 @@ class VoterPlanner:
         available: Sequence[AvailableNode],
         is_ready: Mapping[str, bool],
         damaged: Container[str] = (),
-        seating: Seating = Seating(),  # noqa: B008 - it cannot be changed
+        seating: VoterPlan = VoterPlan(),  # noqa: B008 - it cannot be changed
         heirs: Container[str] | None = None,
     ) -> PlannedMembers | None:
         """The next change, or None if none is needed or possible. It gives votes only to nodes that are up.
@@ -253,7 +253,7 @@ class VoterPlanner:
         voters: Sequence[str],
         soon: Sequence[str],
         damaged: Container[str],
-        seating: Seating,
+        seating: VoterPlan,
     ) -> bool:
         """Whether the votes stay where they are, since a voter may come back or a successor is getting the log."""
         gone = [name for name in present.voters if name in self._gone_since]
@@ -278,7 +278,7 @@ class VoterPlanner:
         wanted: Sequence[str],
         settled: Sequence[AvailableNode],
         damaged: Container[str],
-        seating: Seating,
+        seating: VoterPlan,
     ) -> list[str]:
         """The nodes that should have a copy: those that will vote, those that have one, and enough others."""
         gone_s = {name: now - since for name, since in self._gone_since.items()}
@@ -297,7 +297,7 @@ class VoterPlanner:
             members.append(best.name)
         return members + [name for name in kept if name not in members][: max(0, FEWEST - len(members))]
 
-    def _has_settled(self, now: float, node: AvailableNode, seating: Seating) -> bool:
+    def _has_settled(self, now: float, node: AvailableNode, seating: VoterPlan) -> bool:
         return seating.is_added(node.name) or now - self._there_since[node.name] >= self._settings.settle_s
 
     def _has_stayed(
@@ -306,7 +306,7 @@ class VoterPlanner:
         node: AvailableNode,
         present: Configuration,
         available: Sequence[AvailableNode],
-        seating: Seating,
+        seating: VoterPlan,
     ) -> bool:
         """Whether a node is no short program. Two of those with a vote each would be a majority, lost with them."""
         if node.name in present.voters or seating.is_added(node.name):
@@ -316,7 +316,7 @@ class VoterPlanner:
             now, node.name, seating
         ) <= 0
 
-    def _unproven_s(self, now: float, name: str, seating: Seating) -> float:
+    def _unproven_s(self, now: float, name: str, seating: VoterPlan) -> float:
         """How much longer a node must stay: in all, as long as this one had been up before it came, or ``stay_s``."""
         since = self._there_since[name]
         needed_s = since - (self._began_at or 0.0)
@@ -327,7 +327,7 @@ class VoterPlanner:
     # -- on a voter that leaves ----------------------------------------------------------------------------------------
 
     def heirs(
-        self, now: float, own: AvailableNode, others: Sequence[AvailableNode], voters: Sequence[str], seating: Seating
+        self, now: float, own: AvailableNode, others: Sequence[AvailableNode], voters: Sequence[str], seating: VoterPlan
     ) -> list[str]:
         """The nodes that may vote once this one has left. With a short program, the vote would be lost for longer."""
         self.see(now, [own, *others], voters)
@@ -351,7 +351,7 @@ class VoterPlanner:
         return [node.name for node in others if seating.may_vote(node) and is_trusted(node)]
 
 
-def choose_voters(nodes: Sequence[AvailableNode], seating: Seating, count: int) -> list[str]:
+def choose_voters(nodes: Sequence[AvailableNode], seating: VoterPlan, count: int) -> list[str]:
     """An odd number of these nodes: with one more, each decision would need another vote, and outlast no more failures.
 
     ``count`` is the most, or 0 for the default. Each machine has one vote. Votes on two machines would outlast the loss
@@ -394,7 +394,7 @@ def choose_voters(nodes: Sequence[AvailableNode], seating: Seating, count: int) 
     return names[: _odd(min(size, len(names)))]
 
 
-def _one_of_each_machine(nodes: Sequence[AvailableNode], seating: Seating, most: int) -> list[AvailableNode]:
+def _one_of_each_machine(nodes: Sequence[AvailableNode], seating: VoterPlan, most: int) -> list[AvailableNode]:
     """The first node of each machine. Machines that have had a vote come first, then those in other zones."""
     firsts: dict[str, AvailableNode] = {}
     seniority: dict[str, int] = {}
@@ -416,7 +416,7 @@ def _odd(number: int) -> int:
     return number if number % 2 else number - 1
 
 
-def refusal_of(name: str, vote: bool | None, nodes: Sequence[AvailableNode], seating: Seating) -> str:
+def refusal_of(name: str, vote: bool | None, nodes: Sequence[AvailableNode], seating: VoterPlan) -> str:
     """Why an operator cannot give a node a vote, or take it away; "" if that is safe. ``nodes`` may hold the store."""
     if vote is None:
         return ""

@@ -20,7 +20,6 @@ from msgspec.structs import replace
 from zmesh.security.policy.enforcer import AccessControl, machine_of
 from zmesh.security.policy.rules import ANYTHING, Act
 from zmesh.state.protocol.anti_entropy import (
-    Copy,
     Digest,
     KeyListing,
     Message,
@@ -29,17 +28,18 @@ from zmesh.state.protocol.anti_entropy import (
     Push,
     ReadAnswer,
     ReplicaTransfer,
+    ShardCopy,
     ShardPage,
     Unobserve,
 )
-from zmesh.state.protocol.crdt import Context, Delta, Dot, Item, KeyDelta
+from zmesh.state.protocol.crdt import CausalContext, CrdtItem, Delta, Dot, KeyDelta
 
 # how long nodes that held copies before a policy may hand them over to those that may hold them now
 HAND_OVER_S: Final = 30.0
 LATE_S: Final = 10.0  # by which the same policy may come into force later here than on another node
 
 
-class WeakGuard:
+class WeakAccessCheck:
     """Applies the mesh's policy to the weak store. Used on the event loop's thread."""
 
     def __init__(
@@ -61,12 +61,12 @@ class WeakGuard:
         self._former = {node: until for node, until in self._former.items() if now < until}
         self._former |= dict.fromkeys(keepers, now + HAND_OVER_S)
 
-    def note_own_writes(self, machine: str, copies: Mapping[int, Copy]) -> None:
+    def note_own_writes(self, machine: str, copies: Mapping[int, ShardCopy]) -> None:
         """Find this machine's writes that other nodes would refuse now."""
         self._unwritable = {}
         for number, copy in copies.items() if not self.may_write(ANYTHING) else ():
             keys = (key for key in copy.shard.all_keys() if not self.may_write(key))
-            if dots := [dot for key in keys for dot in copy.shard.items(key) if _is_of(machine, dot.replica)]:
+            if dots := [dot for key in keys for dot in copy.shard.items(key) if _is_of(machine, dot.replica_id)]:
                 self._unwritable[number] = dots
 
     def as_sent(self, node_id: str, message: Message) -> Message:
@@ -148,7 +148,7 @@ class WeakGuard:
             return replace(message, keys=keys, context=_own_context(machine, message.context))
         if isinstance(message, ReadAnswer):
             items = message.items if self._may_write(node_id, message.key) else ()
-            context = _own_context(machine, message.context) if items else Context()
+            context = _own_context(machine, message.context) if items else CausalContext()
             return replace(message, items=_own_items(machine, items), context=context)
         if isinstance(message, Observe):
             return replace(message, is_new=False)  # such a node may only write under its own name
@@ -162,7 +162,7 @@ class WeakGuard:
         for change in delta:
             if self._may_write(node_id, change.key):
                 there = set(self._dots_of(shard, change.key))
-                removed = tuple(dot for dot in change.removed if dot in there or _is_of(machine, dot.replica))
+                removed = tuple(dot for dot in change.removed if dot in there or _is_of(machine, dot.replica_id))
                 admitted.append(KeyDelta(change.key, _own_items(machine, change.added), removed))
         return tuple(admitted)
 
@@ -173,16 +173,18 @@ class WeakGuard:
         return KeyListing(listed.key, items, (*listed.seen, *others))
 
 
-def _is_of(machine: str, replica: str) -> bool:
+def _is_of(machine: str, replica_id: str) -> bool:
     """Whether a replica belongs to a node of this machine, as "desk~1a2b" and "desk/cli-3~1a2b" belong to "desk"."""
-    return machine_of(replica.partition("~")[0]) == machine
+    return machine_of(replica_id.partition("~")[0]) == machine
 
 
-def _own_items(machine: str, items: tuple[Item, ...]) -> tuple[Item, ...]:
-    return tuple(item for item in items if _is_of(machine, item.dot.replica))
+def _own_items(machine: str, items: tuple[CrdtItem, ...]) -> tuple[CrdtItem, ...]:
+    return tuple(item for item in items if _is_of(machine, item.dot.replica_id))
 
 
-def _own_context(machine: str, context: Context) -> Context:
-    own = Context({replica: last for replica, last in context.vector.items() if _is_of(machine, replica)})
-    own.cloud = {replica: list(spans) for replica, spans in context.cloud.items() if _is_of(machine, replica)}
+def _own_context(machine: str, context: CausalContext) -> CausalContext:
+    own = CausalContext(
+        {replica_id: last for replica_id, last in context.vector.items() if _is_of(machine, replica_id)}
+    )
+    own.cloud = {replica_id: list(spans) for replica_id, spans in context.cloud.items() if _is_of(machine, replica_id)}
     return own

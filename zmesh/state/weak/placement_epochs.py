@@ -25,13 +25,13 @@ from zmesh.state.protocol.placement import (
     EpochPlanner,
     EpochPlannerSettings,
     MoveProgress,
-    NodePlace,
     Placement,
+    PlacementCandidate,
     holders_in,
     lose_majority,
 )
 from zmesh.state.strong.store import Lock, StrongStore
-from zmesh.state.weak.access_check import WeakGuard
+from zmesh.state.weak.access_check import WeakAccessCheck
 
 logger = logging.getLogger("zmesh.state")
 
@@ -57,7 +57,7 @@ _decode_epoch = msgspec.msgpack.Decoder(Epoch).decode
 class Copies(Protocol):
     """The copies of shards on this node, as ``EpochFollower`` needs them."""
 
-    def places(self) -> Sequence[NodePlace]:
+    def places(self) -> Sequence[PlacementCandidate]:
         """The nodes that are up and may hold shards."""
 
     def barred(self) -> Container[str]:
@@ -92,7 +92,7 @@ class EpochFollower:
         is_client: bool,
         copies: Copies,
         incarnation_of: Callable[[str], int],
-        guard: WeakGuard,
+        guard: WeakAccessCheck,
         incidents: IncidentLog,
         timers: Timers,
     ) -> None:
@@ -152,9 +152,9 @@ class EpochFollower:
         return self.number
 
     async def _follow(self) -> None:
-        await self._timers.until(lambda: self._strong.is_there, LOOK_S)
+        await self._timers.until(lambda: self._strong.exists, LOOK_S)
         while True:
-            if self._strong.is_there:
+            if self._strong.exists:
                 with suppress(NetworkError):  # cut off, or too far behind: start again
                     revision = await self._read()
                     async with aclosing(self._strong.watch(Get(EPOCH_KEY), revision + 1)) as watch:
@@ -255,7 +255,7 @@ class EpochFollower:
 
     def _may_plan(self) -> bool:
         """The first epoch is planned only on behalf of nodes that may not hold shards, and so cannot begin it."""
-        is_wanted = self._epoch is not None or (not self._guard.is_open and self._strong.is_there)
+        is_wanted = self._epoch is not None or (not self._guard.is_open and self._strong.exists)
         return is_wanted and self._guard.may_keep(self._own)
 
     async def _begin_next(self, planner: EpochPlanner) -> None:

@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from itertools import chain
 
-from zmesh.state.protocol.anti_entropy import Copy, Digest
-from zmesh.state.protocol.crdt import Commit, Context, Dot, ItemRow, Shard
+from zmesh.state.protocol.anti_entropy import Digest, ShardCopy
+from zmesh.state.protocol.crdt import CausalContext, Commit, Dot, ItemRow, Shard
 
 _Place = tuple[str, int, bytes]  # of a row: its key, kind and name
 _Dots = dict[_Place, tuple[Dot, ...]]
@@ -26,7 +26,7 @@ class _ShardOnDisk:
     def __init__(self) -> None:
         self.omitted: _Dots = {}
         self.staying: _Dots = {}  # unreadable, and on the disk, since they may be nowhere else
-        self.elsewhere = Context()  # the writes that other nodes have stored
+        self.elsewhere = CausalContext()  # the writes that other nodes have stored
 
 
 class UnreadableValues:
@@ -39,7 +39,7 @@ class UnreadableValues:
         self._may_read = may_read
         self._shards: dict[int, _ShardOnDisk] = {}
 
-    def rights_changed(self, copies: Mapping[int, Copy], *, is_restricted: bool) -> None:
+    def rights_changed(self, copies: Mapping[int, ShardCopy], *, is_restricted: bool) -> None:
         """Have the next commit write all rows again that belong on the disk now, or no longer."""
         self.has_deleted = self.must_rewrite = self.is_restricted = is_restricted
         for number, copy in copies.items():
@@ -67,18 +67,18 @@ class UnreadableValues:
             return row
         dots = [item.dot for item in row.items]
         stored = {dot for dot in dots if dot not in omitted and shard.committed_context.covers(dot)}
-        own = {dot for dot in dots if dot not in omitted and dot.replica == shard.replica}
+        own = {dot for dot in dots if dot not in omitted and dot.replica_id == shard.replica_id}
         staying = {dot for dot in stored | own if not state.elsewhere.covers(dot)}
         if deleted := {*stored, *stayed} - staying:
             self.has_deleted = True
-            self.must_rewrite = self.must_rewrite or any(dot.replica != shard.replica for dot in deleted)
+            self.must_rewrite = self.must_rewrite or any(dot.replica_id != shard.replica_id for dot in deleted)
         if staying:
             state.staying[place] = tuple(dot for dot in dots if dot in staying)
         if len(staying) < len(dots):
             state.omitted[place] = tuple(dot for dot in dots if dot not in staying)
         return row._replace(items=tuple(item for item in row.items if item.dot in staying))
 
-    def stored_elsewhere(self, digest: Digest, copies: Mapping[int, Copy]) -> None:
+    def stored_elsewhere(self, digest: Digest, copies: Mapping[int, ShardCopy]) -> None:
         """Note what a node has that may store everything, and have the next commit delete that here."""
         for told in digest.shards:
             if (copy := copies.get(told.shard)) is not None:

@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from zmesh.state.protocol.anti_entropy import Digest, Message, Push, ReadRequest
-from zmesh.state.protocol.placement import NodePlace, Placement, majority
+from zmesh.state.protocol.placement import Placement, PlacementCandidate, majority
 
 MAX_PARTNERS: Final = 192  # as many as can hold shards
 PARTNER_STARTS: Final = 8  # of this node without a partner, after which that one counts as gone for good
@@ -22,44 +22,46 @@ PARTNER_STARTS: Final = 8  # of this node without a partner, after which that on
 FRESH_AT_ONCE: Final = 16
 FRESH_EVERY_MS: Final = 86_400_000
 
-Told = Callable[[Exception | None], None]
+OnDone = Callable[[Exception | None], None]
 Groups = Sequence[tuple[str, ...]]  # the holders of a shard and, while it moves, its former holders
 
 
-class NoteDisk(Protocol):
-    """The place of a ``DiskNote``: with the shards, so that it is set back whenever they are."""
+class MarkerDisk(Protocol):
+    """The place of a ``DiskMarker``: with the shards, so that it is set back whenever they are."""
 
-    note: bytes  # when the disk was opened; empty if there was none
+    marker: bytes  # when the disk was opened; empty if there was none
 
-    def keep_note(self, note: bytes, told: Told) -> None:
+    def write_marker(self, marker: bytes, on_done: OnDone) -> None:
         """Replace the note, after all earlier writes."""
 
 
-class DiskNote(msgspec.Struct, array_like=True, frozen=True):
+class DiskMarker(msgspec.Struct, array_like=True, frozen=True):
     serial: int = 0  # grows with the contents; the strong store has the same or an earlier one
-    partners: tuple[tuple[NodePlace, int], ...] = ()  # each with the starts of this node since it was last seen
+    partners: tuple[
+        tuple[PlacementCandidate, int], ...
+    ] = ()  # each with the starts of this node since it was last seen
     fresh_until_ms: int = 0  # the fresh replicas so far are paid for by then
 
 
 class DiskHistory:
     """What a disk says about its own past."""
 
-    def __init__(self, own: str, disk: NoteDisk, wall_ms: Callable[[], int]) -> None:
+    def __init__(self, own: str, disk: MarkerDisk, wall_ms: Callable[[], int]) -> None:
         self._own, self._disk, self._wall_ms = own, disk, wall_ms
         try:
-            note = msgspec.msgpack.decode(disk.note, type=DiskNote)
+            marker = msgspec.msgpack.decode(disk.marker, type=DiskMarker)
         except msgspec.DecodeError:
-            note = DiskNote()
-        self.former = [place for place, starts in note.partners if starts < PARTNER_STARTS]  # of earlier runs
-        aged = tuple((place, starts + 1) for place, starts in note.partners if starts < PARTNER_STARTS)
-        self._note = replace(note, partners=aged)
+            marker = DiskMarker()
+        self.former = [place for place, starts in marker.partners if starts < PARTNER_STARTS]  # of earlier runs
+        aged = tuple((place, starts + 1) for place, starts in marker.partners if starts < PARTNER_STARTS)
+        self._note = replace(marker, partners=aged)
         self._witnessed = 0  # the serial that the strong store had at the start
         self._is_fresh_paid = False
-        if note.partners:
+        if marker.partners:
             self._store()
 
-    def _store(self, told: Told = lambda _error: None) -> None:
-        self._disk.keep_note(msgspec.msgpack.encode(self._note), told)
+    def _store(self, on_done: OnDone = lambda _error: None) -> None:
+        self._disk.write_marker(msgspec.msgpack.encode(self._note), on_done)
 
     # -- acknowledged writes -------------------------------------------------------------------------------------------
 
@@ -78,7 +80,7 @@ class DiskHistory:
 
     # -- dots ----------------------------------------------------------------------------------------------------------
 
-    def meet(self, places: Iterable[NodePlace]) -> None:
+    def meet(self, places: Iterable[PlacementCandidate]) -> None:
         """Remember the nodes that may get this node's writes now."""
         partners = dict(self._note.partners)
         if new := [place for place in places if place.node != self._own and partners.get(place) != 0]:
@@ -86,7 +88,7 @@ class DiskHistory:
             self._note = replace(self._note, partners=tuple(latest[:MAX_PARTNERS]))
             self._store()
 
-    def misses_holder(self, shard: int, places: Sequence[NodePlace]) -> bool:
+    def misses_holder(self, shard: int, places: Sequence[PlacementCandidate]) -> bool:
         """Whether a node is away that may have dots of this one in a shard, which no node that is up has."""
         there = {place.node: place for place in places}
         away = [place for place in self.former if place.node not in there]
@@ -160,7 +162,7 @@ class IncompleteShards:
                 awaited |= {node: None for node in others if node not in read}
         return list(awaited)
 
-    def mend(self, shard: int, groups: Groups) -> bool:
+    def mark_complete(self, shard: int, groups: Groups) -> bool:
         """Count the shard as complete if it has caught up. Returns whether it has just now."""
         if shard not in self or self.awaited(shard, groups):
             return False

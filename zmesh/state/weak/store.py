@@ -37,7 +37,6 @@ from zmesh.state.protocol.anti_entropy import (
     NOBODY,
     Acked,
     AntiEntropy,
-    Copy,
     Digest,
     Dropped,
     Effect,
@@ -47,7 +46,8 @@ from zmesh.state.protocol.anti_entropy import (
     QuorumRefused,
     ReadAnswered,
     ReadRequest,
-    Send,
+    SendShardMessage,
+    ShardCopy,
     ShardDigest,
     ShardPage,
     Synchronised,
@@ -60,14 +60,24 @@ from zmesh.state.protocol.anti_entropy_codec import (
     encode_context,
     encode_items,
 )
-from zmesh.state.protocol.crdt import MAX_SKEW_MS, SHARDS, Commit, Context, Dot, HybridClock, Shard, key_at, shard_of
-from zmesh.state.protocol.placement import Epoch, NodePlace, Placement
+from zmesh.state.protocol.crdt import (
+    MAX_SKEW_MS,
+    SHARDS,
+    CausalContext,
+    Commit,
+    Dot,
+    HybridClock,
+    Shard,
+    key_of_row,
+    shard_of,
+)
+from zmesh.state.protocol.placement import Epoch, Placement, PlacementCandidate
 from zmesh.state.strong.store import StrongStore
 from zmesh.state.weak.access_check import HAND_OVER_S as FORMER_S
-from zmesh.state.weak.access_check import WeakGuard
+from zmesh.state.weak.access_check import WeakAccessCheck
 from zmesh.state.weak.placement_epochs import EpochFollower
 from zmesh.state.weak.redaction import UnreadableValues
-from zmesh.state.weak.rollback_detection import DiskHistory, IncompleteShards, NoteDisk, Told
+from zmesh.state.weak.rollback_detection import DiskHistory, IncompleteShards, MarkerDisk, OnDone
 from zmesh.state.weak.tables import RESTORED, SHARDS_FILE, ShardChange, Shards
 
 QuorumAnswer = Acked | QuorumRefused | ReadAnswered
@@ -137,7 +147,7 @@ class WeakStore:
     ) -> None:
         """``others_met`` waits until this node knows which other nodes there are."""
         self._access, self._timers = access, timers
-        self.guard = WeakGuard(access, clock, self._dots_of)
+        self.guard = WeakAccessCheck(access, clock, self._dots_of)
         self.epochs = EpochFollower(
             strong, own, is_client, self, registry.incarnation_of, self.guard, incidents, timers
         )
@@ -158,7 +168,7 @@ class WeakStore:
         self._early: list[tuple[str, bytes]] = []  # messages that arrived before it was open
         # Placement:
         self._placement = Placement()
-        self._places: list[NodePlace] = []
+        self._places: list[PlacementCandidate] = []
         self._epoch: Epoch | None = None
         self._all_holders: Holders = ()  # while shards are moving, with the former holders
         self._stand_ins: Mapping[int, tuple[str, ...]] = NOBODY
@@ -178,7 +188,7 @@ class WeakStore:
         self._unreadable = UnreadableValues(self.guard.may_read)
         self._reader: Actor | None = None  # this node, when its rights were last applied to the disk
         self._rights_since = 0.0
-        self.on_keepers_digest: list[Callable[[Digest], None]] = []  # of a node that may store everything
+        self.on_full_replica_digest: list[Callable[[Digest], None]] = []  # of a node that may store everything
         self.rights_changes = 0  # counts them, for watches
         # Other fields:
         self.quorum_answers: dict[int, Callable[[QuorumAnswer], None]] = {}
@@ -218,7 +228,9 @@ class WeakStore:
         # a node that wrongly believes to be alone would hold all shards, and send its writes to no other node
         await self._others_met()
         disk = self._disk
-        machine = AntiEntropy(self._own, disk.replica, is_ephemeral=disk.is_ephemeral, may_forward=self.guard.may_keep)
+        machine = AntiEntropy(
+            self._own, disk.replica_id, is_ephemeral=disk.is_ephemeral, may_forward=self.guard.may_keep
+        )
         machine.restore(self._disk.shards, self._disk.last_counters)
         self._incomplete.add(self._disk.incomplete)
         self._history = DiskHistory(self._own, self._disk, self.wall_ms)
@@ -341,7 +353,7 @@ class WeakStore:
         return sorted(key for shard in shards for key in shard.all_keys() if key.startswith(prefix))
 
     @property
-    def copies(self) -> Mapping[int, Copy]:
+    def copies(self) -> Mapping[int, ShardCopy]:
         """This node's copies by shard number. Empty until the store is open."""
         return self._machine.copies if self._machine is not None else {}
 
@@ -416,11 +428,11 @@ class WeakStore:
 
     # -- placement -----------------------------------------------------------------------------------------------------
 
-    def places(self) -> list[NodePlace]:
+    def places(self) -> list[PlacementCandidate]:
         """The nodes that are up and may hold shards, sorted by name."""
         records = sorted(self._registry.records_up(), key=lambda record: record.node_id)
         keepers = [record for record in records if not record.client and self.guard.may_keep(record.node_id)]
-        return [NodePlace(record.node_id, record.zone) for record in keepers]
+        return [PlacementCandidate(record.node_id, record.zone) for record in keepers]
 
     def barred(self) -> list[str]:
         """The nodes that are up, and that the policy does not let hold shards."""
@@ -603,24 +615,26 @@ class WeakStore:
             if not digest.is_answer and self.guard.may_keep(self._own):
                 self._do(machine.describe(node_id, digest))
         elif not self.guard.is_open and any(place.node == node_id for place in self._places):
-            for call in self.on_keepers_digest:
+            for call in self.on_full_replica_digest:
                 call(digest)
             if self._unreadable.is_restricted:
                 self._unreadable.stored_elsewhere(digest, self.copies)
                 if not self._is_clean:
                     self.commit_soon()
 
-    async def ask_keepers(self, numbers: Collection[int]) -> None:
-        """Have ``on_keepers_digest`` called for these shards. Those with a copy here are compared anyway."""
+    async def query_full_replicas(self, numbers: Collection[int]) -> None:
+        """Have ``on_full_replica_digest`` called for these shards. Those with a copy here are compared anyway."""
         await self.open()
         self._place()
-        nothing = Shard(self._disk.replica).hashes.total()
-        lacking = tuple(ShardDigest(number, Context(), nothing) for number in numbers if number not in self.copies)
+        nothing = Shard(self._disk.replica_id).hashes.total()
+        lacking = tuple(
+            ShardDigest(number, CausalContext(), nothing) for number in numbers if number not in self.copies
+        )
         for place in self._places:
             if place.node == self._own:
                 shards = (copy for number, copy in self.copies.items() if number in numbers and copy.is_holder)
                 own = tuple(ShardDigest(copy.number, copy.shard.committed_context, nothing) for copy in shards)
-                for call in self.on_keepers_digest if not self._disk.is_ephemeral else ():
+                for call in self.on_full_replica_digest if not self._disk.is_ephemeral else ():
                     call(Digest(0, own, is_answer=True))
             elif lacking:
                 self.send(place.node, Digest(0, lacking, is_answer=False))  # without an epoch, it moves no shard
@@ -633,13 +647,13 @@ class WeakStore:
         """Send a message at once, because a caller waits for its answer."""
         if self.is_up(node_id):  # observed shards may get their updates from any connected node
             self._connect(node_id)
-        self._do((Send(node_id, message, is_urgent=True),))
+        self._do((SendShardMessage(node_id, message, is_urgent=True),))
 
     def _do(self, effects: Iterable[Effect]) -> None:
         """Carry out the machine's effects, in order."""
         self._timers.wake()
         for effect in effects:
-            if isinstance(effect, Send):
+            if isinstance(effect, SendShardMessage):
                 if not self.guard.may_get(effect.node, effect.message):
                     continue
                 message = self.guard.as_sent(effect.node, effect.message)
@@ -710,8 +724,8 @@ class WeakStore:
         before = Placement(self._epoch.before)
         groups = [(self._placement.holders(number), before.holders(number)) for number in range(SHARDS)]
         for number in numbers:
-            if self._incomplete.mend(number, groups[number]):
-                self._disk.mend(number)
+            if self._incomplete.mark_complete(number, groups[number]):
+                self._disk.mark_complete(number)
         awaited = {node for number in self._incomplete for node in self._incomplete.awaited(number, groups[number])}
         if not awaited:
             self._is_behind = False
@@ -731,7 +745,7 @@ class WeakStore:
             return commit
         if commit.last_counter:
             self._history.wrote_fresh()
-        if (known := commit.context.last_of(self._disk.replica)) > self._own_counters[number]:
+        if (known := commit.context.last_of(self._disk.replica_id)) > self._own_counters[number]:
             self._own_counters[number] = known
             self._report_set_back()
         return commit._replace(last_counter=self._own_counters[number])
@@ -952,7 +966,7 @@ def _release(waiting: list[asyncio.Future[None]]) -> None:
             future.set_result(None)
 
 
-def stand_ins(places: Sequence[NodePlace], holders: Holders, before: Holders) -> dict[int, tuple[str, ...]]:
+def stand_ins(places: Sequence[PlacementCandidate], holders: Holders, before: Holders) -> dict[int, tuple[str, ...]]:
     """For each shard whose holders are all down, the nodes out of ``places`` that take it over."""
     there = {place.node: None for place in places}
     now_and_then = zip_longest(holders, before, fillvalue=())
@@ -1018,22 +1032,22 @@ def fresh_replica(node_id: str, incarnation: int) -> str:
     return f"{node_id}~{incarnation:x}"
 
 
-class ShardsDisk(NoteDisk, Protocol):
+class ShardsDisk(MarkerDisk, Protocol):
     """Stores this node's copies. ``shards`` and ``last_counters`` have the contents that it had when it was opened."""
 
-    replica: str  # the name under which this node writes
+    replica_id: str  # the name under which this node writes
     is_ephemeral: bool  # it stores nothing beyond the end of the process
     shards: dict[int, Shard]
     last_counters: dict[int, int]  # of shards that were dropped
     incomplete: Mapping[int, str]  # shards that may lack acknowledged writes, with the reason
 
-    def store(self, commits: Mapping[int, Commit], dropped: Mapping[int, int], told: Told) -> None:
+    def store(self, commits: Mapping[int, Commit], dropped: Mapping[int, int], on_done: OnDone) -> None:
         """Write all changes in one transaction. ``dropped`` has the last counters of shards to delete."""
 
-    def mend(self, shard: int) -> None:
+    def mark_complete(self, shard: int) -> None:
         """Mark a shard as complete: it has all writes again that this node ever acknowledged."""
 
-    def scrub(self, told: Told, *, rewrites: bool) -> None:
+    def scrub(self, on_done: OnDone, *, rewrites: bool) -> None:
         """See ``Journal.scrub``."""
 
     def close(self) -> None:
@@ -1057,23 +1071,23 @@ class MemoryDisk:
     """The ``ShardsDisk`` of a client: it stores nothing, so each start of the client is a new replica."""
 
     def __init__(self, node_id: str, incarnation: int) -> None:
-        self.replica, self.note = fresh_replica(node_id, incarnation), b""
+        self.replica_id, self.marker = fresh_replica(node_id, incarnation), b""
         self.is_ephemeral = True
         self.shards: dict[int, Shard] = {}
         self.last_counters: dict[int, int] = {}
         self.incomplete: Mapping[int, str] = {}
 
-    def store(self, commits: Mapping[int, Commit], dropped: Mapping[int, int], told: Told) -> None:
-        asyncio.get_running_loop().call_soon(told, None)
+    def store(self, commits: Mapping[int, Commit], dropped: Mapping[int, int], on_done: OnDone) -> None:
+        asyncio.get_running_loop().call_soon(on_done, None)
 
-    def keep_note(self, note: bytes, told: Told) -> None:
-        told(None)
+    def write_marker(self, marker: bytes, on_done: OnDone) -> None:
+        on_done(None)
 
-    def mend(self, shard: int) -> None:
+    def mark_complete(self, shard: int) -> None:
         """See ``ShardsDisk``. No shard is ever incomplete."""
 
-    def scrub(self, told: Told, *, rewrites: bool) -> None:
-        told(None)
+    def scrub(self, on_done: OnDone, *, rewrites: bool) -> None:
+        on_done(None)
 
     def close(self) -> None:
         """See ``ShardsDisk``."""
@@ -1089,9 +1103,9 @@ class FileDisk:
         self._journal = Journal(path, SHARDS_FILE, call=call, on_loss=on_loss)
         try:
             self._file = Shards(self._journal)
-            self.replica = f"{node_id}~{self._journal.journal_id.hex()[:ID_CHARS]}"
+            self.replica_id = f"{node_id}~{self._journal.journal_id.hex()[:ID_CHARS]}"
             self.incomplete: Mapping[int, str] = self._file.incomplete
-            self.note = self._file.note
+            self.marker = self._file.marker
             self.shards: dict[int, Shard] = {}
             self.last_counters: dict[int, int] = {}
             for number in range(SHARDS):
@@ -1102,27 +1116,27 @@ class FileDisk:
             self._journal.close()
             raise
 
-    def store(self, commits: Mapping[int, Commit], dropped: Mapping[int, int], told: Told) -> None:
+    def store(self, commits: Mapping[int, Commit], dropped: Mapping[int, int], on_done: OnDone) -> None:
         """See ``ShardsDisk``. Deletes the dropped shards first, since ``commits`` may contain them again."""
         try:
             for number, last_counter in dropped.items():
-                self._file.drop(number, encode_context(Context(), last_counter))
-            self._file.store(changes_of(commits), lambda _, error: told(error))
+                self._file.drop(number, encode_context(CausalContext(), last_counter))
+            self._file.store(changes_of(commits), lambda _, error: on_done(error))
         except JournalError as error:
-            told(error)
+            on_done(error)
 
-    def keep_note(self, note: bytes, told: Told) -> None:
+    def write_marker(self, marker: bytes, on_done: OnDone) -> None:
         try:
-            self._file.keep_note(note, lambda _, error: told(error))
+            self._file.write_marker(marker, lambda _, error: on_done(error))
         except JournalError as error:
-            told(error)
+            on_done(error)
 
-    def mend(self, shard: int) -> None:
+    def mark_complete(self, shard: int) -> None:
         if shard in self.incomplete:
-            self._file.mend([shard])
+            self._file.mark_complete([shard])
 
-    def scrub(self, told: Told, *, rewrites: bool) -> None:
-        self._journal.scrub(lambda _, error: told(error), rewrites=rewrites)
+    def scrub(self, on_done: OnDone, *, rewrites: bool) -> None:
+        self._journal.scrub(lambda _, error: on_done(error), rewrites=rewrites)
 
     def close(self) -> None:
         self._journal.close()
@@ -1150,8 +1164,8 @@ def restore(disk: ShardsDisk, number: int, stored_context: bytes, items: Mapping
     if not context and not items:
         disk.last_counters[number] = last_counter
         return
-    shard = disk.shards[number] = Shard(disk.replica, last_counter)
-    shard.restore(context, [(key_at(place), decode_items(blob)) for place, blob in items.items()])
+    shard = disk.shards[number] = Shard(disk.replica_id, last_counter)
+    shard.restore(context, [(key_of_row(place), decode_items(blob)) for place, blob in items.items()])
 
 
 def changes_of(commits: Mapping[int, Commit]) -> list[ShardChange]:
@@ -1160,7 +1174,7 @@ def changes_of(commits: Mapping[int, Commit]) -> list[ShardChange]:
         ShardChange(
             number,
             encode_context(commit.context, commit.last_counter),
-            {row.place: encode_items(row.items) if row.items else None for row in commit.rows},
+            {row.row_key: encode_items(row.items) if row.items else None for row in commit.rows},
         )
         for number, commit in commits.items()
     ]

@@ -56,7 +56,7 @@ class Shards:
     """The tables of a journal of the kind ``SHARDS_FILE``. Creating this blocks. Afterwards, one thread may call it.
 
     ``incomplete`` has the shards that may have lacked acknowledged data at the start, with the reasons. Such a shard
-    must not answer for a quorum until it has synchronised with one, and ``mend`` was called. ``journal.journal_id`` is
+    must not answer for a quorum until it has synchronised with one, and ``mark_complete`` was called. ``journal.journal_id`` is
     part of the name under which this node writes.
 
     A context covers all writes that were ever seen. If it covers an item that is missing, the item was removed. So a
@@ -70,13 +70,13 @@ class Shards:
         self._journal = journal
         self._chain = DependentWrites(journal)
         self.incomplete = journal.run(lambda connection: read_marks(connection, SHARDS))
-        self.note = journal.run(_read_note)  # see ``keep_note``; empty if there is none, or it is damaged
+        self.marker = journal.run(_read_note)  # see ``write_marker``; empty if there is none, or it is damaged
 
-    def keep_note(self, note: bytes, done: Done[None] | None = None) -> None:
+    def write_marker(self, marker: bytes, done: Done[None] | None = None) -> None:
         """Replace a few bytes that the node keeps about the file itself. Versions without them leave them alone."""
 
         def write(connection: sqlite3.Connection) -> None:
-            connection.execute("INSERT OR REPLACE INTO meta VALUES ('note', ?, ?)", (note, crc32(note)))
+            connection.execute("INSERT OR REPLACE INTO meta VALUES ('note', ?, ?)", (marker, crc32(marker)))
 
         self._journal.submit(write, done)
 
@@ -117,7 +117,7 @@ class Shards:
 
         self._chain.submit(write, done)
 
-    def mend(self, shards: Iterable[int], done: Done[None] | None = None) -> None:
+    def mark_complete(self, shards: Iterable[int], done: Done[None] | None = None) -> None:
         """Remove the marks of shards whose missing data was stored before this call."""
         whole = list(shards)
         self._chain.submit(lambda connection: unmark(connection, whole), done)

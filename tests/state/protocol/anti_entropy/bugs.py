@@ -12,17 +12,17 @@ from zmesh.state.protocol import anti_entropy
 from zmesh.state.protocol.anti_entropy import (
     Ack,
     AntiEntropy,
-    Copy,
     Download,
     Effect,
     Message,
     PeerCopy,
     Push,
-    Send,
+    SendShardMessage,
+    ShardCopy,
     ShardDigest,
     ShardPage,
 )
-from zmesh.state.protocol.crdt import Context, Delta, Dot, Item, ItemKind, KeyItems, Shard
+from zmesh.state.protocol.crdt import CausalContext, CrdtItem, Delta, Dot, ItemKind, KeyItems, Shard
 
 Patch = pytest.MonkeyPatch
 
@@ -38,7 +38,7 @@ def answers_with_what_is_not_committed(patch: Patch) -> None:
 
 
 def amends_what_is_being_committed(patch: Patch) -> None:
-    patch.setattr(Shard, "may_amend", lambda shard, dot: dot.replica == shard.replica)
+    patch.setattr(Shard, "may_amend", lambda shard, dot: dot.replica_id == shard.replica_id)
 
 
 def forgets_a_failed_commit(patch: Patch) -> None:
@@ -50,19 +50,19 @@ def begins_anew_where_it_had_a_copy(patch: Patch) -> None:
 
 
 def drops_a_copy_at_once(patch: Patch) -> None:
-    patch.setattr(Copy, "is_safe_with", lambda copy, node, epoch: True)
+    patch.setattr(ShardCopy, "is_safe_with", lambda copy, node, epoch: True)
 
 
 def believes_who_was_no_holder_then(patch: Patch) -> None:
-    original = Copy.is_safe_with
+    original = ShardCopy.is_safe_with
 
-    def is_safe_with(copy: Copy, node: str, epoch: int) -> bool:
+    def is_safe_with(copy: ShardCopy, node: str, epoch: int) -> bool:
         return node in copy.peers and original(copy, node, copy.peers[node].epoch)
 
-    patch.setattr(Copy, "is_safe_with", is_safe_with)
+    patch.setattr(ShardCopy, "is_safe_with", is_safe_with)
 
 
-def on_each_page(patch: Patch, mistake: Callable[[Copy, Download, ShardPage], None]) -> None:
+def on_each_page(patch: Patch, mistake: Callable[[ShardCopy, Download, ShardPage], None]) -> None:
     """Have the mistake made before a page of a download is read."""
     original = AntiEntropy.receive
 
@@ -82,7 +82,7 @@ def joins_the_context_with_the_first_page(patch: Patch) -> None:
 def joins_the_context_of_the_last_page(patch: Patch) -> None:
     """What was written to a bucket that had been listed already is taken for removed."""
 
-    def take_the_later(_: Copy, download: Download, page: ShardPage) -> None:
+    def take_the_later(_: ShardCopy, download: Download, page: ShardPage) -> None:
         if download.context is not None:
             download.context = page.context
 
@@ -96,7 +96,7 @@ def takes_a_page_for_the_whole(patch: Patch) -> None:
 
 def removes_what_the_other_has_never_seen(patch: Patch) -> None:
     original = anti_entropy.read_page
-    everything = Context({f"n{number}~1": 1 << 40 for number in range(9)})
+    everything = CausalContext({f"n{number}~1": 1 << 40 for number in range(9)})
     patch.setattr(anti_entropy, "read_page", lambda shard, page: original(shard, replace(page, context=everything)))
 
 
@@ -106,7 +106,7 @@ def takes_in_what_it_has_removed(patch: Patch) -> None:
     def join(shard: Shard, delta: Delta) -> Delta:
         there = {dot for change in delta for dot in shard.items(change.key)}
         known = shard.context
-        shard.context = Context()
+        shard.context = CausalContext()
         news = original(shard, tuple(replace(c, added=tuple(a for a in c.added if a.dot not in there)) for c in delta))
         known.join(shard.context)
         shard.context = known
@@ -122,7 +122,7 @@ def says_that_it_has_what_it_has_not_committed(patch: Patch) -> None:
         if not isinstance(message, Push) or not message.tickets:
             return original(machine, now, sender, message)
         effects = original(machine, now, sender, replace(message, tickets=()))
-        return [*effects, Send(sender, Ack(message.tickets, message.epoch))]
+        return [*effects, SendShardMessage(sender, Ack(message.tickets, message.epoch))]
 
     patch.setattr(AntiEntropy, "receive", receive)
 
@@ -130,27 +130,27 @@ def says_that_it_has_what_it_has_not_committed(patch: Patch) -> None:
 def has_no_cloud(patch: Patch) -> None:
     """A copy that has seen a write counts as having seen all before it."""
 
-    def add(context: Context, dot: Dot) -> None:
-        context.vector[dot.replica] = max(dot.counter, context.vector.get(dot.replica, 0))
+    def add(context: CausalContext, dot: Dot) -> None:
+        context.vector[dot.replica_id] = max(dot.counter, context.vector.get(dot.replica_id, 0))
 
-    patch.setattr(Context, "add", add)
+    patch.setattr(CausalContext, "add", add)
 
 
 def closes_holes_in_the_cloud(patch: Patch) -> None:
-    original = Context.add
+    original = CausalContext.add
 
-    def add(context: Context, dot: Dot) -> None:
+    def add(context: CausalContext, dot: Dot) -> None:
         original(context, dot)
-        spans = context.cloud.get(dot.replica, [])
+        spans = context.cloud.get(dot.replica_id, [])
         spans[:] = [(spans[0][0], spans[-1][1])] if spans else []
 
-    patch.setattr(Context, "add", add)
+    patch.setattr(CausalContext, "add", add)
 
 
 def leaves_earlier_sums(patch: Patch) -> None:
     original = KeyItems.alike
 
-    def alike(items: KeyItems, kind: ItemKind, name: bytes) -> list[Item]:
+    def alike(items: KeyItems, kind: ItemKind, name: bytes) -> list[CrdtItem]:
         return original(items, kind, name)[-1:] if kind == ItemKind.COUNTER else original(items, kind, name)
 
     patch.setattr(KeyItems, "alike", alike)
@@ -161,17 +161,17 @@ def never_compares(patch: Patch) -> None:
 
 
 def gives_a_replica_away_and_keeps_it(patch: Patch) -> None:
-    def take(copy: Copy) -> Dot | None:
+    def take(copy: ShardCopy) -> Dot | None:
         return next(filter(copy.shard.committed_context.ends_with, copy.free_replicas), None)
 
-    patch.setattr(Copy, "take_free_replica", take)
+    patch.setattr(ShardCopy, "take_free_replica", take)
     patch.setattr(Shard, "_skip_forgotten", lambda *_: None)  # else one of the two notices
 
 
 def asks_for_nothing_that_was_covered_since(patch: Patch) -> None:
     """A write that follows a break names the dot of one that was lost with it, but not what that had replaced."""
 
-    def may_differ(copy: Copy, _: PeerCopy | None, told: ShardDigest) -> bool:
+    def may_differ(copy: ShardCopy, _: PeerCopy | None, told: ShardDigest) -> bool:
         return told.context == copy.shard.committed_context and told.total != copy.shard.hashes.total()
 
     patch.setattr(anti_entropy, "needs_listing", may_differ)

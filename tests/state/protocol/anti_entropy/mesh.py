@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Sequence
 
-from zmesh.state.protocol.anti_entropy import AntiEntropy, AntiEntropySettings, Effect, Message, Send
+from zmesh.state.protocol.anti_entropy import AntiEntropy, AntiEntropySettings, Effect, Message, SendShardMessage
 from zmesh.state.protocol.anti_entropy_codec import decode_anti_entropy, encode_anti_entropy
 from zmesh.state.protocol.crdt import SHARDS, Shard
 
@@ -80,7 +80,7 @@ class Mesh:
 
     def do(self, name: str, effects: Iterable[Effect]) -> None:
         for effect in effects:
-            if not isinstance(effect, Send):
+            if not isinstance(effect, SendShardMessage):
                 self.effects[name].append(effect)
             elif not {name, effect.node} & self._cut.keys() and name not in self._silent:
                 data = encode_anti_entropy(effect.message)

@@ -8,7 +8,7 @@ from tests.state.protocol.anti_entropy import bugs
 from tests.state.protocol.anti_entropy.mesh import Mesh, only
 from zmesh.state.protocol import crdt
 from zmesh.state.protocol.anti_entropy import AntiEntropy, AntiEntropySettings, ReplicaTransfer, Synchronised
-from zmesh.state.protocol.crdt import Context, Dot, put_versioned, shard_of, siblings
+from zmesh.state.protocol.crdt import CausalContext, Dot, put_versioned, shard_of, siblings
 
 KEY = "jobs"
 NUMBER = shard_of(KEY)
@@ -238,5 +238,5 @@ def test_a_node_that_continues_as_a_replica_has_all_its_writes() -> None:
 
 
 def test_without_that_a_value_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Context, "ends_with", lambda context, dot: True)
+    monkeypatch.setattr(CausalContext, "ends_with", lambda context, dot: True)
     assert not second_value_is_kept(Mesh(HOLDERS, only(NUMBER, *HOLDERS)))

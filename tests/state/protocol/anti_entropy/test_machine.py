@@ -14,7 +14,6 @@ from zmesh.state.protocol.anti_entropy import (
     Acked,
     AntiEntropy,
     AntiEntropySettings,
-    Copy,
     Dropped,
     KeysChanged,
     PageRequest,
@@ -22,7 +21,8 @@ from zmesh.state.protocol.anti_entropy import (
     QuorumRefused,
     ReadAnswered,
     ReadRequest,
-    Send,
+    SendShardMessage,
+    ShardCopy,
     ShardPage,
     Synchronised,
 )
@@ -95,10 +95,10 @@ def test_a_node_that_leaves_asks_until_all_holders_have_what_it_has() -> None:
     mesh.connect("c")
     mesh.lose_messages()  # both have the write, or may have lost it: neither has said so
     asked = a.hand_over(there.__contains__)
-    assert sorted(effect.node for effect in asked if isinstance(effect, Send)) == ["b", "c"]
+    assert sorted(effect.node for effect in asked if isinstance(effect, SendShardMessage)) == ["b", "c"]
     mesh.do("a", asked)
     mesh.settle()
-    assert [effect.node for effect in a.hand_over(there.__contains__) if isinstance(effect, Send)] == ["c"]
+    assert [effect.node for effect in a.hand_over(there.__contains__) if isinstance(effect, SendShardMessage)] == ["c"]
     assert a.hand_over({"b": None}.__contains__) == []  # c has gone
     mesh.run_for(1.0)  # c fetches it
     mesh.do("a", a.hand_over(there.__contains__))
@@ -180,7 +180,7 @@ def test_a_late_page_says_nothing_about_a_new_copy() -> None:
     shard = mesh.shard("b", NUMBER)
     pull = PageRequest(NUMBER, shard.committed_context, shard.hashes.buckets(), None)
     (late,) = mesh.machines["a"].receive(0.0, "b", pull)
-    assert isinstance(late, Send)
+    assert isinstance(late, SendShardMessage)
     assert isinstance(late.message, ShardPage)
     new = Mesh(["a", "b"], only(NUMBER, "a", "b"))
     copy = new.machines["b"].copies[NUMBER]
@@ -249,10 +249,10 @@ def test_a_client_does_not_leave_before_its_home_has() -> None:
 
 
 def leaves_at_once(patch: pytest.MonkeyPatch) -> None:
-    def is_known_by(copy: Copy, node: str) -> bool:
+    def is_known_by(copy: ShardCopy, node: str) -> bool:
         return node in copy.peers and copy.peers[node].context.includes(copy.shard.committed_context)
 
-    patch.setattr(Copy, "is_known_by", is_known_by)
+    patch.setattr(ShardCopy, "is_known_by", is_known_by)
 
 
 @pytest.mark.parametrize(
@@ -335,7 +335,7 @@ def test_a_read_returns_what_is_committed_and_the_reader_joins_it() -> None:
     mesh.is_committing = False
     mesh.connect("b")
     mesh.lose_messages()
-    mesh.do("b", [Send("a", ReadRequest(3, 1, NUMBER, KEY))])
+    mesh.do("b", [SendShardMessage("a", ReadRequest(3, 1, NUMBER, KEY))])
     mesh.settle()
     (answered,) = [effect for effect in mesh.effects["b"] if isinstance(effect, ReadAnswered)]
     assert (answered.node, answered.ticket) == ("a", 3)
@@ -346,7 +346,10 @@ def test_a_node_refuses_that_knows_a_later_epoch_or_holds_nothing() -> None:
     mesh = Mesh(["a", "b", "c"], only(NUMBER, "a", "b"))
     mesh.place(only(NUMBER, "a", "b"), names=["b"])
     mesh.settle()
-    mesh.do("a", [Send("b", ReadRequest(3, 1, NUMBER, KEY)), Send("c", ReadRequest(4, 1, NUMBER, KEY))])
+    mesh.do(
+        "a",
+        [SendShardMessage("b", ReadRequest(3, 1, NUMBER, KEY)), SendShardMessage("c", ReadRequest(4, 1, NUMBER, KEY))],
+    )
     write(mesh, "a", b"1")
     mesh.do("a", mesh.machines["a"].request_acks(5, NUMBER, KEY))
     mesh.settle()
@@ -361,7 +364,7 @@ def test_a_node_refuses_that_knows_a_later_epoch_or_holds_nothing() -> None:
 def test_what_is_committed_after_the_next_epoch_has_begun_is_refused() -> None:
     """The new holders may have synchronised with this one before, and lack it."""
     mesh = Mesh(["a", "b"], only(NUMBER, "a", "b"))
-    mesh.do("a", [Send("b", Push(NUMBER, (), 1, (3,)))])
+    mesh.do("a", [SendShardMessage("b", Push(NUMBER, (), 1, (3,)))])
     mesh.settle()
     write(mesh, "a", b"1")
     mesh.do("a", mesh.machines["a"].request_acks(4, NUMBER, KEY))
@@ -406,7 +409,7 @@ def test_what_a_quorum_asks_before_a_holder_knows_the_epoch_is_answered_then() -
     mesh.connect("b")
     write(mesh, "a", b"1")
     mesh.do("a", mesh.machines["a"].request_acks(3, NUMBER, KEY))
-    mesh.do("a", [Send("b", ReadRequest(4, 1, NUMBER, KEY))])
+    mesh.do("a", [SendShardMessage("b", ReadRequest(4, 1, NUMBER, KEY))])
     mesh.settle()
     assert read(mesh, "b") == b"1"
     assert not [effect for effect in mesh.effects["a"] if isinstance(effect, Acked | ReadAnswered | QuorumRefused)]

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from zmesh.state.protocol import crdt
-from zmesh.state.protocol.crdt import Context, Delta, Dot, Item, ItemKind, Shard, put_versioned, siblings
+from zmesh.state.protocol.crdt import CausalContext, CrdtItem, Delta, Dot, ItemKind, Shard, put_versioned, siblings
 
 KEYS = {kind: kind.name.lower() for kind in ItemKind if kind != ItemKind.DOCUMENT}
 NAMED = (ItemKind.SET, ItemKind.MAP)
@@ -73,7 +73,7 @@ def join(shard: Shard, other: Shard) -> None:
     shard.join_context(other.committed_context)
 
 
-def state(shard: Shard) -> tuple[dict[str, dict[Dot, Item]], Context]:
+def state(shard: Shard) -> tuple[dict[str, dict[Dot, CrdtItem]], CausalContext]:
     """All there is, to be compared."""
     return {key: dict(shard.items(key)) for key in sorted(shard.all_keys())}, shard.context
 

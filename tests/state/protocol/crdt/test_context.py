@@ -7,14 +7,14 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zmesh.state.protocol.crdt import MAX_SKEW_MS, Context, Dot, HybridClock, milliseconds_of
+from zmesh.state.protocol.crdt import MAX_SKEW_MS, CausalContext, Dot, HybridClock, milliseconds_of
 
 DOTS = st.builds(Dot, st.sampled_from("ab"), st.integers(1, 12))
 SETS = st.lists(DOTS, max_size=24)
 
 
-def context_of(dots: list[Dot]) -> Context:
-    context = Context()
+def context_of(dots: list[Dot]) -> CausalContext:
+    context = CausalContext()
     for dot in dots:
         context.add(dot)
     return context
@@ -48,14 +48,14 @@ def test_join_and_includes_are_those_of_sets(some: list[Dot], others: list[Dot])
 @given(SETS)
 def test_it_is_made_from_what_it_consists_of(dots: list[Dot]) -> None:
     context = context_of(dots)
-    assert Context(context.vector, context.cloud) == context
+    assert CausalContext(context.vector, context.cloud) == context
 
 
 def test_a_hole_costs_two_numbers() -> None:
-    context = Context({"a": 3}, {"a": [(1_000_000, 2_000_000)]})
+    context = CausalContext({"a": 3}, {"a": [(1_000_000, 2_000_000)]})
     assert context.covers(Dot("a", 1_500_000))
-    context.join(Context({"a": 999_999}))
-    assert context == Context({"a": 2_000_000})
+    context.join(CausalContext({"a": 999_999}))
+    assert context == CausalContext({"a": 2_000_000})
 
 
 # -- clocks ------------------------------------------------------------------------------------------------------------

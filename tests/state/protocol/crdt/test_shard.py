@@ -10,16 +10,16 @@ from tests.state.protocol.crdt.reference import join, state
 from zmesh.errors import InternalError
 from zmesh.state.protocol import crdt
 from zmesh.state.protocol.crdt import (
-    Context,
+    CausalContext,
+    CrdtItem,
     Dot,
-    Item,
     ItemKind,
     ItemRow,
     KeyChanges,
     KeyDelta,
     Shard,
     clock_of,
-    key_at,
+    key_of_row,
     put_versioned,
     siblings,
     with_siblings,
@@ -31,9 +31,9 @@ def register(value: bytes, stamp: int = 1, expires_ms: int = 0) -> tuple[ItemKin
     return ItemKind.REGISTER, b"", value, stamp, expires_ms
 
 
-def item(dot: Dot, value: bytes) -> Item:
+def item(dot: Dot, value: bytes) -> CrdtItem:
     """What it makes of that."""
-    return Item(dot, *register(value), 0, ())
+    return CrdtItem(dot, *register(value), 0, ())
 
 
 def values(shard: Shard, key: str) -> dict[Dot, bytes | int]:
@@ -53,9 +53,9 @@ def test_a_counter_between_two_commits_is_one_item_under_one_dot() -> None:
     shard.count("jobs", 1)
     written = shard.begin_commit()
     assert written is not None
-    count = Item(Dot("a", 1), ItemKind.COUNTER, b"", 2001, 0, 0, 1, ())
+    count = CrdtItem(Dot("a", 1), ItemKind.COUNTER, b"", 2001, 0, 0, 1, ())
     assert written.rows == (ItemRow("jobs", ItemKind.COUNTER, b"", (count,)),)
-    assert (written.last_counter, written.context) == (1, Context({"a": 1}))
+    assert (written.last_counter, written.context) == (1, CausalContext({"a": 1}))
 
 
 def test_what_is_not_committed_is_seen_here_and_by_nobody_else() -> None:
@@ -63,7 +63,7 @@ def test_what_is_not_committed_is_seen_here_and_by_nobody_else() -> None:
     written = shard.put("x", *register(b"1"))
     assert crdt.latest(shard.items("x"), 0) == written
     join(other, shard)
-    assert (other.items("x"), shard.committed_context, shard.hashes.total()) == ({}, Context(), 0)
+    assert (other.items("x"), shard.committed_context, shard.hashes.total()) == ({}, CausalContext(), 0)
     shard.begin_commit()
     assert shard.committed_items("x") == {}
     shard.committed()
@@ -100,7 +100,7 @@ def test_a_failed_commit_is_tried_again_with_all_that_came_since() -> None:
     assert notes == ("note",)
     other.join(delta)
     assert state(other) == state(shard)  # every dot that was used has been told: the context has no holes
-    assert other.context == Context({"a": 4})
+    assert other.context == CausalContext({"a": 4})
 
 
 def test_a_note_comes_back_when_what_was_there_is_committed() -> None:
@@ -263,9 +263,9 @@ def test_a_change_of_a_large_set_writes_the_row_of_one_element() -> None:
     first = shard.begin_commit()
     shard.committed()
     assert first is not None
-    assert len({row.place for row in first.rows}) == len(names)
-    assert {key_at(row.place) for row in first.rows} == {"s"}
-    assert max(len(row.place) for row in first.rows) < 60
+    assert len({row.row_key for row in first.rows}) == len(names)
+    assert {key_of_row(row.row_key) for row in first.rows} == {"s"}
+    assert max(len(row.row_key) for row in first.rows) < 60
     shard.discard("s", ItemKind.SET, b"7")
     second = shard.begin_commit()
     assert second is not None
@@ -288,7 +288,7 @@ def test_the_next_commit_takes_back_what_a_failed_one_may_have_written() -> None
 
 
 def amends_what_is_being_committed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Shard, "may_amend", lambda self, dot: dot.replica == self.replica)
+    monkeypatch.setattr(Shard, "may_amend", lambda self, dot: dot.replica_id == self.replica_id)
 
 
 def tells_what_is_not_committed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -302,7 +302,7 @@ def forgets_what_a_failed_commit_had(monkeypatch: pytest.MonkeyPatch) -> None:
 def tells_no_removal_of_what_nobody_saw(monkeypatch: pytest.MonkeyPatch) -> None:
     original = KeyChanges.drop
 
-    def drop(changes: KeyChanges, dot: Dot, item: Item | None, *, is_own: bool) -> None:
+    def drop(changes: KeyChanges, dot: Dot, item: CrdtItem | None, *, is_own: bool) -> None:
         original(changes, dot, item, is_own=is_own and dot not in changes.added)
 
     monkeypatch.setattr(KeyChanges, "drop", drop)
@@ -317,7 +317,9 @@ def counts_every_sum(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def counts_the_latest_sum_of_a_replica(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(crdt, "contains_sum", lambda later, dot: later.dot > dot and later.dot.replica == dot.replica)
+    monkeypatch.setattr(
+        crdt, "contains_sum", lambda later, dot: later.dot > dot and later.dot.replica_id == dot.replica_id
+    )
 
 
 @pytest.mark.parametrize(
@@ -343,7 +345,7 @@ def test_a_missing_rule_is_noticed(
 # -- versioned values --------------------------------------------------------------------------------------------------
 
 
-def contents(items: Iterable[Item]) -> list[bytes | int]:
+def contents(items: Iterable[CrdtItem]) -> list[bytes | int]:
     return [item.value for item in items]
 
 

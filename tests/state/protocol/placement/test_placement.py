@@ -16,8 +16,8 @@ from zmesh.state.protocol.placement import (
     EpochPlanner,
     EpochPlannerSettings,
     MoveProgress,
-    NodePlace,
     Placement,
+    PlacementCandidate,
     QuorumTally,
     majority,
 )
@@ -25,8 +25,8 @@ from zmesh.state.protocol.placement import (
 NODES = st.dictionaries(st.integers(0, 15).map("n{}".format), st.sampled_from(["", "east", "west", "north"]))
 
 
-def places(zones: dict[str, str]) -> list[NodePlace]:
-    return [NodePlace(node, zone) for node, zone in zones.items()]
+def places(zones: dict[str, str]) -> list[PlacementCandidate]:
+    return [PlacementCandidate(node, zone) for node, zone in zones.items()]
 
 
 @given(st.lists(NODES, min_size=1, max_size=5))
@@ -136,10 +136,10 @@ def test_one_of_two_old_holders_is_enough_for_a_new_one() -> None:
 # -- epochs ------------------------------------------------------------------------------------------------------------
 
 SETTINGS = EpochPlannerSettings()
-FOUR = tuple(NodePlace(name) for name in "abcd")
+FOUR = tuple(PlacementCandidate(name) for name in "abcd")
 
 
-def without(*names: str) -> tuple[NodePlace, ...]:
+def without(*names: str) -> tuple[PlacementCandidate, ...]:
     return tuple(place for place in FOUR if place.node not in names)
 
 

@@ -61,7 +61,7 @@ class Member:
             self.hard_state = effect.hard_state or self.hard_state
             if effect.truncate_from:
                 self.entries = {i: entry for i, entry in self.entries.items() if i < effect.truncate_from}
-            for index, term, kind, payload in numbered(effect.first, effect.runs):
+            for index, term, kind, payload in numbered(effect.first, effect.batches):
                 self.entries[index] = (term, kind, payload)
         elif isinstance(effect, StorePiece):
             self.pieces[effect.number] = effect.data
@@ -125,7 +125,7 @@ class Group:
     def _apply(self, name: str, member: Member, effect: RaftEffect) -> None:
         if isinstance(effect, Apply):
             member.applied += [
-                payload for run in effect.runs if run.kind is EntryKind.COMMAND for payload in run.payloads
+                payload for run in effect.batches if run.kind is EntryKind.COMMAND for payload in run.payloads
             ]
         elif isinstance(effect, Restore):
             member.applied = [command for piece in member.snapshot for command in piece.split()]

@@ -11,20 +11,20 @@ from tests.state.protocol.raft import test_paper, test_parts, test_thesis
 from zmesh.errors import NetworkError
 from zmesh.state.protocol.raft import Raft, VoteRequest
 from zmesh.state.protocol.raft.leader import Leader, Peer
-from zmesh.state.protocol.raft.log import DiskState, Replica
+from zmesh.state.protocol.raft.log import DiskState, RaftState
 from zmesh.state.protocol.raft.node import Follower
 
-truncate, handle_vote_request, follow_sender = Replica.truncate, Raft.handle_vote_request, Raft.follow_sender
+truncate, handle_vote_request, follow_sender = RaftState.truncate, Raft.handle_vote_request, Raft.follow_sender
 
 
-def keep_configurations(self: Replica, first: int) -> None:
+def keep_configurations(self: RaftState, first: int) -> None:
     before = list(self.configurations)
     truncate(self, first)
     self.configurations = before
 
 
 def take_over_any_term(self: Raft, now: float, sender: str, message: VoteRequest) -> None:
-    if message.term > self.replica.term:
+    if message.term > self.state.term:
         self.become_follower(now, message.term)
     handle_vote_request(self, now, sender, message)
 
@@ -35,7 +35,7 @@ def match_what_is_said(self: Peer, match: int) -> bool:
 
 
 def follow_quietly(self: Raft, now: float, sender: str, term: int) -> Follower | None:
-    if term < self.replica.term:
+    if term < self.state.term:
         return None
     return follow_sender(self, now, sender, term)
 
@@ -48,7 +48,7 @@ def forget_the_writes_under_way(self: DiskState, first: int) -> None:
     ("where", "name", "instead", "test"),
     [
         pytest.param(
-            Replica,
+            RaftState,
             "truncate",
             keep_configurations,
             test_thesis.test_members_are_new_as_soon_as_they_are_in_the_log_and_old_again_when_that_is_cut,
@@ -62,7 +62,7 @@ def forget_the_writes_under_way(self: DiskState, first: int) -> None:
             id="one change at a time",
         ),
         pytest.param(
-            Replica,
+            RaftState,
             "may_lead",
             property(lambda self: self.configuration.is_voter(self.name)),
             test_thesis.test_who_is_out_but_has_a_log_that_is_needed_may_still_lead,

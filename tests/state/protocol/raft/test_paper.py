@@ -15,8 +15,8 @@ from zmesh.state.protocol.raft import (
     Append,
     Appended,
     Apply,
+    EntryBatch,
     EntryKind,
-    EntryRun,
     HardState,
     Persist,
     RaftEffect,
@@ -34,11 +34,11 @@ def sent(effects: list[RaftEffect], kind: type) -> list[Any]:
     return [effect.message for effect in effects if isinstance(effect, Send) and isinstance(effect.message, kind)]
 
 
-def entries(term: int, *payloads: bytes) -> tuple[EntryRun, ...]:
-    return (EntryRun(term, EntryKind.COMMAND, list(payloads)),)
+def entries(term: int, *payloads: bytes) -> tuple[EntryBatch, ...]:
+    return (EntryBatch(term, EntryKind.COMMAND, list(payloads)),)
 
 
-def append(term: int, previous: tuple[int, int], runs: tuple[EntryRun, ...] = (), commit: int = 0) -> Append:
+def append(term: int, previous: tuple[int, int], runs: tuple[EntryBatch, ...] = (), commit: int = 0) -> Append:
     return Append(GROUP_ID, term, 1, *previous, commit, runs)
 
 
@@ -130,7 +130,7 @@ def test_an_idle_leader_sends_heartbeats_alone() -> None:
         group.now = raft.next_deadline()
         effects = raft.handle_timeout(group.now)
         group.do("a", effects)
-        assert [message.runs for message in sent(effects, Append)] == [(), ()]
+        assert [message.batches for message in sent(effects, Append)] == [(), ()]
         assert len(effects) == 2
         group.run()
 
@@ -223,7 +223,7 @@ def test_entries_go_to_a_majority_at_once_while_the_leader_writes_its_own() -> N
     assert kinds == [("b", Append), ("c", Append), ("a", Persist)]
     messages = [what for _, _, what in group.waiting[:2]]
     assert messages[0] is messages[1], "to be encoded once"
-    assert messages[0].runs == entries(1, b"x", b"y")
+    assert messages[0].batches == entries(1, b"x", b"y")
 
 
 def test_spare_followers_get_the_entries_of_some_milliseconds_together() -> None:
@@ -235,7 +235,7 @@ def test_spare_followers_get_the_entries_of_some_milliseconds_together() -> None
     assert group.members["a"].applied == [b"x", b"y", b"z"]
     group.time_out("a")
     assert group.now <= 2.0 + 0.003
-    assert [what.runs for to, _, what in group.waiting if to == "c"] == [entries(1, b"x", b"y", b"z")]
+    assert [what.batches for to, _, what in group.waiting if to == "c"] == [entries(1, b"x", b"y", b"z")]
 
 
 def test_a_silent_follower_delays_one_write_and_becomes_a_spare() -> None:

@@ -12,8 +12,8 @@ from tests.state.protocol.raft.group import GROUP_ID
 from zmesh.errors import InternalError, ProtocolViolation
 from zmesh.state.protocol.raft import (
     Configuration,
+    EntryBatch,
     EntryKind,
-    EntryRun,
     HardState,
     Send,
     TimeoutNow,
@@ -85,7 +85,7 @@ def assert_same(log: Log, plain: PlainLog) -> None:
     assert log.size_bytes == sum(len(payload) for _, _, payload in plain.entries)
     assert [log.term_at(i) for i in range(first + 30)] == [plain.term_at(i) for i in range(first + 30)]
     for start, end in itertools.combinations(range(first, plain.last_index + 2), 2):
-        runs = log.runs(start, end)
+        runs = log.batches(start, end)
         assert [entry[1:] for entry in numbered(start, runs)] == plain.entries[start - first : end - first]
         assert count_entries(runs) == end - start
     for index, term in itertools.product(range(plain.base[0], plain.last_index + 2), range(7)):
@@ -153,7 +153,7 @@ def test_what_has_not_changed_is_not_written() -> None:
     assert disk.write(1, "a", log) is None
     write = disk.write(2, "", log)
     assert write is not None
-    assert (write.hard_state, write.runs, write.truncate_from) == (HardState(2, ""), (), 0)
+    assert (write.hard_state, write.batches, write.truncate_from) == (HardState(2, ""), (), 0)
 
 
 def test_an_entry_that_was_cut_off_while_it_was_written_is_not_stable() -> None:
@@ -187,7 +187,7 @@ def test_after_a_failure_everything_is_written_again() -> None:
     disk.retry_at = None
     again = disk.write(1, "b", log)
     assert again is not None
-    assert (again.hard_state, again.truncate_from, again.first, count_entries(again.runs)) == (
+    assert (again.hard_state, again.truncate_from, again.first, count_entries(again.batches)) == (
         HardState(1, "b"),
         3,
         3,
@@ -258,4 +258,4 @@ def test_a_run_is_a_tuple_that_costs_nothing_for_each_entry() -> None:
     log = Log()
     payloads = [b"x"] * 1000
     log.append(1, EntryKind.COMMAND, payloads)
-    assert log.runs(1, 1001) == (EntryRun(1, EntryKind.COMMAND, payloads),)
+    assert log.batches(1, 1001) == (EntryBatch(1, EntryKind.COMMAND, payloads),)

@@ -17,8 +17,8 @@ import pytest
 from tests.state.protocol.raft.group import DISK, Group
 from zmesh.state.protocol.raft import (
     Configuration,
+    EntryBatch,
     EntryKind,
-    EntryRun,
     HardState,
     RaftEffect,
     RaftSettings,
@@ -34,7 +34,7 @@ def text_of(value: Any) -> str:
     if isinstance(value, Configuration):
         parts = (value.voters, value.learners, value.outgoing)
         return "/".join("".join(names) or "-" for names in parts)
-    if isinstance(value, EntryRun):
+    if isinstance(value, EntryBatch):
         is_configuration = value.kind is EntryKind.CONFIGURATION
         said = [text_of(Configuration.from_bytes(p)) if is_configuration else p.decode() for p in value.payloads]
         return f"{value.term}:" + ",".join(text or "no-op" for text in said)

@@ -14,7 +14,7 @@ from tests.subjects.raft import HASTY, PATIENT, RaftFile, RaftProcess, RaftSubje
 from zmesh.state.protocol.raft import (
     Append,
     Configuration,
-    EntryRun,
+    EntryBatch,
     Persist,
     Raft,
     RaftEffect,
@@ -23,7 +23,7 @@ from zmesh.state.protocol.raft import (
     SnapshotPiece,
 )
 from zmesh.state.protocol.raft.leader import Leader, Peer, PendingReads
-from zmesh.state.protocol.raft.log import DiskState, Replica
+from zmesh.state.protocol.raft.log import DiskState, RaftState
 from zmesh.state.protocol.raft.messages import HardState
 from zmesh.state.protocol.raft.node import Candidate, Follower, SnapshotReceiver
 from zmesh.testing import assert_holds
@@ -62,7 +62,7 @@ TICKETS = itertools.count(1)  # of reads that ask nobody
 
 # The right ones, which the wrong ones make use of.
 persist, vote, count_vote = RaftFile.persist, Raft.answer_candidate, Candidate.count_vote
-answer, append, merge = Follower.answer, Follower.append, Replica.merge
+answer, append, merge = Follower.answer, Follower.append, RaftState.merge
 sent, advance_commit, asked = Peer.sent, Leader.advance_commit, PendingReads.asked
 majority_value, receive = Configuration.majority_value, SnapshotReceiver.receive
 
@@ -81,11 +81,11 @@ def persist_without_term(self: RaftFile, write: Persist, done: Callable[[bool], 
 
 def vote_for_anybody(self: Raft, now: float, sender: str, term: int, is_up_to_date: bool) -> None:
     if self.role is not Role.LEADER:
-        self.replica.vote = ""
+        self.state.vote = ""
     vote(self, now, sender, term, is_up_to_date)
 
 
-def take_any_log_for_current(self: Replica, last_index: int, last_term: int) -> bool:
+def take_any_log_for_current(self: RaftState, last_index: int, last_term: int) -> bool:
     return True
 
 
@@ -96,10 +96,10 @@ def count_each_answer(self: Candidate, name: str, is_granted: bool) -> None:
 
 def has_enough_answers(self: Candidate) -> bool:
     granted = [name for name, is_granted in self.votes.items() if is_granted and " " in name]
-    return 2 * len(granted) > len(self.replica.configuration.voters)
+    return 2 * len(granted) > len(self.state.configuration.voters)
 
 
-def say_at_once(self: Replica, to: str, message: Any) -> None:
+def say_at_once(self: RaftState, to: str, message: Any) -> None:
     self.send(to, message)
 
 
@@ -107,13 +107,13 @@ def say_at_once(self: Replica, to: str, message: Any) -> None:
 
 
 def answer_before_the_disk(self: Follower) -> None:
-    disk, replica = self.replica.disk, self.replica
+    disk, replica = self.state.disk, self.state
     disk.stable, disk.hard_state = replica.log.last_index, HardState(replica.term, replica.vote)
     answer(self)
 
 
 def count_own_log_at_once(self: Leader, now: float) -> None:
-    self.replica.disk.stable = self.replica.log.last_index
+    self.state.disk.stable = self.state.log.last_index
     advance_commit(self, now)
 
 
@@ -128,28 +128,28 @@ def count_what_was_sent(self: Peer, end: int) -> None:
     self.match = max(self.match, end - 1)
 
 
-def cut_without_conflict(self: Replica, first: int, run: EntryRun) -> None:
+def cut_without_conflict(self: RaftState, first: int, run: EntryBatch) -> None:
     if self.commit < first <= self.log.last_index:
         self.truncate(first)
     merge(self, first, run)
 
 
-def cut_never(self: Replica, first: int, run: EntryRun) -> None:
+def cut_never(self: RaftState, first: int, run: EntryBatch) -> None:
     here = max(self.log.last_index + 1 - first, 0)
     if here < len(run.payloads):
         self.append(run.term, run.kind, run.payloads[here:])
 
 
 def append_after_anything(self: Follower, message: Append) -> None:
-    term = self.replica.log.term_at(message.previous_index)
+    term = self.state.log.term_at(message.previous_index)
     append(self, message if term is None else replace(message, previous_term=term))
 
 
 def commit_what_is_not_agreed(self: Follower, message: Append) -> None:
     append(self, message)
-    index = min(message.commit, self.replica.log.last_index)
-    if index > self.replica.commit:
-        self.replica.commit_to(index)
+    index = min(message.commit, self.state.log.last_index)
+    if index > self.state.commit:
+        self.state.commit_to(index)
 
 
 def take_failed_for_done(self: DiskState, token: int, retry_at: float) -> bool:
@@ -170,8 +170,8 @@ def read_at_once(self: Raft, now: float) -> tuple[int, list[RaftEffect]]:
 
 def read_within_a_lease(self: Raft, now: float) -> tuple[int, list[RaftEffect]]:
     """The leader trusts its followers for as long as they wait before they elect another."""
-    status, lease_s = self.status(now), self.replica.settings.election_timeout_s[0]
-    following = [self.replica.name, *(peer.name for peer in status.peers if peer.silent_s < lease_s)]
+    status, lease_s = self.status(now), self.state.settings.election_timeout_s[0]
+    following = [self.state.name, *(peer.name for peer in status.peers if peer.silent_s < lease_s)]
     return read_at_once(self, now) if status.configuration.has_majority(following.__contains__) else (0, [])
 
 
@@ -182,7 +182,7 @@ def believe_older_answers(self: PendingReads, round_number: int) -> None:
 # -- members -----------------------------------------------------------------------------------------------------------
 
 
-def configuration_when_committed(self: Replica) -> Configuration:
+def configuration_when_committed(self: RaftState) -> Configuration:
     return next(found for index, found in reversed(self.configurations) if index <= self.commit)
 
 
@@ -221,14 +221,14 @@ BUGS: dict[str, Bug] = {
     "votes are not on the disk": Bug({(RaftFile, "persist"): persist_without_vote}, "kill", seed=22),
     "terms are not on the disk": Bug({(RaftFile, "persist"): persist_without_term}, ELECTIONS, seed=16),
     "two votes in one term": Bug({(Raft, "answer_candidate"): vote_for_anybody}, "kill", seed=1),
-    "a vote for a log that is behind": Bug({(Replica, "is_up_to_date"): take_any_log_for_current}),
+    "a vote for a log that is behind": Bug({(RaftState, "is_up_to_date"): take_any_log_for_current}),
     "an answer counted twice": Bug(
         {(Candidate, "count_vote"): count_each_answer, (Candidate, "is_won"): property(has_enough_answers)},
         "duplicate kill",
         seed=53,
     ),
     "votes are told before they are on the disk": Bug(
-        {(Replica, "send_when_persisted"): say_at_once}, CRASHES, seed=55
+        {(RaftState, "send_when_persisted"): say_at_once}, CRASHES, seed=55
     ),
     "entries are acknowledged before the disk": Bug({(Follower, "answer"): answer_before_the_disk}, CRASHES),
     "the leader counts itself before its disk": Bug(
@@ -236,8 +236,8 @@ BUGS: dict[str, Bug] = {
     ),
     "older terms are committed by counting": Bug({(Leader, "advance_commit"): count_older_terms}),
     "what was sent is taken for received": Bug({(Peer, "sent"): count_what_was_sent}),
-    "the log is cut without a conflict": Bug({(Replica, "merge"): cut_without_conflict}, seed=8),
-    "the log is not cut in a conflict": Bug({(Replica, "merge"): cut_never}, seed=3),
+    "the log is cut without a conflict": Bug({(RaftState, "merge"): cut_without_conflict}, seed=8),
+    "the log is not cut in a conflict": Bug({(RaftState, "merge"): cut_never}, seed=3),
     "entries go after anything": Bug({(Follower, "append"): append_after_anything}),
     "more is committed than agreed": Bug({(Follower, "append"): commit_what_is_not_agreed}),
     "a failed write is taken for done": Bug(
@@ -250,7 +250,7 @@ BUGS: dict[str, Bug] = {
     ),
     "reads before the first commit": Bug({(Leader, "has_committed"): property(lambda _: True)}, seed=6),
     "members are new when committed": Bug(
-        {(Replica, "configuration"): property(configuration_when_committed)}, CHANGES, per_minute=120.0, seed=2
+        {(RaftState, "configuration"): property(configuration_when_committed)}, CHANGES, per_minute=120.0, seed=2
     ),
     "members change without a joint time": Bug(
         {(Configuration, "changed_to"): become_at_once}, CHANGES, per_minute=120.0, seed=2

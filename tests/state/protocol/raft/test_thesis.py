@@ -19,8 +19,8 @@ from zmesh.state.protocol.raft import (
     Configuration,
     EntryKind,
     InstallSnapshot,
-    LogEnd,
     Raft,
+    RaftLogEnd,
     RaftSettings,
     ReadsLost,
     ReadsReady,
@@ -292,9 +292,9 @@ def test_answers_to_earlier_questions_say_nothing() -> None:
 def test_a_new_leader_answers_no_read_before_it_has_committed_something() -> None:
     group = Group("abc")
     group.time_out("a")
-    group.run(lambda _, __, what: not (isinstance(what, Append) and what.runs))
+    group.run(lambda _, __, what: not (isinstance(what, Append) and what.batches))
     ticket = read(group, "a")
-    group.run(lambda _, __, what: not (isinstance(what, Append) and what.runs))
+    group.run(lambda _, __, what: not (isinstance(what, Append) and what.batches))
     assert (group.leaders, ready(group, "a")) == (["a"], [])
     group.run()
     assert ready(group, "a") == [ticket]
@@ -526,7 +526,7 @@ def test_refusals_of_the_past_do_not_send_a_leader_back() -> None:
 
 def test_member_that_began_with_an_empty_log_votes_only_for_logs_that_reach_its_floor() -> None:
     group = Group("abc")
-    group.rafts["b"].set_floor(0.0, LogEnd(1, 5))
+    group.rafts["b"].set_floor(0.0, RaftLogEnd(1, 5))
     group.cut = {"a": None}
     for name in "bc":
         group.time_out(name)

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from zmesh.state.protocol.kv_store import (
     WINDOW,
     Command,
+    CommandRefusalReason,
     CommandRefused,
     Compare,
     CompareTarget,
@@ -26,7 +27,6 @@ from zmesh.state.protocol.kv_store import (
     Put,
     Range,
     ReadResult,
-    Reason,
     Relation,
     Result,
     RevokeLease,
@@ -193,12 +193,12 @@ class Reference:
 
     def in_session(self, call: SessionCommand) -> Result:
         if call.lease not in self.leases:
-            return CommandRefused(Reason.SESSION_ENDED)
+            return CommandRefused(CommandRefusalReason.SESSION_ENDED)
         answered = max([call.answered, *(a for lease, _, a, _ in self.calls if lease == call.lease)])
         if call.sequence < answered:
-            result: Result = CommandRefused(Reason.ANSWERED)
+            result: Result = CommandRefused(CommandRefusalReason.ANSWERED)
         elif call.sequence >= answered + WINDOW:
-            result = CommandRefused(Reason.TOO_MANY_UNANSWERED)
+            result = CommandRefused(CommandRefusalReason.TOO_MANY_UNANSWERED)
         else:
             known = [r for lease, sequence, _, r in self.calls if (lease, sequence) == (call.lease, call.sequence)]
             result = known[0] if known else self.apply(call.command)
@@ -220,7 +220,7 @@ class Reference:
         succeeded = all(map(self.holds, txn.compares))
         operations = txn.then if succeeded else txn.else_
         if any(isinstance(o, Put) and o.lease and o.lease not in self.leases for o in operations):
-            return CommandRefused(Reason.NO_LEASE)
+            return CommandRefused(CommandRefusalReason.NO_LEASE)
         revision = self.revision + 1
         answers = tuple([self.carry_out(operation, revision) for operation in operations])
         return TxnDone(succeeded, self.revision, answers)

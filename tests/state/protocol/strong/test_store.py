@@ -11,6 +11,7 @@ from zmesh.state.protocol.kv_store import (
     PIECE_BYTES,
     WINDOW,
     Command,
+    CommandRefusalReason,
     CommandRefused,
     Compacted,
     Compare,
@@ -27,7 +28,6 @@ from zmesh.state.protocol.kv_store import (
     Put,
     Range,
     ReadResult,
-    Reason,
     Relation,
     Result,
     RevokeLease,
@@ -96,7 +96,7 @@ def test_several_keys_change_at_once_or_not_at_all(log: Log) -> None:
     move = Txn((unless_absent("a"),), (Delete("a"), Put("b", b""), Put("c", b"")))
     assert log(move) == TxnDone(True, 2, (1, 1, 1))
     assert log(move) == TxnDone(False, 2, ())
-    assert log(Txn((), (Put("d", b""), Put("e", b"", 99)))) == CommandRefused(Reason.NO_LEASE)
+    assert log(Txn((), (Put("d", b""), Put("e", b"", 99)))) == CommandRefused(CommandRefusalReason.NO_LEASE)
     assert log.item("d") is None
 
 
@@ -191,7 +191,7 @@ def test_what_the_client_has_the_answer_to_is_forgotten_and_never_done_again(log
     for sequence in range(1, 100):
         log(add_one(1, sequence, answered=sequence))
     assert len(log.store.freeze().answers) == 1
-    assert log(add_one(1, 50)) == CommandRefused(Reason.ANSWERED)
+    assert log(add_one(1, 50)) == CommandRefused(CommandRefusalReason.ANSWERED)
     assert version(log) == 99
 
 
@@ -212,8 +212,8 @@ def test_a_command_of_an_ended_session_is_refused(log: Log) -> None:
     log(GrantLease(1))
     log(add_one(1, 1))
     log(ExpireLeases((1,)))
-    assert log(add_one(1, 1)) == CommandRefused(Reason.SESSION_ENDED)
-    assert log(add_one(1, 2)) == CommandRefused(Reason.SESSION_ENDED)
+    assert log(add_one(1, 1)) == CommandRefused(CommandRefusalReason.SESSION_ENDED)
+    assert log(add_one(1, 2)) == CommandRefused(CommandRefusalReason.SESSION_ENDED)
     assert version(log) == 1
 
 
@@ -221,7 +221,7 @@ def test_answers_that_nobody_takes_do_not_pile_up(log: Log) -> None:
     log(GrantLease(1))
     for sequence in range(1, WINDOW + 10):
         log(add_one(1, sequence))
-    assert log(add_one(1, WINDOW + 1)) == CommandRefused(Reason.TOO_MANY_UNANSWERED)
+    assert log(add_one(1, WINDOW + 1)) == CommandRefused(CommandRefusalReason.TOO_MANY_UNANSWERED)
     assert (version(log), len(log.store.freeze().answers)) == (WINDOW, WINDOW)
     log(add_one(1, 5 * WINDOW, answered=5 * WINDOW))
     assert len(log.store.freeze().answers) == 1

@@ -45,7 +45,16 @@ from zmesh.state.protocol.anti_entropy_codec import (
     encode_context,
     encode_items,
 )
-from zmesh.state.protocol.crdt import BucketHashes, Context, Dot, Item, ItemKind, KeyDelta, bucket_of, shard_of
+from zmesh.state.protocol.crdt import (
+    BucketHashes,
+    CausalContext,
+    CrdtItem,
+    Dot,
+    ItemKind,
+    KeyDelta,
+    bucket_of,
+    shard_of,
+)
 
 HASHES = re.compile(r"^\| `(\w+)` \| (\d+) \| (\d+) \| ([0-9a-f]{16}) \|$", re.MULTILINE)
 LIMIT_BYTES = 256 * 1024
@@ -56,7 +65,7 @@ REPLICAS = st.text("abn~.", min_size=1, max_size=104)
 DOTS = st.builds(Dot, REPLICAS, st.integers(1, (1 << 63) - 1))
 KEYS = st.text(min_size=1, max_size=512)
 ITEMS = st.builds(
-    Item,
+    CrdtItem,
     DOTS,
     st.sampled_from(ItemKind),
     st.binary(max_size=100),
@@ -69,7 +78,7 @@ ITEMS = st.builds(
 ITEM_LISTS = st.lists(ITEMS, max_size=4).map(tuple)
 SPANS = st.tuples(st.integers(1, 99), st.integers(0, 9)).map(lambda span: (span[0], sum(span)))
 CONTEXTS = st.builds(
-    Context,
+    CausalContext,
     st.dictionaries(REPLICAS, st.integers(1, 50), max_size=3),
     st.dictionaries(REPLICAS, st.lists(SPANS, min_size=1, max_size=4), max_size=3),
 )
@@ -141,7 +150,7 @@ def test_a_message_comes_back_from_its_bytes(message: Message) -> None:
 
 @given(ITEM_LISTS, CONTEXTS, NUMBERS)
 @settings(max_examples=40)
-def test_rows_and_contexts_come_back_from_a_disk(items: Any, context: Context, used: int) -> None:
+def test_rows_and_contexts_come_back_from_a_disk(items: Any, context: CausalContext, used: int) -> None:
     assert decode_items(encode_items(items)) == items
     assert decode_context(encode_context(context, used)) == (context, used)
 
@@ -171,7 +180,7 @@ def test_any_bytes_are_read_or_refused(data: bytes) -> None:
 
 @given(ITEMS, CONTEXTS)
 @settings(max_examples=40)
-def test_nothing_is_larger_than_estimated(item: Item, context: Context) -> None:
+def test_nothing_is_larger_than_estimated(item: CrdtItem, context: CausalContext) -> None:
     assert len(encode_items([item])) <= item_bytes(item)
     assert len(encode_context(context, 0)) <= context_bytes(context) + 10
 
@@ -180,8 +189,8 @@ def test_messages_stay_below_their_limit() -> None:
     """A thousand values of 5 KiB, one of 1 MiB, and a removal of 50,000 dots."""
     replica = "n" * 100
 
-    def item(counter: int, size: int) -> Item:
-        return Item(Dot(replica, counter), ItemKind.REGISTER, b"", bytes(size), 0, 0, 0, ())
+    def item(counter: int, size: int) -> CrdtItem:
+        return CrdtItem(Dot(replica, counter), ItemKind.REGISTER, b"", bytes(size), 0, 0, 0, ())
 
     values = [KeyDelta(f"k{n}", (item(n, 5000),), ()) for n in range(1, 1000)]
     large = KeyDelta("large", (item(1000, 1 << 20),), (Dot(replica, 1),))
@@ -195,7 +204,7 @@ def test_messages_stay_below_their_limit() -> None:
 
 
 def test_digests_are_cut_too() -> None:
-    context = Context({f"{n:0100}": 1 for n in range(1000)})
+    context = CausalContext({f"{n:0100}": 1 for n in range(1000)})
     pieces = list(pack((ShardDigest(shard, context, 1) for shard in range(64)), PIECE_BYTES))
     assert [digest.shard for piece in pieces for digest in piece] == list(range(64))
     assert max(len(encode_anti_entropy(Digest(1, piece, False))) for piece in pieces) <= LIMIT_BYTES

@@ -16,8 +16,8 @@ from zmesh.state.protocol.raft import (
     Append,
     Appended,
     Configuration,
+    EntryBatch,
     EntryKind,
-    EntryRun,
     PieceStored,
     RaftMessage,
     RaftSettings,
@@ -50,7 +50,7 @@ def appends(draw: st.DrawFn) -> Append:
     """Terms never fall."""
     runs = draw(st.lists(RUNS, max_size=3))
     before, *terms, term = sorted(draw(st.lists(NUMBERS, min_size=len(runs) + 2, max_size=len(runs) + 2)))
-    found = tuple(EntryRun(of, kind, payloads) for of, (kind, payloads) in zip(terms, runs, strict=True))
+    found = tuple(EntryBatch(of, kind, payloads) for of, (kind, payloads) in zip(terms, runs, strict=True))
     return Append(draw(GROUPS), term, draw(NUMBERS), draw(NUMBERS), before, draw(NUMBERS), found)
 
 
@@ -123,7 +123,7 @@ def test_a_full_message_fits_into_a_frame(size: int) -> None:
     log = Log()
     log.append(1, EntryKind.COMMAND, [bytes(size)] * 5000)
     end = log.end_within(1, RaftSettings().append_bytes)
-    full = encode_raft(Append(bytes(64), 1 << 62, 1 << 62, 1 << 62, 1 << 62, 1 << 62, log.runs(1, end)))
+    full = encode_raft(Append(bytes(64), 1 << 62, 1 << 62, 1 << 62, 1 << 62, 1 << 62, log.batches(1, end)))
     assert len(full) <= FRAME_BYTES
     if size >= 100:
         assert len(full) > FRAME_BYTES - 2 * size - 8 * 1024, "and is nearly as large"

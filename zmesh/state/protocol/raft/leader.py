@@ -7,7 +7,7 @@ from collections import deque
 from typing import Final
 
 from zmesh.errors import ProtocolViolation, UsageError
-from zmesh.state.protocol.raft.log import Replica
+from zmesh.state.protocol.raft.log import RaftState
 from zmesh.state.protocol.raft.messages import (
     Append,
     Configuration,
@@ -38,25 +38,25 @@ class ChangeResult(enum.Enum):
 class Leader:
     """One term as leader. If ``is_over``, the node must become a follower."""
 
-    def __init__(self, replica: Replica, now: float, ticket: int) -> None:
+    def __init__(self, state: RaftState, now: float, ticket: int) -> None:
         """``ticket`` is the last one that this node gave to a read, in any term."""
-        self.leader = replica.name
+        self.leader = state.name
         self.is_over = False
         self.reads = PendingReads(ticket)
         self.peers: dict[str, Peer] = {}  # all other nodes that get the log
         self.round = 1  # increases with each question whether this node still leads
-        self.replica = replica
+        self.state = state
         # with the end of its entries, and the log's end at that time
         self._last_append: tuple[Append, int, int] | None = None
         self._uncommitted_bytes = 0
         self._update_peers(now)
-        self.first_index = replica.log.last_index + 1  # of this term
-        self._heartbeat_at = now + replica.settings.heartbeat_s
+        self.first_index = state.log.last_index + 1  # of this term
+        self._heartbeat_at = now + state.settings.heartbeat_s
         self._catch_up_at: float | None = None  # when to send all peers the entries and the commit index that they lack
         self._released = 0  # spare peers get the log up to here
         self._successor = ""  # the next leader,
         self._successor_until = 0.0  # if it has the whole log by then
-        replica.append(replica.term, EntryKind.NO_OP, [b""])
+        state.append(state.term, EntryKind.NO_OP, [b""])
         self._replicate()
 
     @property
@@ -71,7 +71,7 @@ class Leader:
             self._tell_commit()
         if now < self._heartbeat_at:
             return
-        self._heartbeat_at = now + self.replica.settings.heartbeat_s
+        self._heartbeat_at = now + self.state.settings.heartbeat_s
         if self._successor and now >= self._successor_until:
             self._successor = ""
         self.send_heartbeats(now)
@@ -79,9 +79,9 @@ class Leader:
         self.is_over = not self.hears_majority(now)
 
     def hears_majority(self, now: float) -> bool:
-        peers, patience_s = self.peers, self.replica.settings.election_timeout_s[0]
-        return self.replica.configuration.has_majority(
-            lambda name: name == self.replica.name or (name in peers and now - peers[name].heard_at < patience_s)
+        peers, patience_s = self.peers, self.state.settings.election_timeout_s[0]
+        return self.state.configuration.has_majority(
+            lambda name: name == self.state.name or (name in peers and now - peers[name].heard_at < patience_s)
         )
 
     # -- entries and commits -------------------------------------------------------------------------------------------
@@ -89,17 +89,17 @@ class Leader:
     @property
     def accepts_proposals(self) -> bool:
         """False while it hands over, after it was removed, or while too much is uncommitted."""
-        replica = self.replica
-        is_staying = not self._successor and replica.configuration.is_voter(replica.name)
-        return is_staying and self._uncommitted_bytes <= replica.settings.max_uncommitted_bytes
+        state = self.state
+        is_staying = not self._successor and state.configuration.is_voter(state.name)
+        return is_staying and self._uncommitted_bytes <= state.settings.max_uncommitted_bytes
 
     def propose(self, now: float, payloads: list[bytes]) -> range:
         """Append commands to the log, and send them to as many voters as a majority needs. Returns their indexes.
 
         The spare peers get all new commands together, within ``catch_up_s``. That saves them most of their writes.
         """
-        first = self.replica.log.last_index + 1
-        self.replica.append(self.replica.term, EntryKind.COMMAND, payloads)
+        first = self.state.log.last_index + 1
+        self.state.append(self.state.term, EntryKind.COMMAND, payloads)
         self._uncommitted_bytes += sum(map(len, payloads))
         self._choose_spares()
         for peer in self.peers.values():
@@ -110,7 +110,7 @@ class Leader:
 
     def _choose_spares(self) -> None:
         """The voters with most of the log are needed, so one that is slow or gone becomes a spare by itself."""
-        configuration = self.replica.configuration
+        configuration = self.state.configuration
         needed = len(configuration.voters) // 2
         for peer in sorted(self.peers.values(), key=lambda peer: (-peer.match, peer.is_spare)):
             is_needed = needed > 0 and peer.name in configuration.voters
@@ -119,25 +119,25 @@ class Leader:
 
     def _catch_up_soon(self, now: float) -> None:
         if self._catch_up_at is None:
-            self._catch_up_at = now + self.replica.settings.catch_up_s
+            self._catch_up_at = now + self.state.settings.catch_up_s
 
     @property
     def has_committed(self) -> bool:
         """Whether an entry of this term is committed. Before that, the leader does not know all committed entries."""
-        return self.replica.commit >= self.first_index
+        return self.state.commit >= self.first_index
 
     def advance_commit(self, now: float) -> None:
         """Commit the entries that a majority has on its disks.
 
         Only entries of this term are committed by counting, and all earlier ones with them (the paper, 5.4.2).
         """
-        replica = self.replica
+        state = self.state
         matches = {name: peer.match for name, peer in self.peers.items()}
-        matches[replica.name] = replica.disk.stable
-        reached = replica.configuration.majority_value(matches)
-        if reached <= replica.commit or reached < self.first_index:
+        matches[state.name] = state.disk.stable
+        reached = state.configuration.majority_value(matches)
+        if reached <= state.commit or reached < self.first_index:
             return
-        self._uncommitted_bytes = max(self._uncommitted_bytes - replica.commit_to(reached), 0)
+        self._uncommitted_bytes = max(self._uncommitted_bytes - state.commit_to(reached), 0)
         if self.peers:
             self._catch_up_soon(now)
         self._finish_change(now)
@@ -146,50 +146,50 @@ class Leader:
     # -- sending the log -----------------------------------------------------------------------------------------------
 
     def _replicate(self) -> None:
-        self._released = self.replica.log.last_index
+        self._released = self.state.log.last_index
         for peer in self.peers.values():
             self._replicate_to(peer)
 
     def _replicate_to(self, peer: Peer) -> None:
         """Send the entries that a peer lacks, within its window."""
-        replica, log = self.replica, self.replica.log
+        state, log = self.state, self.state.log
         last = self._released if peer.is_spare else log.last_index
-        while peer.next <= last and peer.has_room(replica.settings.window_messages):
+        while peer.next <= last and peer.has_room(state.settings.window_messages):
             if peer.next <= log.base_index:
-                peer.send_snapshot(replica.snapshot)
+                peer.send_snapshot(state.snapshot)
                 self._continue_snapshot(peer.heard_at, peer)
                 return
             message, end = self._append_from(peer.next)
             peer.sent(end)
             peer.commit = message.commit
-            replica.send(peer.name, message)
+            state.send(peer.name, message)
 
     def _append_from(self, first: int) -> tuple[Append, int]:
         """A message with entries from ``first`` on, and the index after them. Peers at the same index share one."""
-        replica, log = self.replica, self.replica.log
+        state, log = self.state, self.state.log
         if self._last_append is not None:
             message, end, last = self._last_append
             is_equal = (message.previous_index, message.commit, message.round) == (
                 first - 1,
-                replica.commit,
+                state.commit,
                 self.round,
             )
             if is_equal and last == log.last_index:
                 return message, end
-        end = log.end_within(first, replica.settings.append_bytes)
+        end = log.end_within(first, state.settings.append_bytes)
         previous_term = log.term_at(first - 1) or 0
-        runs = log.runs(first, end)
-        message = Append(replica.group_id, replica.term, self.round, first - 1, previous_term, replica.commit, runs)
+        runs = log.batches(first, end)
+        message = Append(state.group_id, state.term, self.round, first - 1, previous_term, state.commit, runs)
         self._last_append = message, end, log.last_index
         return message, end
 
     def send_heartbeats(self, now: float) -> None:
-        last_change = self.replica.configurations[-1][0]
+        last_change = self.state.configurations[-1][0]
         for peer in list(self.peers.values()):
             if peer.leaves_at is not None and (now >= peer.leaves_at or peer.commit >= last_change):
                 del self.peers[peer.name]
                 continue
-            if peer.state is PeerState.REPLICATE and peer.next <= self.replica.log.base_index:
+            if peer.state is PeerState.REPLICATE and peer.next <= self.state.log.base_index:
                 peer.probe(peer.match + 1)  # it was away for long, and its window would never open again
             self._send_heartbeat(peer)
             if peer.state is PeerState.SNAPSHOT:
@@ -197,18 +197,18 @@ class Leader:
 
     def _send_heartbeat(self, peer: Peer) -> None:
         """Send a heartbeat. The peer rejects it if an earlier message was lost."""
-        replica, log = self.replica, self.replica.log
+        state, log = self.state, self.state.log
         previous = peer.next - 1
         term = log.term_at(previous) if peer.state is not PeerState.SNAPSHOT else None
         if term is None:
             previous, term = 0, 0  # every log has this entry
-        peer.commit = replica.commit
-        replica.send(peer.name, Append(replica.group_id, replica.term, self.round, previous, term, replica.commit, ()))
+        peer.commit = state.commit
+        state.send(peer.name, Append(state.group_id, state.term, self.round, previous, term, state.commit, ()))
 
     def _tell_commit(self) -> None:
         """Send the commit index to peers that have not received it with entries."""
         for peer in self.peers.values():
-            if peer.commit < min(peer.match, self.replica.commit):
+            if peer.commit < min(peer.match, self.state.commit):
                 self._send_heartbeat(peer)
 
     # -- answers -------------------------------------------------------------------------------------------------------
@@ -229,13 +229,13 @@ class Leader:
         before = self.peers.get(name)
         if before is not None:
             self.round += 1
-            peer = self.peers[name] = Peer(name, before.heard_at, self.replica.log.last_index + 1, self.round)
+            peer = self.peers[name] = Peer(name, before.heard_at, self.state.log.last_index + 1, self.round)
             peer.leaves_at = before.leaves_at
 
     def appended(self, now: float, peer: Peer, match: int) -> None:
         """Note that a peer's disk has the log up to ``match``. Raises ``ProtocolViolation``."""
-        if match > self.replica.log.last_index:
-            raise ProtocolViolation("impossible_match", f"{peer.name} has {match} of {self.replica.log.last_index}")
+        if match > self.state.log.last_index:
+            raise ProtocolViolation("impossible_match", f"{peer.name} has {match} of {self.state.log.last_index}")
         if peer.matched(match):
             self.advance_commit(now)
         self._replicate_to(peer)
@@ -252,7 +252,7 @@ class Leader:
         )
         if is_late or peer.state is PeerState.SNAPSHOT:
             return
-        shared, term = self.replica.log.find_conflict_by_term(message.hint_index, message.hint_term)
+        shared, term = self.state.log.find_conflict_by_term(message.hint_index, message.hint_term)
         shared -= term > message.hint_term  # the logs differ before this one begins: only the snapshot helps
         next_index = max(min(shared, message.hint_index), peer.match) + 1
         if next_index < peer.next:
@@ -263,17 +263,17 @@ class Leader:
 
     def is_sending_snapshot(self, now: float) -> bool:
         """Whether a responsive peer is receiving the present snapshot."""
-        patience_s = self.replica.settings.election_timeout_s[1]
+        patience_s = self.state.settings.election_timeout_s[1]
         return any(
             peer.state is PeerState.SNAPSHOT and now - peer.heard_at < patience_s for peer in self.peers.values()
         )
 
     def piece_read(self, now: float, to: str, point: SnapshotPoint, number: int, data: bytes, *, is_last: bool) -> None:
         """Send a piece if the peer still needs it."""
-        peer, replica = self.peers.get(to), self.replica
+        peer, state = self.peers.get(to), self.state
         if peer is not None and peer.point == point and peer.piece == number:
             peer.piece_at = now
-            replica.send(to, SnapshotPiece(replica.group_id, replica.term, self.round, point, number, is_last, data))
+            state.send(to, SnapshotPiece(state.group_id, state.term, self.round, point, number, is_last, data))
 
     def piece_stored(self, now: float, peer: Peer, message: PieceStored) -> None:
         """Send the next piece that the peer needs."""
@@ -283,26 +283,26 @@ class Leader:
 
     def _continue_snapshot(self, now: float, peer: Peer) -> None:
         """Start again if there is a later snapshot. Repeat a piece that was not answered."""
-        if peer.point != self.replica.snapshot:
-            peer.send_snapshot(self.replica.snapshot)
-        if peer.point is not None and now - peer.piece_at >= self.replica.settings.election_timeout_s[0]:
+        if peer.point != self.state.snapshot:
+            peer.send_snapshot(self.state.snapshot)
+        if peer.point is not None and now - peer.piece_at >= self.state.settings.election_timeout_s[0]:
             self._read_piece(now, peer, peer.point)
 
     def _read_piece(self, now: float, peer: Peer, point: SnapshotPoint) -> None:
         peer.piece_at = now
-        self.replica.effects.append(ReadPiece(peer.name, point, peer.piece))
+        self.state.effects.append(ReadPiece(peer.name, point, peer.piece))
 
     # -- members -------------------------------------------------------------------------------------------------------
 
     @property
     def is_changing_members(self) -> bool:
         """Whether a change of the members is incomplete."""
-        index, configuration = self.replica.configurations[-1]
-        return configuration.is_joint or index > self.replica.commit
+        index, configuration = self.state.configurations[-1]
+        return configuration.is_joint or index > self.state.commit
 
     def change(self, now: float, voters: tuple[str, ...], learners: tuple[str, ...]) -> ChangeResult:
         """Begin a change of the members if that is possible now. Raises ``UsageError`` for impossible members."""
-        present, names = self.replica.configuration, voters + learners
+        present, names = self.state.configuration, voters + learners
         if not voters or len(dict.fromkeys(names)) != len(names) or any(name.split() != [name] for name in names):
             raise UsageError(
                 f"no members of a group: voters {voters}, learners {learners}; give each name once, one voter"
@@ -321,22 +321,22 @@ class Leader:
         peer = self.peers.get(name)
         if peer is None or not peer.match:
             return False
-        return self.replica.log.last_index - peer.match <= self.replica.settings.behind_entries
+        return self.state.log.last_index - peer.match <= self.state.settings.behind_entries
 
     def _append_configuration(self, now: float, configuration: Configuration) -> None:
         """Append a configuration. It takes effect at once on each node that appends it."""
-        self.replica.append(self.replica.term, EntryKind.CONFIGURATION, [configuration.to_bytes()])
+        self.state.append(self.state.term, EntryKind.CONFIGURATION, [configuration.to_bytes()])
         self._update_peers(now)
         self._replicate()
 
     def _finish_change(self, now: float) -> None:
         """Leave a joint configuration once it is committed. Stop leading once a configuration without this node is."""
-        index, configuration = self.replica.configurations[-1]
-        if index > self.replica.commit:
+        index, configuration = self.state.configurations[-1]
+        if index > self.state.commit:
             return
         if configuration.is_joint:
             self._append_configuration(now, Configuration(configuration.voters, configuration.learners))
-        elif not configuration.is_voter(self.replica.name):
+        elif not configuration.is_voter(self.state.name):
             self._tell_commit()
             self._successor = self.most_advanced()
             self._hand_over()
@@ -347,16 +347,16 @@ class Leader:
 
         Removed members get the log for another election timeout, so that they learn of their removal.
         """
-        replica = self.replica
-        members = replica.configuration.members
+        state = self.state
+        members = state.configuration.members
         for name in members:
             peer = self.peers.get(name)
-            if name != replica.name and (peer is None or peer.leaves_at is not None):
+            if name != state.name and (peer is None or peer.leaves_at is not None):
                 self.round += 1
-                self.peers[name] = Peer(name, now, replica.log.last_index + 1, self.round)
+                self.peers[name] = Peer(name, now, state.log.last_index + 1, self.round)
         for peer in self.peers.values():
             if peer.name not in members and peer.leaves_at is None:
-                peer.leaves_at = now + replica.settings.election_timeout_s[1]
+                peer.leaves_at = now + state.settings.election_timeout_s[1]
 
     def status(self, now: float) -> tuple[PeerStatus, ...]:
         return tuple(
@@ -384,30 +384,30 @@ class Leader:
     def _answer_reads(self) -> None:
         """Release the reads whose question a majority has answered."""
         rounds = {name: peer.round for name, peer in self.peers.items()}
-        rounds[self.replica.name] = self.round
-        ready = self.reads.confirmed(self.replica.configuration.majority_value(rounds))
+        rounds[self.state.name] = self.round
+        ready = self.reads.confirmed(self.state.configuration.majority_value(rounds))
         if ready is not None:
-            self.replica.effects.append(ready)
+            self.state.effects.append(ready)
             self._confirm_leadership()
 
     # -- handing over --------------------------------------------------------------------------------------------------
 
     def transfer(self, now: float, successor: str) -> None:
         """Hand over to another voter as soon as it has the whole log. Until then no proposals are accepted."""
-        self._successor, self._successor_until = successor, now + self.replica.settings.election_timeout_s[0]
+        self._successor, self._successor_until = successor, now + self.state.settings.election_timeout_s[0]
         self._replicate()
         self._hand_over()
 
     def most_advanced(self) -> str:
         """The voter with most of the log, which is the best successor; "" if there is no other voter."""
-        peers, configuration = self.peers.values(), self.replica.configuration
+        peers, configuration = self.peers.values(), self.state.configuration
         voters = [peer for peer in peers if peer.name in configuration.voters]
         return max(voters, key=lambda peer: (peer.match, peer.heard_at)).name if voters else ""
 
     def _hand_over(self) -> None:
         peer = self.peers.get(self._successor)
-        if peer is not None and peer.match == self.replica.log.last_index:
-            self.replica.send(peer.name, TimeoutNow(self.replica.group_id, self.replica.term))
+        if peer is not None and peer.match == self.state.log.last_index:
+            self.state.send(peer.name, TimeoutNow(self.state.group_id, self.state.term))
 
 
 class PeerState(enum.Enum):

@@ -1,4 +1,4 @@
-"""The state that all roles of a node share: ``Replica``, with the log in memory and the state of the disk."""
+"""The state that all roles of a node share: ``RaftState``, with the log in memory and the state of the disk."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from zmesh.state.protocol.raft.messages import (
     Apply,
     Compact,
     Configuration,
+    EntryBatch,
     EntryKind,
-    EntryRun,
     HardState,
-    LogEnd,
     Persist,
     RaftEffect,
+    RaftLogEnd,
     RaftMessage,
     RaftSettings,
     Restore,
@@ -34,7 +34,7 @@ ENTRY_BYTES: Final = 5  # an entry's header in a message, at most
 SLICE_ENTRIES: Final = 4096  # in one message, at most
 
 
-class Replica:
+class RaftState:
     """One node's part of the replicated log: its term, vote, log and members, and the effects of the present input.
 
     The roles change it. At the end of each input, one ``Persist`` writes all changes.
@@ -53,7 +53,7 @@ class Replica:
         self.log = Log(stored.point.index, stored.point.term)
         self.effects: list[RaftEffect] = []
         self.urgent_attempts = 0  # to elect a leader since the last one's process ended; 0: it has not
-        self.floor = LogEnd(0, 0)  # see ``Raft.set_floor``
+        self.floor = RaftLogEnd(0, 0)  # see ``Raft.set_floor``
         self._rng = rng
         self._unpersisted_sends: list[Send] = []
         self._load(stored)
@@ -61,7 +61,7 @@ class Replica:
 
     def _load(self, stored: StoredState) -> None:
         first = stored.first
-        for run in stored.runs:
+        for run in stored.batches:
             end = first + len(run.payloads)
             known = max(self.log.last_index + 1 - first, 0)  # entries that the snapshot contains
             if known < len(run.payloads):
@@ -98,7 +98,7 @@ class Replica:
             self.configurations += [(i, Configuration.from_bytes(data)) for i, data in enumerate(payloads, first)]
         self.log.append(term, kind, payloads)
 
-    def merge(self, first: int, run: EntryRun) -> None:
+    def merge(self, first: int, run: EntryBatch) -> None:
         """Add the leader's entries from ``first`` on. The message may be old: only another term truncates the log."""
         log = self.log
         known = log.count_known(first, run) if first <= log.last_index else 0
@@ -122,7 +122,7 @@ class Replica:
         New entries are given to the disk first, so that their write does not wait for the state machine.
         """
         self._write()
-        runs = self.log.runs(self.commit + 1, index + 1)
+        runs = self.log.batches(self.commit + 1, index + 1)
         self.effects.append(Apply(self.commit + 1, runs))
         self.commit = index
         return sum([sum(map(len, run.payloads)) for run in runs])
@@ -263,14 +263,14 @@ class Log:
             return self.base_term if index == self.base_index else None
         return self._kinds[bisect_right(self._firsts, index) - 1][0] if index < self.last_index else None
 
-    def runs(self, first: int, end: int) -> tuple[EntryRun, ...]:
+    def batches(self, first: int, end: int) -> tuple[EntryBatch, ...]:
         """The entries from ``first`` to ``end`` (exclusive)."""
         found = []
         at, offset = bisect_right(self._firsts, first) - 1, self.base_index + 1
         while first < end:
             stop = min(end, self._firsts[at + 1]) if at + 1 < len(self._firsts) else end
             term, kind = self._kinds[at]
-            found.append(EntryRun(term, kind, self._payloads[first - offset : stop - offset]))
+            found.append(EntryBatch(term, kind, self._payloads[first - offset : stop - offset]))
             first = stop
             at += 1
         return tuple(found)
@@ -284,7 +284,7 @@ class Log:
         sizes = list(accumulate(len(payload) + ENTRY_BYTES for payload in payloads))
         return first + max(bisect_right(sizes, limit_bytes), 1)
 
-    def count_known(self, first: int, run: EntryRun) -> int:
+    def count_known(self, first: int, run: EntryBatch) -> int:
         """How many entries of a run that begins at ``first`` are in the log already."""
         index, end = first, first + len(run.payloads)
         while index < end and (index <= self.base_index or self.term_at(index) == run.term):
@@ -379,7 +379,7 @@ class DiskState:
         truncate_from = first if self._end >= first else 0
         self.written = self._end = log.last_index
         token = self.next_token(self._given, log.last_index)
-        return Persist(token, hard_state, truncate_from, first, log.runs(first, log.last_index + 1))
+        return Persist(token, hard_state, truncate_from, first, log.batches(first, log.last_index + 1))
 
     def hold(self, sends: list[Send]) -> list[Send]:
         """Return the messages that may be sent now. If a write is running, hold them until it is done.

@@ -111,7 +111,7 @@ class EntryKind(enum.IntEnum):
     CONFIGURATION = 2
 
 
-class EntryRun(NamedTuple):
+class EntryBatch(NamedTuple):
     """Consecutive entries of one term and kind, so that a thousand entries cost little more than their payloads.
 
     Messages, files and the log share the list: it must never be changed.
@@ -122,18 +122,18 @@ class EntryRun(NamedTuple):
     payloads: Annotated[list[bytes], Meta(min_length=1, max_length=MAX_ENTRIES)]
 
 
-class LogEnd(NamedTuple):
+class RaftLogEnd(NamedTuple):
     """The term and the index of a log's last entry. The greater end is that of the log that is more up to date."""
 
     term: Number
     entries: Number
 
 
-def count_entries(runs: Iterable[EntryRun]) -> int:
+def count_entries(runs: Iterable[EntryBatch]) -> int:
     return sum([len(run.payloads) for run in runs])
 
 
-def numbered(first: int, runs: Iterable[EntryRun]) -> Iterator[tuple[int, int, EntryKind, bytes]]:
+def numbered(first: int, runs: Iterable[EntryBatch]) -> Iterator[tuple[int, int, EntryKind, bytes]]:
     """The single entries: index, term, kind, payload."""
     for term, kind, payloads in runs:
         for index, payload in enumerate(payloads, first):
@@ -141,10 +141,10 @@ def numbered(first: int, runs: Iterable[EntryRun]) -> Iterator[tuple[int, int, E
         first += len(payloads)
 
 
-def grouped(entries: Iterable[tuple[int, int, bytes]]) -> tuple[EntryRun, ...]:
+def grouped(entries: Iterable[tuple[int, int, bytes]]) -> tuple[EntryBatch, ...]:
     """Group single entries (term, kind, payload) into runs."""
     return tuple(
-        EntryRun(term, EntryKind(kind), [payload for _, _, payload in group])
+        EntryBatch(term, EntryKind(kind), [payload for _, _, payload in group])
         for (term, kind), group in groupby(entries, lambda entry: entry[:2])
     )
 
@@ -183,7 +183,7 @@ class Append(_Message, tag=0, frozen=True):
     previous_index: Number  # the entry that the follower must have before it accepts these
     previous_term: Number
     commit: Number
-    runs: Annotated[tuple[EntryRun, ...], Meta(max_length=MAX_ENTRIES)]
+    batches: Annotated[tuple[EntryBatch, ...], Meta(max_length=MAX_ENTRIES)]
 
 
 class Appended(_Message, tag=1, frozen=True):
@@ -265,7 +265,7 @@ class StoredState(NamedTuple):
     hard_state: HardState = HardState()
     point: SnapshotPoint = LOG_START
     first: int = 1  # the index of the first entry
-    runs: tuple[EntryRun, ...] = ()
+    batches: tuple[EntryBatch, ...] = ()
 
 
 # -- effects -----------------------------------------------------------------------------------------------------------
@@ -290,7 +290,7 @@ class Persist(NamedTuple):
     hard_state: HardState | None
     truncate_from: int  # first delete the entries from here on; 0: there are none
     first: int  # the index of the first new entry
-    runs: tuple[EntryRun, ...]
+    batches: tuple[EntryBatch, ...]
 
 
 class StorePiece(NamedTuple):
@@ -322,7 +322,7 @@ class Apply(NamedTuple):
     """
 
     first: int
-    runs: tuple[EntryRun, ...]
+    batches: tuple[EntryBatch, ...]
 
 
 class ReadPiece(NamedTuple):

@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from zmesh.errors import check
 from zmesh.state.protocol.raft.leader import NEVER, ChangeResult, Leader
-from zmesh.state.protocol.raft.log import Replica
+from zmesh.state.protocol.raft.log import RaftState
 from zmesh.state.protocol.raft.messages import (
     Append,
     Appended,
     InstallSnapshot,
-    LogEnd,
     PieceStored,
     RaftEffect,
+    RaftLogEnd,
     RaftMessage,
     RaftSettings,
     RaftStatus,
@@ -66,13 +66,13 @@ class Raft:
         settings: RaftSettings = DEFAULTS,
     ) -> None:
         self.foreign_messages = 0  # of other groups
-        self.replica = Replica(name, group_id, stored, settings, rng)
-        self._snapshot_receiver = SnapshotReceiver(self.replica)
-        self._role: Follower | Candidate | Leader = Follower(self.replica, now)
+        self.state = RaftState(name, group_id, stored, settings, rng)
+        self._snapshot_receiver = SnapshotReceiver(self.state)
+        self._role: Follower | Candidate | Leader = Follower(self.state, now)
         self._last_ticket = 0  # of the last read that arrived while this node was the leader
-        if self.replica.configuration.electorate == (name,):
+        if self.state.configuration.electorate == (name,):
             self._role.deadline = now  # there is no other voter to wait for
-        self._told = RoleChanged(Role.FOLLOWER, self.replica.term, "")
+        self._told = RoleChanged(Role.FOLLOWER, self.state.term, "")
         self._told_role: Follower | Candidate | Leader = self._role
 
     # -- requests of users ---------------------------------------------------------------------------------------------
@@ -114,18 +114,18 @@ class Raft:
         role = self._role
         if isinstance(role, Leader):
             successor = successor or role.most_advanced()
-            if successor != self.replica.name and successor in self.replica.configuration.voters:
+            if successor != self.state.name and successor in self.state.configuration.voters:
                 role.transfer(now, successor)
         return self._finish(now)
 
     # -- time, and processes that end ----------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
-        deadline, retry_at = self._role.deadline, self.replica.disk.retry_at
+        deadline, retry_at = self._role.deadline, self.state.disk.retry_at
         return deadline if retry_at is None else min(deadline, retry_at)
 
     def handle_timeout(self, now: float) -> list[RaftEffect]:
-        role, disk = self._role, self.replica.disk
+        role, disk = self._role, self.state.disk
         if disk.retry_at is not None and now >= disk.retry_at:
             disk.retry_at = None
         if now >= role.deadline:
@@ -147,8 +147,8 @@ class Raft:
 
     def persisted(self, now: float, token: int) -> list[RaftEffect]:
         """Process a finished write: all writes up to this one are on the disk, and would survive a power failure."""
-        replica, role = self.replica, self._role
-        replica.effects += replica.disk.persisted(token)
+        state, role = self.state, self._role
+        state.effects += state.disk.persisted(token)
         installed = self._snapshot_receiver.persisted(token)
         if isinstance(role, Leader):
             role.advance_commit(now)
@@ -169,31 +169,31 @@ class Raft:
         Entries that are neither stored nor committed are dropped, as a restart would drop them. Otherwise a value that
         a full disk refuses would hold up the votes and the deletions behind it.
         """
-        replica, role = self.replica, self._role
-        if replica.disk.failed(token, now + replica.settings.disk_retry_s):
+        state, role = self.state, self._role
+        if state.disk.failed(token, now + state.settings.disk_retry_s):
             self._snapshot_receiver.forget()
-            follower = role if isinstance(role, Follower) else self.become_follower(now, replica.term)
-            follower.drop_after(max(replica.disk.stable, replica.commit))
+            follower = role if isinstance(role, Follower) else self.become_follower(now, state.term)
+            follower.drop_after(max(state.disk.stable, state.commit))
         return self._finish(now)
 
-    def set_floor(self, now: float, floor: LogEnd) -> list[RaftEffect]:
+    def set_floor(self, now: float, floor: RaftLogEnd) -> list[RaftEffect]:
         """Vote only for logs that reach ``floor``, this node's own included.
 
         A node that begins with an empty log may have acknowledged entries before, under the same name.
         """
-        self.replica.floor = floor
-        if isinstance(self._role, Follower) and self.replica.configuration.electorate == (self.replica.name,):
+        self.state.floor = floor
+        if isinstance(self._role, Follower) and self.state.configuration.electorate == (self.state.name,):
             self._role.deadline = now
         return self._finish(now)
 
-    def has_reached(self, end: LogEnd) -> bool:
-        return (self.replica.log.last_term, self.replica.log.last_index) >= end
+    def has_reached(self, end: RaftLogEnd) -> bool:
+        return (self.state.log.last_term, self.state.log.last_index) >= end
 
     @property
     def kept(self) -> tuple[int, int]:
         """The term on the disk, and its last committed entry. Neither ever decreases, also not after a restart."""
-        replica = self.replica
-        return replica.disk.hard_state.term, min(replica.commit, replica.disk.stable)
+        state = self.state
+        return state.disk.hard_state.term, min(state.commit, state.disk.stable)
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
@@ -202,22 +202,22 @@ class Raft:
 
         A large state machine passes ``least_entries``, so that each entry's share of a snapshot stays small.
         """
-        replica, role = self.replica, self._role
-        settings, waiting = replica.settings, replica.commit - replica.snapshot.index
-        is_large = replica.log.size_bytes > settings.snapshot_bytes
+        state, role = self.state, self._role
+        settings, waiting = state.settings, state.commit - state.snapshot.index
+        is_large = state.log.size_bytes > settings.snapshot_bytes
         is_due = waiting >= max(settings.snapshot_entries, least_entries) or (waiting > 0 and is_large)
         return is_due and not (isinstance(role, Leader) and role.is_sending_snapshot(now))
 
     def snapshot_point(self) -> SnapshotPoint:
         """The position of the state machine once all effects are carried out, for a snapshot of it."""
-        return self.replica.snapshot_point()
+        return self.state.snapshot_point()
 
     def snapshot_stored(self, now: float, point: SnapshotPoint, *, needs_room: bool = False) -> list[RaftEffect]:
         """Note that a snapshot of the state machine at ``point`` is on the disk, and has replaced the last one.
 
         With ``needs_room``, no earlier entries are kept for followers.
         """
-        self.replica.snapshot_stored(point, needs_room=needs_room)
+        self.state.snapshot_stored(point, needs_room=needs_room)
         return self._finish(now)
 
     def piece_read(
@@ -244,19 +244,19 @@ class Raft:
 
     def term_at(self, index: int) -> int | None:
         """The term of an entry, or None if the log does not have it."""
-        return self.replica.log.term_at(index)
+        return self.state.log.term_at(index)
 
     def status(self, now: float) -> RaftStatus:
-        replica, role = self.replica, self._role
+        state, role = self.state, self._role
         return RaftStatus(
             self.role,
-            replica.term,
+            state.term,
             role.leader,
-            replica.log.base_index + 1,
-            replica.log.last_index,
-            replica.commit,
-            replica.snapshot.index,
-            replica.configuration,
+            state.log.base_index + 1,
+            state.log.last_index,
+            state.commit,
+            state.snapshot.index,
+            state.configuration,
             role.status(now) if isinstance(role, Leader) else (),
         )
 
@@ -264,15 +264,15 @@ class Raft:
 
     def become_follower(self, now: float, term: int) -> Follower:
         """Follow the leader of this term, as soon as it sends a message."""
-        replica, role = self.replica, self._role
-        check(term >= replica.term, f"back from term {replica.term} to {term}")
-        if term > replica.term:
-            replica.term, replica.vote = term, ""
+        state, role = self.state, self._role
+        check(term >= state.term, f"back from term {state.term} to {term}")
+        if term > state.term:
+            state.term, state.vote = term, ""
         if isinstance(role, Leader):
             self._last_ticket = role.reads.ticket
             if role.reads.are_open:
-                replica.effects.append(ReadsLost(self._last_ticket))
-        self._role = follower = Follower(replica, now)
+                state.effects.append(ReadsLost(self._last_ticket))
+        self._role = follower = Follower(state, now)
         return follower
 
     def _campaign(self, now: float, *, is_transfer: bool = False) -> None:
@@ -280,45 +280,45 @@ class Raft:
 
         A node without a vote or a working disk, or with a log that is about to be replaced, continues to wait.
         """
-        replica = self.replica
-        if not replica.may_lead or self._snapshot_receiver.is_installing or replica.disk.retry_at is not None:
-            self.become_follower(now, replica.term)
+        state = self.state
+        if not state.may_lead or self._snapshot_receiver.is_installing or state.disk.retry_at is not None:
+            self.become_follower(now, state.term)
         elif is_transfer:
             self._become_candidate(now, is_transfer=True)
         else:
-            replica.urgent_attempts += bool(replica.urgent_attempts)
-            self._role = Candidate(replica, now, is_pre_vote=True)
+            state.urgent_attempts += bool(state.urgent_attempts)
+            self._role = Candidate(state, now, is_pre_vote=True)
 
     def _become_candidate(self, now: float, *, is_transfer: bool) -> None:
-        self.replica.term += 1
-        self.replica.vote = self.replica.name
-        self._role = Candidate(self.replica, now, is_pre_vote=False, is_transfer=is_transfer)
+        self.state.term += 1
+        self.state.vote = self.state.name
+        self._role = Candidate(self.state, now, is_pre_vote=False, is_transfer=is_transfer)
 
     def _finish(self, now: float) -> list[RaftEffect]:
         """Finish an input: check whether an election or a leadership has ended, and return the effects."""
-        replica = self.replica
+        state = self.state
         while isinstance(self._role, Candidate) and self._role.is_won:
             if self._role.is_pre_vote:
                 self._become_candidate(now, is_transfer=False)
             else:
-                replica.urgent_attempts = 0
-                self._role = Leader(replica, now, self._last_ticket)
+                state.urgent_attempts = 0
+                self._role = Leader(state, now, self._last_ticket)
         role = self._role
         if (isinstance(role, Candidate) and role.is_lost) or (isinstance(role, Leader) and role.is_over):
-            role = self.become_follower(now, replica.term)
+            role = self.become_follower(now, state.term)
         told = self._told
-        if role is not self._told_role or replica.term != told.term or role.leader != told.leader:
+        if role is not self._told_role or state.term != told.term or role.leader != told.leader:
             self._told_role = role
-            self._told = RoleChanged(self.role, replica.term, role.leader)
+            self._told = RoleChanged(self.role, state.term, role.leader)
             if self._told != told:
-                replica.effects.append(self._told)
-        return replica.take_effects()
+                state.effects.append(self._told)
+        return state.take_effects()
 
     # -- messages ------------------------------------------------------------------------------------------------------
 
     def receive(self, now: float, sender: str, message: RaftMessage) -> list[RaftEffect]:
         """Process a message from another node. Messages of other groups are counted and dropped."""
-        if message.group_id != self.replica.group_id:
+        if message.group_id != self.state.group_id:
             self.foreign_messages += 1
             return []
         self.handlers[type(message)](self, now, sender, message)
@@ -330,15 +330,15 @@ class Raft:
         A node that hears a leader ignores the request and its term, so that no candidate disturbs that leader (the
         thesis, 4.2.3), unless the leader itself asked for the election.
         """
-        replica = self.replica
-        is_up_to_date = replica.is_up_to_date(message.last_index, message.last_term)
-        if message.term < replica.term or (message.is_pre_vote and message.term == replica.term):
-            replica.send(sender, VoteAnswer(replica.group_id, replica.term, False, message.is_pre_vote))
+        state = self.state
+        is_up_to_date = state.is_up_to_date(message.last_index, message.last_term)
+        if message.term < state.term or (message.is_pre_vote and message.term == state.term):
+            state.send(sender, VoteAnswer(state.group_id, state.term, False, message.is_pre_vote))
         elif not message.is_transfer and self.hears_leader(now):
             return
         elif message.is_pre_vote:
-            term = message.term if is_up_to_date else replica.term
-            replica.send(sender, VoteAnswer(replica.group_id, term, is_up_to_date, True))
+            term = message.term if is_up_to_date else state.term
+            state.send(sender, VoteAnswer(state.group_id, term, is_up_to_date, True))
         else:
             self.answer_candidate(now, sender, message.term, is_up_to_date)
 
@@ -348,29 +348,29 @@ class Raft:
 
     def answer_candidate(self, now: float, sender: str, term: int, is_up_to_date: bool) -> None:
         """Vote once per term, for a log with everything that may be committed. Answer when the vote is on the disk."""
-        replica = self.replica
-        if term > replica.term:
+        state = self.state
+        if term > state.term:
             self.become_follower(now, term)
-        is_granted = is_up_to_date and replica.vote in ("", sender)
+        is_granted = is_up_to_date and state.vote in ("", sender)
         if is_granted:
-            replica.vote = sender
+            state.vote = sender
             # Two writes and two messages are needed before the candidate can be heard as the leader.
-            replica.urgent_attempts += 2 * bool(replica.urgent_attempts)
+            state.urgent_attempts += 2 * bool(state.urgent_attempts)
             self.become_follower(now, term)
-        replica.send_when_persisted(sender, VoteAnswer(replica.group_id, replica.term, is_granted, False))
+        state.send_when_persisted(sender, VoteAnswer(state.group_id, state.term, is_granted, False))
 
     def _handle_vote_answer(self, now: float, sender: str, message: VoteAnswer) -> None:
-        replica, role = self.replica, self._role
-        asked = replica.term + message.is_pre_vote
-        if message.term > replica.term and not (message.is_pre_vote and message.is_granted):
+        state, role = self.state, self._role
+        asked = state.term + message.is_pre_vote
+        if message.term > state.term and not (message.is_pre_vote and message.is_granted):
             self.become_follower(now, message.term)
         elif not isinstance(role, Candidate) or role.is_pre_vote != message.is_pre_vote:
             return
-        elif message.term == (asked if message.is_granted else replica.term):
+        elif message.term == (asked if message.is_granted else state.term):
             role.count_vote(sender, message.is_granted)
 
     def _handle_timeout_now(self, now: float, _sender: str, message: TimeoutNow) -> None:
-        if message.term == self.replica.term and not isinstance(self._role, Leader):
+        if message.term == self.state.term and not isinstance(self._role, Leader):
             self._campaign(now, is_transfer=True)
 
     def _handle_append(self, now: float, sender: str, message: Append) -> None:
@@ -381,14 +381,14 @@ class Raft:
 
     def _handle_snapshot_piece(self, now: float, sender: str, message: SnapshotPiece) -> None:
         """InstallSnapshot (the paper, 7). If the log has the snapshot's last entry, only the commit index changes."""
-        follower, replica, point = self.follow_sender(now, sender, message.term), self.replica, message.point
+        follower, state, point = self.follow_sender(now, sender, message.term), self.state, message.point
         if follower is None:
             return
-        if point.index > replica.commit and replica.log.term_at(point.index) != point.term:
+        if point.index > state.commit and state.log.term_at(point.index) != point.term:
             self._snapshot_receiver.receive(sender, message)
             return
-        if point.index > replica.commit:
-            replica.commit_to(point.index)
+        if point.index > state.commit:
+            state.commit_to(point.index)
         follower.agreed_up_to(point.index)
 
     def follow_sender(self, now: float, sender: str, term: int) -> Follower | None:
@@ -396,22 +396,22 @@ class Raft:
 
         Returns None if the sender's term is over, which it is told, or if a snapshot is replacing this node's log.
         """
-        replica, role = self.replica, self._role
-        if term < replica.term:
-            replica.send(sender, Rejected(replica.group_id, replica.term, 0, 0, 0, 0))
+        state, role = self.state, self._role
+        if term < state.term:
+            state.send(sender, Rejected(state.group_id, state.term, 0, 0, 0, 0))
             return None
-        if term > replica.term or not isinstance(role, Follower):
-            check(term > replica.term or not isinstance(role, Leader), f"{sender} leads in term {term} too")
+        if term > state.term or not isinstance(role, Follower):
+            check(term > state.term or not isinstance(role, Leader), f"{sender} leads in term {term} too")
             role = self.become_follower(now, term)
         role.hear(now, sender)
         return None if self._snapshot_receiver.is_installing else role
 
     def _handle_answer(self, now: float, sender: str, message: Appended | Rejected | PieceStored) -> None:
         """Process a follower's answer. A later term ends this node's leadership."""
-        if message.term > self.replica.term:
+        if message.term > self.state.term:
             self.become_follower(now, message.term)
         leader = self._role
-        if message.term != self.replica.term or not isinstance(leader, Leader):
+        if message.term != self.state.term or not isinstance(leader, Leader):
             return
         peer = leader.heard(now, sender, message.round)
         if peer is None:
@@ -442,10 +442,10 @@ class Follower:
     all lost ones before it, and one is enough for everything that one write put on the disk.
     """
 
-    def __init__(self, replica: Replica, now: float, leader: str = "") -> None:
+    def __init__(self, state: RaftState, now: float, leader: str = "") -> None:
         self.leader = leader
         self.deadline = 0.0
-        self.replica = replica
+        self.state = state
         self._round = 0  # the leader's last round
         self._heard_at = NEVER
         self._timeout_s = 0.0
@@ -455,52 +455,52 @@ class Follower:
         self._restart_timeout(now)
 
     def _restart_timeout(self, now: float) -> None:
-        self._timeout_s = self.replica.draw_timeout_s()
+        self._timeout_s = self.state.draw_timeout_s()
         self.deadline = now + self._timeout_s
 
     def hear(self, now: float, leader: str) -> None:
         """Note a message from the leader."""
-        if self.leader != leader or self.replica.urgent_attempts:
+        if self.leader != leader or self.state.urgent_attempts:
             self.leader = leader
-            self.replica.urgent_attempts = 0
+            self.state.urgent_attempts = 0
             self._restart_timeout(now)
         self._heard_at = now
         self.deadline = now + self._timeout_s
 
     def hears_leader(self, now: float) -> bool:
         """Whether to ignore candidates because there is a leader."""
-        return bool(self.leader) and now - self._heard_at < self.replica.settings.election_timeout_s[0]
+        return bool(self.leader) and now - self._heard_at < self.state.settings.election_timeout_s[0]
 
     def lose_leader(self, now: float) -> None:
         """Prepare an early election: the leader's process seems to have ended. Its next message would cancel that."""
         self.leader = ""
-        self.replica.urgent_attempts = 1
+        self.state.urgent_attempts = 1
         self._restart_timeout(now)
 
     def append(self, message: Append) -> None:
         """Append the leader's entries, if the log has the entry before them."""
-        replica, log = self.replica, self.replica.log
+        state, log = self.state, self.state.log
         self._round = max(self._round, message.round)
         previous = message.previous_index
         if previous > log.base_index and log.term_at(previous) != message.previous_term:
             hint = log.find_conflict_by_term(previous, message.previous_term)
-            replica.send(self.leader, Rejected(replica.group_id, replica.term, self._round, previous, *hint))
+            state.send(self.leader, Rejected(state.group_id, state.term, self._round, previous, *hint))
             return
         first = previous + 1
-        for run in message.runs:
-            replica.merge(first, run)
+        for run in message.batches:
+            state.merge(first, run)
             first += len(run.payloads)
-        self._agreed = max(self._agreed, previous + count_entries(message.runs))
-        if min(message.commit, self._agreed) > replica.commit:
-            replica.commit_to(min(message.commit, self._agreed))
+        self._agreed = max(self._agreed, previous + count_entries(message.batches))
+        if min(message.commit, self._agreed) > state.commit:
+            state.commit_to(min(message.commit, self._agreed))
         self._must_answer = True
-        if not message.runs or self._agreed <= replica.disk.stable:
+        if not message.batches or self._agreed <= state.disk.stable:
             self.answer()
 
     def drop_after(self, index: int) -> None:
         """Drop later entries, of which no leader was told. It sends them again."""
-        if index < self.replica.log.last_index:
-            self.replica.truncate(index + 1)
+        if index < self.state.log.last_index:
+            self.state.truncate(index + 1)
             self._agreed = min(self._agreed, index)
 
     def agreed_up_to(self, index: int) -> None:
@@ -511,14 +511,14 @@ class Follower:
 
     def answer(self) -> None:
         """Report the disk's state to the leader if it is new or was requested, and if the term is on the disk too."""
-        replica = self.replica
-        match = min(self._agreed, replica.disk.stable)
-        if replica.disk.hard_state.term != replica.term or not self.leader:
+        state = self.state
+        match = min(self._agreed, state.disk.stable)
+        if state.disk.hard_state.term != state.term or not self.leader:
             return
         if self._must_answer or match > self._reported:
             self._must_answer = False
             self._reported = match
-            replica.send(self.leader, Appended(replica.group_id, replica.term, self._round, match))
+            state.send(self.leader, Appended(state.group_id, state.term, self._round, match))
 
 
 class Candidate:
@@ -526,18 +526,18 @@ class Candidate:
 
     leader = ""
 
-    def __init__(self, replica: Replica, now: float, *, is_pre_vote: bool, is_transfer: bool = False) -> None:
+    def __init__(self, state: RaftState, now: float, *, is_pre_vote: bool, is_transfer: bool = False) -> None:
         self.is_pre_vote = is_pre_vote
-        self.deadline = now + replica.draw_timeout_s()
-        self.replica = replica
+        self.deadline = now + state.draw_timeout_s()
+        self.state = state
         self.votes: dict[str, bool] = {}
         self.count_own_vote()
-        term = replica.term + is_pre_vote
-        last_index, last_term = replica.log.last_index, replica.log.last_term
-        request = VoteRequest(replica.group_id, term, last_index, last_term, is_pre_vote, is_transfer)
-        send = replica.send if is_pre_vote else replica.send_when_persisted
-        for voter in replica.configuration.electorate:
-            if voter != replica.name:
+        term = state.term + is_pre_vote
+        last_index, last_term = state.log.last_index, state.log.last_term
+        request = VoteRequest(state.group_id, term, last_index, last_term, is_pre_vote, is_transfer)
+        send = state.send if is_pre_vote else state.send_when_persisted
+        for voter in state.configuration.electorate:
+            if voter != state.name:
                 send(voter, request)
 
     def count_vote(self, name: str, is_granted: bool) -> None:
@@ -546,19 +546,19 @@ class Candidate:
 
     def count_own_vote(self) -> None:
         """Count this node's own vote. Like any other, it counts only once it is on the disk."""
-        replica = self.replica
-        if self.is_pre_vote or replica.disk.hard_state == (replica.term, replica.name):
-            self.count_vote(replica.name, True)
+        state = self.state
+        if self.is_pre_vote or state.disk.hard_state == (state.term, state.name):
+            self.count_vote(state.name, True)
 
     @property
     def is_won(self) -> bool:
         """Whether a majority has granted its vote."""
-        return self.replica.configuration.has_majority(lambda name: self.votes.get(name, False))
+        return self.state.configuration.has_majority(lambda name: self.votes.get(name, False))
 
     @property
     def is_lost(self) -> bool:
         """Whether so many voters have refused that a majority is impossible."""
-        return not self.replica.configuration.has_majority(lambda name: self.votes.get(name, True))
+        return not self.state.configuration.has_majority(lambda name: self.votes.get(name, True))
 
 
 class SnapshotReceiver:
@@ -568,9 +568,9 @@ class SnapshotReceiver:
     again, the transfer continues with the first missing piece.
     """
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, state: RaftState) -> None:
         self.is_installing = False  # the log is about to be deleted: nothing may depend on it
-        self.replica = replica
+        self.state = state
         self._source: tuple[str, int, SnapshotPoint] | None = None  # sender, term, snapshot
         self._next = 0
         self._token = 0  # of the running write
@@ -579,7 +579,7 @@ class SnapshotReceiver:
     def receive(self, sender: str, message: SnapshotPiece) -> None:
         """Write a piece if it is the next one."""
         self._round = message.round
-        disk = self.replica.disk
+        disk = self.state.disk
         if self._token or disk.retry_at is not None:
             return  # the piece is answered when it is written, or sent again
         source = (sender, message.term, message.point)
@@ -588,7 +588,7 @@ class SnapshotReceiver:
         if message.number != self._next:
             self._answer()
             return
-        effects, point = self.replica.effects, message.point
+        effects, point = self.state.effects, message.point
         self._token = disk.next_token()
         effects.append(StorePiece(self._token, point, message.number, message.data))
         if message.is_last:
@@ -607,7 +607,7 @@ class SnapshotReceiver:
             return None
         point = self._source[2]
         self.forget()
-        self.replica.restore(point)
+        self.state.restore(point)
         return point
 
     def forget(self) -> None:
@@ -616,7 +616,7 @@ class SnapshotReceiver:
         self._source, self._next, self._token = None, 0, 0
 
     def _answer(self) -> None:
-        replica = self.replica
-        if self._source is not None and self._source[1] == replica.term:
+        state = self.state
+        if self._source is not None and self._source[1] == state.term:
             sender, _, point = self._source
-            replica.send(sender, PieceStored(replica.group_id, replica.term, self._round, point.index, self._next))
+            state.send(sender, PieceStored(state.group_id, state.term, self._round, point.index, self._next))

@@ -16,7 +16,7 @@ from zmesh.state.protocol.raft.messages import MAX_MEMBERS, NodeName, Number
 MAX_STARTS: Final = 8  # in one history; a start counts only once the member has met another
 
 
-class Mark(NamedTuple):
+class DiskPosition(NamedTuple):
     """How far a member's disk has come since one of its starts."""
 
     start: Number  # greater than that of its earlier starts
@@ -24,18 +24,20 @@ class Mark(NamedTuple):
     entries: Number  # its log reaches this index
 
 
-History = Annotated[tuple[Mark, ...], Meta(min_length=1, max_length=MAX_STARTS)]  # the last starts, the oldest first
+History = Annotated[
+    tuple[DiskPosition, ...], Meta(min_length=1, max_length=MAX_STARTS)
+]  # the last starts, the oldest first
 HistoryTable = Annotated[dict[NodeName, History], Meta(max_length=MAX_MEMBERS)]
 
 
-def covers(history: History, mark: Mark) -> bool:
+def covers(history: History, mark: DiskPosition) -> bool:
     """Whether a disk with this history has everything that it had at ``mark``, as far as the history goes back."""
     if mark.start < history[0].start:
         return True
     return any(one.start == mark.start and one.term >= mark.term and one.entries >= mark.entries for one in history)
 
 
-class Histories:
+class RollbackDetector:
     """The history of this member's disk, and those that it has heard of other members."""
 
     def __init__(self, name: str, stored: Mapping[str, History], term: int, last_index: int) -> None:
@@ -48,12 +50,12 @@ class Histories:
         before = stored.get(name, ())
         self.is_log_older = bool(before) and (before[-1].term > term or before[-1].entries > last_index)
         # The last start may have come further than it has stored here, and have told the others.
-        self._own = (*before[:-1], Mark(before[-1].start, term, last_index)) if before else ()
+        self._own = (*before[:-1], DiskPosition(before[-1].start, term, last_index)) if before else ()
         self._has_begun = False
 
     def begin(self, start: int) -> None:
         """Add the present start, which is greater than all before. It must be on the disk before others hear of it."""
-        self._own = (*self._own, Mark(start, 0, 0))[-MAX_STARTS:]
+        self._own = (*self._own, DiskPosition(start, 0, 0))[-MAX_STARTS:]
         self._has_begun = self.has_new_start = True
         self.version += 1
 
@@ -61,7 +63,7 @@ class Histories:
         """Note that the disk has this term, and the committed entries up to ``index``."""
         last = self._own[-1] if self._has_begun else None
         if last is not None and (term > last.term or index > last.entries):
-            self._own = (*self._own[:-1], Mark(last.start, max(term, last.term), max(index, last.entries)))
+            self._own = (*self._own[:-1], DiskPosition(last.start, max(term, last.term), max(index, last.entries)))
             self.version += 1
 
     @property
