@@ -19,7 +19,7 @@ import zmq
 
 from zmesh.errors import ConfigurationError, UsageError
 from zmesh.messaging.protocol.topics import Deliver as DeliverInOrder
-from zmesh.messaging.protocol.topics import Lost, SubscriberEffect, TellPublisher, TopicSubscriber
+from zmesh.messaging.protocol.topics import Lost, ReportPosition, SubscriberEffect, TopicSubscriber
 from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,
     AsyncHandle,
@@ -465,7 +465,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
                 translated.append(DeliverItem(effect.frame))
             elif isinstance(effect, Lost):
                 translated.append(DeliverItem(Missed(topic, effect.count)))
-            elif isinstance(effect, TellPublisher) and effect.repair:
+            elif isinstance(effect, ReportPosition) and effect.repair:
                 translated.append(self._query(b"R", effect.position, topic))
         deadline = subscriber.next_deadline()
         self._full.pop(topic, None)

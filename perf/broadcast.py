@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from harness.runner import Contender, Goal, Measured, Results, at_least, benchmark_parser, run_interleaved, run_script
 
-from zmesh.messaging.protocol.frames import TopicFrame, TopicRun, encode
+from zmesh.messaging.protocol.frames import TopicFrame, TopicRecordGroup, encode
 from zmesh.messaging.protocol.plumtree import (
     TRY_S,
     DeliverBroadcast,
@@ -91,7 +91,7 @@ class TreeNode(Process):
     def publish(self, now: float) -> None:
         """One message."""
         first = self.machine.own.expected
-        topic_frame = TopicFrame(1, 1, first, 0, [TopicRun(7, [PAYLOAD])])
+        topic_frame = TopicFrame(1, 1, first, 0, [TopicRecordGroup(7, [PAYLOAD])])
         data = SignedFrame(TREE_TOPIC + encode(topic_frame), SIGNATURE, topic_frame)
         self.forest.published(self.host.name, first)
         self._do(now, self.machine.publish(now, 1, len(data.published), data))
@@ -102,7 +102,7 @@ class TreeNode(Process):
             self._do(now, self.machine.remove(now, peer))
 
     def _review(self, now: float) -> None:
-        changes = self.overlay.review(now)
+        changes = self.overlay.reconcile(now)
         for name in changes.drop:
             self._do(now, self.machine.remove(now, name))
         for name in changes.leave:

@@ -32,9 +32,9 @@ from zmesh.messaging.agent import Agent
 from zmesh.messaging.losses import Losses
 from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.mailboxes.handlers import EagerStarter
-from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT, Mailbox, MailboxLimits, ParkedBytes, RunningHandlers
+from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT, BufferedBytes, Mailbox, MailboxLimits, RunningHandlers
 from zmesh.messaging.outbox import Origin, Outbox, Route, received_messages
-from zmesh.messaging.protocol.frames import Frame, Kind, NodeNote, Run, decode_frame, encode
+from zmesh.messaging.protocol.frames import ControlMessage, Frame, Kind, RecordGroup, decode_frame, encode
 from zmesh.messaging.protocol.session import ReceiveSession, SendSession
 from zmesh.messaging.tracing import Tracing
 
@@ -48,7 +48,7 @@ class DeafOutbox(Outbox):
 
     def flush(self) -> None:
         self._flush_scheduled = False
-        self.take_runs()
+        self.take_record_groups()
         self.refill(WINDOW_BYTES)
 
     def answer_large(self, route: Route, payload: bytes, correlation: int) -> None:
@@ -66,10 +66,10 @@ class DeafOutbox(Outbox):
     async def sent(self, number: int) -> None:
         return None
 
-    def tell(self, note: NodeNote) -> None:
+    def send_control(self, note: ControlMessage) -> None:
         return None
 
-    def ask_after(self, number: int) -> None:
+    def request_outcome(self, number: int) -> None:
         return None
 
     async def handled(self, number: int) -> None:
@@ -109,14 +109,14 @@ class Stage(NamedTuple):
     run: Callable[[], object]
 
 
-def new_frame(runs: list[Run]) -> Frame:
+def new_frame(runs: list[RecordGroup]) -> Frame:
     """A frame of one batch, or an empty one, as a link makes it."""
     return Frame(WIRE_VERSION, 1, 1, 1, 1, WINDOW_BYTES, now_ms(), 0, runs)
 
 
-def new_run() -> Run:
+def new_run() -> RecordGroup:
     """The records of one batch."""
-    return Run(Kind.MESSAGE, RECEIVER, SENDER, 1, 1, 0, [PAYLOAD] * BATCH)
+    return RecordGroup(Kind.MESSAGE, RECEIVER, SENDER, 1, 1, 0, [PAYLOAD] * BATCH)
 
 
 class Bench:
@@ -128,7 +128,9 @@ class Bench:
         handlers = RunningHandlers(self.starter, {}, monotonic, Timers(asyncio.get_running_loop(), monotonic, print))
         statistics = Counters()
         losses = Losses("me", statistics, lambda: 0)
-        terms = MailboxLimits(DEFAULT_LIMIT, Overflow.BLOCK, ParkedBytes(4 * 1024 * 1024), ParkedBytes(4 * 1024 * 1024))
+        terms = MailboxLimits(
+            DEFAULT_LIMIT, Overflow.BLOCK, BufferedBytes(4 * 1024 * 1024), BufferedBytes(4 * 1024 * 1024)
+        )
         tracing = Tracing("me")
         self.received = 0
         self.plain = Mailbox(RECEIVER, self.count, handlers, statistics, losses, 1024, terms, monotonic, tracing)

@@ -13,13 +13,13 @@ from hypothesis import strategies as st
 from tests.support.real_meshes import until
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.model import AgentMessage, Overflow
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.loopback import LocalOutbox
 from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
 from zmesh.messaging.outbox import ReceivedMessage
-from zmesh.messaging.pending_requests import Requests
+from zmesh.messaging.pending_requests import OpenRequests
 
 AGENT = 7
 WAITS, RETURNS = b"waits", b"returns"
@@ -42,12 +42,12 @@ class Bench:
         self.now, self.is_read = 0.0, is_read
         loop = asyncio.get_running_loop()
         transports: Any = SimpleNamespace(clock=self.clock, wall_ns=lambda: 0)
-        runtime = NodeRuntime(loop, transports, "a", 1, 4000, 1 << 20, IncidentLog(lambda incident: None))
+        runtime = NodeContext(loop, transports, "a", 1, 4000, 1 << 20, IncidentLog(lambda incident: None))
         self.statistics = runtime.statistics
         mailboxes = Mailboxes(runtime)
-        dispatcher = RecordDispatcher(runtime, mailboxes, Requests(loop, runtime.statistics, self.clock))
+        dispatcher = RecordDispatcher(runtime, mailboxes, OpenRequests(loop, runtime.statistics, self.clock))
         self.sources = [(LocalOutbox(runtime, dispatcher), Keeper()) for _ in range(2)]
-        self.parked_bytes = mailboxes.parked_bytes
+        self.buffered_bytes = mailboxes.buffered_bytes
         self.starter = mailboxes.handlers.starter
         self.mailbox = mailboxes.open(AGENT, None if is_read else self.handle, concurrency, limit, overflow)
         self.gates: list[asyncio.Future[None]] = []
@@ -73,20 +73,30 @@ class Bench:
         self.handled += 1
 
     async def deliver(self, which: int, payloads: list[bytes], priority: int = 1, ttl: bool = False) -> None:
-        outbox, creditor = self.sources[which]
+        outbox, credit_window = self.sources[which]
         first = self.sent + 1
         self.sent += len(payloads)
         messages = [message(outbox, number, payload) for number, payload in enumerate(payloads, first)]
         deadline, end = self.now + 1 if ttl else None, first + len(payloads)
         batch = Batch(
-            iter(messages), len(messages), creditor, None, 100, deadline, False, outbox.origin, first, end, priority
+            iter(messages),
+            len(messages),
+            credit_window,
+            None,
+            100,
+            deadline,
+            False,
+            outbox.origin,
+            first,
+            end,
+            priority,
         )
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def deliver() -> None:
             try:
-                in_hand = self.mailbox.deliver(batch)
-                creditor.held += 100 * in_hand
+                in_flight = self.mailbox.deliver(batch)
+                credit_window.held += 100 * in_flight
                 done.set_result(None)
             except Exception as error:  # noqa: BLE001  # for the test to see, and not the loop
                 done.set_exception(error)
@@ -113,9 +123,9 @@ class Bench:
         self.now += 0.6
 
     def check(self) -> None:
-        parked = sum(self.parked_bytes.by_creditor.values())
-        assert all(creditor.held >= 0 for _, creditor in self.sources)
-        held = sum(creditor.held for _, creditor in self.sources)
+        parked = sum(self.buffered_bytes.by_window.values())
+        assert all(credit_window.held >= 0 for _, credit_window in self.sources)
+        held = sum(credit_window.held for _, credit_window in self.sources)
         assert held + parked == 100 * (self.mailbox.queued + self.mailbox.running)
         assert all(batch.left for batch in self.mailbox.backlog), "nothing empty waits"
         lost = self.statistics.lost_overflow + self.statistics.lost_expired
@@ -148,8 +158,8 @@ async def run(steps: list[tuple[Any, ...]], overflow: Overflow, *, is_read: bool
         await bench.read(bench.sent)
         bench.check()
         assert bench.mailbox.queued == bench.mailbox.running == 0
-        assert [creditor.held for _, creditor in bench.sources] == [0, 0]
-        assert not bench.parked_bytes.by_creditor
+        assert [credit_window.held for _, credit_window in bench.sources] == [0, 0]
+        assert not bench.buffered_bytes.by_window
 
 
 @pytest.mark.parametrize("overflow", list(Overflow))
@@ -171,11 +181,11 @@ def test_what_is_in_hand_when_senders_begin_to_be_held_gives_its_credit_back() -
             )  # these are parked, with the two before them, and not with the one in hand
             bench.check()
             assert bench.sources[0][1].held == 100
-            assert sum(bench.parked_bytes.by_creditor.values()) == 1100
+            assert sum(bench.buffered_bytes.by_window.values()) == 1100
             await bench.finish(0)
             bench.check()
             assert bench.sources[0][1].held == 0
-            assert sum(bench.parked_bytes.by_creditor.values()) == 1100
+            assert sum(bench.buffered_bytes.by_window.values()) == 1100
 
     asyncio.run(steps())
 

@@ -12,7 +12,7 @@ import pytest
 from tests.support.real_meshes import until
 from zmesh.messaging.outbox import FullMailboxes, PriorityLock, SendQueue
 from zmesh.messaging.protocol.backpressure import PriorityQueue
-from zmesh.messaging.protocol.frames import PaceNote
+from zmesh.messaging.protocol.frames import AllowanceUpdate
 
 
 class Window(SendQueue):
@@ -37,9 +37,9 @@ def credit() -> tuple[Wait, Callable[[], None]]:
 
 def room_in_a_mailbox(take_waiting: Any = lambda *_: []) -> tuple[Wait, Callable[[], None]]:
     mailboxes = FullMailboxes()
-    link: Any = SimpleNamespace(full_mailboxes={}, end_run=list, take_waiting=take_waiting)
-    mailboxes.receive_note(link, PaceNote(9, 1, 0))
-    return lambda: mailboxes.enter(link, 9, 1), lambda: mailboxes.receive_note(link, PaceNote(9, 1, 1))
+    link: Any = SimpleNamespace(full_mailboxes={}, end_record_group=list, take_waiting=take_waiting)
+    mailboxes.receive_control(link, AllowanceUpdate(9, 1, 0))
+    return lambda: mailboxes.enter(link, 9, 1), lambda: mailboxes.receive_control(link, AllowanceUpdate(9, 1, 1))
 
 
 def turn_to_send_chunks() -> tuple[Wait, Callable[[], None]]:

@@ -19,13 +19,13 @@ from zmesh.messaging.protocol.topics import (
     LAG_LIMIT_S,
     Deliver,
     Lost,
+    NotifySubscriber,
     PublisherEffect,
-    PublisherNote,
+    PublisherSignal,
+    ReportPosition,
     SendRepair,
     SubscriberEffect,
     SubscriberLagging,
-    TellPublisher,
-    TellSubscriber,
     TopicPublisher,
     TopicSubscriber,
 )
@@ -101,7 +101,7 @@ class PublisherProcess(Process):
             self.channels[name] = Stream(self.host, name, partial(self._subscribed, name))
         self.host.after(self._chance.random(), self._act)
 
-    def receive(self, now: float, sender: str, message: TellPublisher | SubscribeAgain) -> None:
+    def receive(self, now: float, sender: str, message: ReportPosition | SubscribeAgain) -> None:
         if isinstance(message, SubscribeAgain):
             self._subscribed(sender, now)
         elif message.repair:
@@ -129,7 +129,7 @@ class PublisherProcess(Process):
 
     def _tell(self, name: str, is_new: bool, effects: Sequence[PublisherEffect]) -> None:
         for effect in effects:
-            if isinstance(effect, TellSubscriber):
+            if isinstance(effect, NotifySubscriber):
                 self.host.observe(Subscribed(name, effect.position, is_new))
         self._apply(effects)
 
@@ -187,11 +187,11 @@ class SubscriberProcess(Process):
     def receive(self, now: float, sender: str, message: Any) -> None:
         if isinstance(message, Published):
             self._take(self.machine.receive(now, message.first, message.count, message.size, message))
-        elif isinstance(message, TellSubscriber) and message.note is PublisherNote.GONE:
+        elif isinstance(message, NotifySubscriber) and message.signal is PublisherSignal.GONE:
             self._take(self.machine.receive_gone(now, message.position))
-        elif isinstance(message, TellSubscriber) and message.note is PublisherNote.SUBSCRIBED:
+        elif isinstance(message, NotifySubscriber) and message.signal is PublisherSignal.SUBSCRIBED:
             self._take(self.machine.receive_subscribed(now, message.position))
-        elif isinstance(message, TellSubscriber):
+        elif isinstance(message, NotifySubscriber):
             self.machine.receive_position(now, message.position)
             self._take(())
 
@@ -214,7 +214,7 @@ class SubscriberProcess(Process):
 
     def _take(self, effects: Iterable[SubscriberEffect[Published]]) -> None:
         for effect in effects:
-            if isinstance(effect, TellPublisher):
+            if isinstance(effect, ReportPosition):
                 self._replies.send(effect)
                 continue
             self.host.observe(Heard(effect, self.machine.expected or 0))
@@ -490,7 +490,7 @@ class NamedPublisherProcess(PublisherProcess):
         """Remind, give up. Whoever hears by a pattern is told again where it begins."""
         effects = self.machine.handle_timeout(now)
         for effect in effects:
-            if isinstance(effect, TellSubscriber) and effect.note is PublisherNote.SUBSCRIBED:
+            if isinstance(effect, NotifySubscriber) and effect.signal is PublisherSignal.SUBSCRIBED:
                 self.host.observe(Subscribed(effect.node_id, effect.position, is_new=False))
         self._apply(effects)
 
@@ -519,7 +519,7 @@ class FindingProcess(SubscriberProcess):
             self._is_confirmed = True
             self._replies.send(StillThere())
             return
-        if isinstance(message, TellSubscriber) and not self._has_found:
+        if isinstance(message, NotifySubscriber) and not self._has_found:
             self._has_found = True
             self._replies.send(SubscribeAgain())
             self.host.after(ASK_AGAIN_S, self._ask_again)

@@ -114,9 +114,9 @@ class TreeProcess(Process):
         """Stop sending to a neighbour: its link is full."""
         self.machine.hold_back(peer)
 
-    def go_on(self, now: float, peer: str) -> None:
+    def resume(self, now: float, peer: str) -> None:
         """Continue sending to it."""
-        self._do(self.machine.go_on(peer))
+        self._do(self.machine.resume(peer))
 
     def _opened(self, peer: str, now: float) -> None:
         if peer not in self._parted:
@@ -265,7 +265,7 @@ def _hold_back(world: World, fault: Fault) -> Callable[[], None] | None:
         return None
     one, other = pair
     _call(one, TreeProcess.hold_back, other.name)
-    return lambda: _call(one, TreeProcess.go_on, other.name)
+    return lambda: _call(one, TreeProcess.resume, other.name)
 
 
 def neighbours_of(names: list[str], name: str) -> list[str]:

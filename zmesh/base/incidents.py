@@ -1,6 +1,6 @@
 """Incidents: refusals, dropped frames and faults that an operator should hear of.
 
-Every part reports to an ``IncidentLog``. On the event loop that is ``NodeRuntime.incidents``. The sockets have logs of
+Every part reports to an ``IncidentLog``. On the event loop that is ``NodeContext.incidents``. The sockets have logs of
 their own, whose incidents reach the loop as notices. All of them end in ``Node._report``.
 """
 

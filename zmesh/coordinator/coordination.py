@@ -29,7 +29,7 @@ from zmesh.coordinator.singletons import (
     with_term,
 )
 from zmesh.errors import NotJoined, UsageError
-from zmesh.messaging.agent import Messenger
+from zmesh.messaging.agent import AgentManager
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.validation import check_seconds
 from zmesh.registry.member_table import RegistryEventKind
@@ -101,7 +101,7 @@ class Coordination:
         store: StrongStore,
         plane: DataPlane,
         registry: Registry,
-        messenger: Messenger,
+        messenger: AgentManager,
         request_timeout_s: float,
         dead_after_s: float,
         partitions: Partitions,
@@ -280,7 +280,7 @@ class Coordination:
         self._keyed[name] = keyed
         self._follow()
         agent = self._messenger.register(None, (), keyed.answer, {KEYED: name}, None, 1)
-        self._mailboxes[agent.agent_id].share()
+        self._mailboxes[agent.agent_id].make_multiplexed()
         try:
             await keyed.begin(agent, is_resting=self._is_resting)
         except BaseException:  # the caller gets no object to use them with

@@ -72,7 +72,7 @@ class Drainer:
     ) -> None:
         """``settling_s`` is how long it takes until all nodes know an announcement and earlier messages are here."""
         self._registry, self._rpc = registry, rpc
-        plane.dispatcher.register_note(AskDrain, self._asked)
+        plane.dispatcher.register_control(AskDrain, self._asked)
         self._runtime = plane.runtime
         self._links = plane.links
         self._mailboxes = plane.mailboxes
@@ -152,11 +152,11 @@ class Drainer:
                 f"node {node_id} runs an earlier version of zmesh: drain it at its own prompt, or by drain() in its "
                 "program"
             )
-        patience_ms = int(timeout_s * 1000)
-        wait_s = timeout_s + self._runtime.patient(ANSWER_S)
+        timeout_ms = int(timeout_s * 1000)
+        wait_s = timeout_s + self._runtime.with_min_wait(ANSWER_S)
         try:
             async with asyncio.timeout(wait_s):
-                report = await self._rpc.call(node_id, lambda ticket: AskDrain(ticket, is_on, patience_ms), DrainReport)
+                report = await self._rpc.call(node_id, lambda ticket: AskDrain(ticket, is_on, timeout_ms), DrainReport)
         except TimeoutError:
             late = f", and may still do it: 'zmesh drain {node_id} --end' puts it back into service" if is_on else ""
             raise RequestTimeout(f"node {node_id} did not answer within {wait_s:g} s{late}") from None
@@ -174,11 +174,11 @@ class Drainer:
             refusal = explain_refusal(node_id, Act.ADMINISTER, ANYTHING)[:MAX_DETAIL_CHARS]
         elif note.is_on:
             logger.info("%s drains this node", node_id)
-            left = asdict(await self.drain(note.patience_ms / 1000))
+            left = asdict(await self.drain(note.timeout_ms / 1000))
         else:
             self.set(False)
         if outbox.closed is None:
-            outbox.append_note(DrainReport(note.ticket, left, refusal))
+            outbox.append_control(DrainReport(note.ticket, left, refusal))
 
     def close(self) -> None:
         """Fail all running ``drain`` calls, because the node leaves."""
@@ -210,7 +210,7 @@ async def flush_links(plane: DataPlane, registry: Registry, timeout_s: float) ->
                         await plane.requests.unless_dead(link, link.acknowledged(link.next_record - 1))
     except TimeoutError:
         pass  # the remaining records are counted below, and the links report them when they close
-    deadline = plane.runtime.clock() + min(timeout_s, plane.runtime.patient(CONNECTING_S))
+    deadline = plane.runtime.clock() + min(timeout_s, plane.runtime.with_min_wait(CONNECTING_S))
     for link in links:  # else a peer would take for lost what a short program has received
         while (
             link.owes_acknowledgement and not registry.table.is_gone(link.node_id) and plane.runtime.clock() < deadline

@@ -21,7 +21,7 @@ from zmesh.coordinator.partitions import Partitions
 from zmesh.errors import (
     PeerLost,
 )
-from zmesh.messaging.agent import Messenger
+from zmesh.messaging.agent import AgentManager
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import Link
 from zmesh.registry.control_events import (
@@ -55,7 +55,7 @@ class MemberEventHandler:
         loop: asyncio.AbstractEventLoop,
         plane: DataPlane,
         registry: Registry,
-        messenger: Messenger,
+        messenger: AgentManager,
         timings: Timings,
         incident: Callable[[Incident], None],
         renumber: Callable[[int], None],

@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from zmesh.base.model import MeshStatus, MissingNode
 from zmesh.base.records import MemberEvent, MemberEventKind
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.registry.event_stream import EventStream
 from zmesh.registry.registry import Registry
 
@@ -101,7 +101,7 @@ class Partitions:
 
     def __init__(
         self,
-        runtime: NodeRuntime,
+        runtime: NodeContext,
         registry: Registry,
         has_majority: Callable[[], bool | None],
     ) -> None:

@@ -19,7 +19,7 @@ from zmesh.base.model import NodeStatus
 from zmesh.errors import InvalidArguments, NetworkError, RequestTimeout, UnknownFunction, UsageError
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.messaging.agent import Agent
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.registry.registry import Registry
 
@@ -73,7 +73,7 @@ def unknown_function(name: str, known: Collection[str]) -> UnknownFunction:
 class Catalog:
     """The functions of the mesh, as one node sees them."""
 
-    def __init__(self, runtime: NodeRuntime, registry: Registry, caller: Callable[[], Agent]) -> None:
+    def __init__(self, runtime: NodeContext, registry: Registry, caller: Callable[[], Agent]) -> None:
         self._runtime, self._registry, self._caller = runtime, registry, caller
         self._known: dict[Version, FunctionInfo] = {}
         self._parameters: dict[str, list[str]] = {}
@@ -161,7 +161,7 @@ class Catalog:
             raise UsageError(f"{name} cannot be spawned: mark it with @zmesh.function(durable=True) where it is served")
         for worker in self.workers(name):
             if worker.version in versions and not worker.is_silent and self._may_ask(worker):
-                payload, timeout_s = DESCRIBE + (arguments or b"{}"), self._runtime.patient(CHECK_S)
+                payload, timeout_s = DESCRIBE + (arguments or b"{}"), self._runtime.with_min_wait(CHECK_S)
                 try:
                     await self._caller().request(worker.agent_id, payload, timeout_s=timeout_s)
                 except InvalidArguments:
@@ -190,7 +190,7 @@ class Catalog:
         with without_deadline():  # other lists wait for it too
             task = runtime.tasks.spawn(self._fetch(workers), "description of a function")
         task.add_done_callback(lambda _: self._fetches.pop(version))
-        wait_s = 0.0 if all(worker.is_silent for worker in workers) else runtime.patient(LIST_WAIT_S)
+        wait_s = 0.0 if all(worker.is_silent for worker in workers) else runtime.with_min_wait(LIST_WAIT_S)
         fetch = self._fetches[version] = task, runtime.clock() + wait_s
         return fetch
 
@@ -215,7 +215,9 @@ class Catalog:
         try:
             if not self._may_ask(worker):
                 return
-            answer = await self._caller().request(worker.agent_id, DESCRIBE, timeout_s=self._runtime.patient(FETCH_S))
+            answer = await self._caller().request(
+                worker.agent_id, DESCRIBE, timeout_s=self._runtime.with_min_wait(FETCH_S)
+            )
             if len(answer.payload) > MAX_DESCRIPTION_BYTES or hash_of(answer.payload) != announced:
                 raise ValueError("its answer is too large, or is not the one that it has announced")
             info = msgspec.json.decode(answer.payload, type=FunctionInfo)

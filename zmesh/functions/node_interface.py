@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Protocol
 
 from zmesh.base.config import NetworkConfig
-from zmesh.messaging.agent import Messenger
+from zmesh.messaging.agent import AgentManager
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
@@ -20,7 +20,7 @@ class NodeParts(Protocol):
     config: NetworkConfig
     plane: DataPlane
     registry: Registry
-    agent_manager: Messenger
+    agent_manager: AgentManager
     initial_sync: InitialSync
 
     @property

@@ -41,8 +41,8 @@ from zmesh.functions.service import FunctionService
 from zmesh.functions.signatures import Signature, pack_named
 from zmesh.functions.steps import RemoteFunction
 from zmesh.messaging.pending_requests import OnProgress
-from zmesh.messaging.rpc.requester import LEAST_TIMEOUT_S
-from zmesh.messaging.rpc.slot_requests import IS_PATIENT
+from zmesh.messaging.rpc.requester import MIN_TIMEOUT_S
+from zmesh.messaging.rpc.slot_requests import RESTARTS_TIMEOUT
 from zmesh.messaging.validation import check_ahead, check_destination, check_hedge, check_progress, check_seconds
 
 if TYPE_CHECKING:  # it needs shared state: see ``zmesh/state/lazy_start.py``
@@ -211,7 +211,7 @@ class BaseRemote(RemoteFunction):
         wait = catalog.wait_until_heard if node.registry.is_offered(to.name) else catalog.wait_for
         if not await wait(to.name, timeout_s):
             return None
-        left_s = max(timeout_s - (node.plane.runtime.clock() - began), LEAST_TIMEOUT_S)
+        left_s = max(timeout_s - (node.plane.runtime.clock() - began), MIN_TIMEOUT_S)
         return options | ({"timeout_s": left_s} if left_s < inf else {})
 
     async def _collect(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> Any:
@@ -236,7 +236,7 @@ class BaseRemote(RemoteFunction):
         room, unread = asyncio.Semaphore(self._ahead), dict[asyncio.Task[Any], None]()
 
         async def queued_call(payload: bytes) -> Any:
-            IS_PATIENT.set(True)
+            RESTARTS_TIMEOUT.set(True)
             return await self._collect(self._to, payload, {})
 
         async def feed() -> None:

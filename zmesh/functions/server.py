@@ -22,11 +22,11 @@ from zmesh.functions.encoding import is_json
 from zmesh.functions.exceptions import expected_error
 from zmesh.functions.signatures import Signature
 from zmesh.functions.thread_pool import PinnedThread, ThreadPool, as_failure, outcome_of
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.mailboxes.handlers import is_coroutine_function, is_resumable, resumable
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.routes.router import CONCURRENCY_KEY
-from zmesh.messaging.rpc.slots import Places
+from zmesh.messaging.rpc.slots import Slots
 
 logger = logging.getLogger("zmesh.handlers")
 DEFAULT_THREADS: Final = 32  # of a plain function without ``concurrency``
@@ -45,7 +45,7 @@ class FunctionServer:
         self,
         function: Callable[..., Any],
         options: FunctionOptions,
-        runtime: NodeRuntime,
+        runtime: NodeContext,
         context: MakeContext,
         network: object,
     ) -> None:
@@ -65,9 +65,9 @@ class FunctionServer:
             del fields["durable"]
         self._description = msgspec.json.encode(fields)
         self.metadata = {DESCRIPTION_HASH_KEY: hash_of(self._description)}
-        self.places: Places | None = None
+        self.places: Slots | None = None
         if options.concurrency:
-            self.places = Places(options.concurrency, runtime.clock)
+            self.places = Slots(options.concurrency, runtime.clock)
             self.metadata[CONCURRENCY_KEY] = str(options.concurrency)
         self.threads = ThreadPool(
             runtime.loop, self.name, options.concurrency or DEFAULT_THREADS, network, runtime.incidents
@@ -224,11 +224,11 @@ class _CallSlot:
 
     __slots__ = ("_holders", "_places")
 
-    def __init__(self, places: Places) -> None:
+    def __init__(self, places: Slots) -> None:
         self._places, self._holders = places, 1
 
     @classmethod
-    async def taken(cls, places: Places, message: ReceivedMessage) -> _CallSlot:
+    async def taken(cls, places: Slots, message: ReceivedMessage) -> _CallSlot:
         await places.enter(message)
         return cls(places)
 

@@ -107,7 +107,7 @@ class FunctionService:
             agent_id, [server.name], server.handler, server.metadata, health, 1, concurrency=handlers
         )
         if server.places is not None:
-            node.agent_manager.places.add(agent.agent_id, server.places)
+            node.agent_manager.slot_server.add(agent.agent_id, server.places)
         for closed in [each for each, own in self._servers.items() if own.agent_id not in node.plane.mailboxes]:
             closed.close()
             del self._servers[closed]

@@ -1,9 +1,9 @@
-"""``Agent``, the handle with which a program sends, requests, publishes and receives, and ``Messenger``, which owns the
+"""``Agent``, the handle with which a program sends, requests, publishes and receives, and ``AgentManager``, which owns the
 agents of a node.
 
 The path of a message: ``Agent.send`` appends it to the outbox of its route, which numbers it. Nothing more is needed
 while the route is known (``messaging/routes/cache.py``) and there is credit. Otherwise ``Agent.send`` calls
-``Messenger.send``, which finds the route and waits for credit. The outbox (``messaging/outbox.py``) is flushed once in
+``AgentManager.send``, which finds the route and waits for credit. The outbox (``messaging/outbox.py``) is flushed once in
 each turn of the event loop.
 """
 
@@ -37,12 +37,12 @@ from zmesh.messaging.outbox import Label, Outbox, ReceivedMessage, Route
 from zmesh.messaging.pending_requests import DEADLINE, OnProgress
 from zmesh.messaging.protocol.frames import SEALED, Kind
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.routes.cache import MessageRoutes, on_terms
-from zmesh.messaging.routes.load_reports import LoadCarrier, LoadReports
+from zmesh.messaging.routes.cache import MessageRoutes, with_options
+from zmesh.messaging.routes.load_reports import LoadChannel, LoadReports
 from zmesh.messaging.routes.router import COUNTED, RouteInfo, Router, has_room
-from zmesh.messaging.rpc.requester import Requester, RequestOptions, Terms, terms_of
-from zmesh.messaging.rpc.slot_requests import Turns
-from zmesh.messaging.rpc.slots import PlacesByAgent
+from zmesh.messaging.rpc.requester import Requester, RequestOptions, RequestSettings, settings_of
+from zmesh.messaging.rpc.slot_requests import SlotRequester
+from zmesh.messaging.rpc.slots import SlotServer
 from zmesh.messaging.rpc.streams import Stream
 from zmesh.messaging.validation import (
     check_agent,
@@ -50,9 +50,9 @@ from zmesh.messaging.validation import (
     check_ahead,
     check_destination,
     check_mailbox,
+    check_options,
     check_progress,
     check_seconds,
-    check_terms,
     checked_capabilities,
     checked_capability,
     checked_concurrency,
@@ -71,7 +71,7 @@ logger = logging.getLogger("zmesh.messages")
 
 
 _NORMAL: Final = MessagePriority.NORMAL
-_USUAL: Final = Terms()
+_USUAL: Final = RequestSettings()
 _REQUEST: Final = Kind.REQUEST
 _COMMAND: Final = MessageType.COMMAND
 _SECONDS: Final = (float, int)  # the types of a timeout; ``check_seconds`` refuses others
@@ -90,7 +90,7 @@ class Agent:
 
     def __init__(
         self,
-        messenger: Messenger,
+        messenger: AgentManager,
         mailbox: Mailbox,
         capabilities: tuple[str, ...],
         metadata: Mapping[str, str],
@@ -104,16 +104,16 @@ class Agent:
         self._metadata = Metadata(metadata, self._change)
         self._weight = weight
         self.queues: dict[str, str] = {}  # by group: the queue that the agent is a member of
-        self._messenger = messenger
+        self._manager = messenger
         self._thread = messenger.thread
         self._thread_ident = self._thread.ident
         self._mailbox = mailbox
         self._routes = MessageRoutes(messenger.max_message_bytes)
-        self._inline_bytes = self._routes.most_bytes
+        self._inline_bytes = self._routes.max_bytes
         self._by_agent, self._by_capability = self._routes.by_agent, self._routes.by_capability
         self._requester = messenger.requester_of(self)
         self._timeout_s = messenger.request_timeout_s
-        self._most_bytes = messenger.max_message_bytes
+        self._max_bytes = messenger.max_message_bytes
         self._groups = messenger.groups
         self._tracing = messenger.tracing
         senders.add(self)
@@ -148,11 +148,11 @@ class Agent:
         if get_ident() != self._thread_ident:
             self._thread.check()
         if sealed:
-            return await self._messenger.send_sealed(self, to, payload, priority, ttl_ms, message_type, durable)
+            return await self._manager.send_sealed(self, to, payload, priority, ttl_ms, message_type, durable)
         if durable:
-            return await self._messenger.send_durable(self, to, payload, priority, ttl_ms, message_type)
+            return await self._manager.send_durable(self, to, payload, priority, ttl_ms, message_type)
         if self._tracing.is_on and self._tracing.applies():
-            return await self._messenger.send_traced(self, to, payload, priority, ttl_ms, message_type)
+            return await self._manager.send_traced(self, to, payload, priority, ttl_ms, message_type)
         try:
             route = self._by_agent.get(to)
         except TypeError:  # a list has no hash
@@ -167,18 +167,18 @@ class Agent:
             and type(payload) is bytes
         ):
             if (size := len(payload)) <= self._inline_bytes:
-                (route.payloads or outbox.open_run(route)).append(payload)
+                (route.payloads or outbox.open_record_group(route)).append(payload)
                 outbox.budget = budget - (size + RECORD_OVERHEAD_BYTES)
                 number = outbox.next_record
                 outbox.next_record = number + 1
                 return Receipt(outbox, number)
-            number = outbox.add_to_bundle(route, payload) if size <= self._most_bytes else 0
+            number = outbox.add_to_bundle(route, payload) if size <= self._max_bytes else 0
             receipt = Receipt(outbox, number) if number else None
         elif (found := self._by_capability.get(to)) is not None:
             receipt = found.send(payload, priority, ttl_ms, message_type, None)
         else:
             receipt = self._routes.set_no_delay(self.agent_id, to, payload, priority, ttl_ms, message_type)
-        return receipt or await self._messenger.send(self, to, payload, priority, ttl_ms, message_type)
+        return receipt or await self._manager.send(self, to, payload, priority, ttl_ms, message_type)
 
     async def request(
         self,
@@ -198,20 +198,24 @@ class Agent:
         """
         if get_ident() != self._thread_ident:
             self._thread.check()
-        requester, terms, on_progress = self._requester, _USUAL, None
+        requester, settings, on_progress = self._requester, _USUAL, None
         if options or priority is not _NORMAL:
             check_progress(on_progress := options.pop("on_progress", None))
-            terms = terms_of(_REQUEST, priority, options)
+            settings = settings_of(_REQUEST, priority, options)
         if timeout_s is None:
-            timeout_s = self._timeout_s if terms.idle_s == inf else inf
+            timeout_s = self._timeout_s if settings.idle_s == inf else inf
         elif type(timeout_s) not in _SECONDS or not 0.0 < timeout_s < inf:
             check_seconds(timeout_s=timeout_s)
         if DEADLINE.get() is not None:
             timeout_s = requester.requests.within_deadline(timeout_s)
-        if type(payload) is not bytes or len(payload) > self._most_bytes:
-            payload = checked_payload(payload, self._most_bytes)
-        is_followed = on_progress is not None or terms.idle_s < inf
-        if type(to) is int and not is_followed and (request := requester.open_at_once(to, payload, terms, timeout_s)):
+        if type(payload) is not bytes or len(payload) > self._max_bytes:
+            payload = checked_payload(payload, self._max_bytes)
+        is_followed = on_progress is not None or settings.idle_s < inf
+        if (
+            type(to) is int
+            and not is_followed
+            and (request := requester.open_at_once(to, payload, settings, timeout_s))
+        ):
             try:  # all that ``ask`` would do here, whose coroutine costs a twentieth of a request
                 return await request.future
             except CancelledError:
@@ -219,10 +223,10 @@ class Agent:
                 raise
         if isinstance(to, Capability):
             checked_capability(to.name)
-            answer = requester.ask_any(to, payload, terms, timeout_s, on_progress)
+            answer = requester.ask_any(to, payload, settings, timeout_s, on_progress)
         else:
             check_agent_id(to)
-            answer = requester.ask(int(to), payload, terms, timeout_s, on_progress)
+            answer = requester.ask(int(to), payload, settings, timeout_s, on_progress)
         return await (requester.traced(to, payload, answer) if self._tracing.has_spans else answer)
 
     def stream(
@@ -252,14 +256,14 @@ class Agent:
         back. With ``idempotent`` another agent is asked, as long as no item has arrived. With either, another agent is
         asked as soon as the node is late with its acknowledgements.
         """
-        self._messenger.check_open(self)
-        data = checked_payload(payload, self._most_bytes)
+        self._manager.check_open(self)
+        data = checked_payload(payload, self._max_bytes)
         check_seconds(timeout_s=timeout_s)
         check_progress(on_progress)
         check_ahead(ahead)
         idle_s = self._timeout_s if idle_timeout_s is None else idle_timeout_s
-        terms = terms_of(Kind.STREAM, priority, {"idle_timeout_s": idle_s, "idempotent": idempotent})
-        return Stream(self._requester, to, data, terms, timeout_s, on_progress, resume=resume, ahead=ahead)
+        settings = settings_of(Kind.STREAM, priority, {"idle_timeout_s": idle_s, "idempotent": idempotent})
+        return Stream(self._requester, to, data, settings, timeout_s, on_progress, resume=resume, ahead=ahead)
 
     async def reply(self, message: AgentMessage, payload: Answer = b"") -> None:
         """Answer a request that was read by iterating over this agent, or confirm that a durable message is handled.
@@ -269,7 +273,7 @@ class Agent:
         its reader asks for the next one. Raises ``UsageError`` for any other message, and for one that is already
         answered.
         """
-        await self._messenger.reply(self, message, payload)
+        await self._manager.reply(self, message, payload)
 
     async def publish(
         self,
@@ -299,12 +303,12 @@ class Agent:
         has no receiver.
         """
         if get_ident() != self._thread_ident or self._mailbox.closed:
-            self._messenger.check_open(self)
+            self._manager.check_open(self)
         if type(group) is not str:  # None would be the broadcast
             checked_group_name(group)
         agent_id, groups, tracing = self.agent_id, self._groups, self._tracing
         if priority is not _NORMAL:
-            check_terms(agent_id, _COMMAND, priority, 0)
+            check_options(agent_id, _COMMAND, priority, 0)
         elif not (key or sealed or durable or (tracing.is_on and tracing.applies())):
             return groups.publish_at_once(agent_id, group, payload) or await groups.publish(agent_id, group, payload)
         if (sealed or durable) and key:
@@ -315,7 +319,7 @@ class Agent:
             return await groups.publish(agent_id, group, payload, key, None, priority)
         publish: Callable[..., Awaitable[Receipt]] = partial(groups.publish, key=key, priority=priority)
         if durable:
-            publish = partial(self._messenger.recipients.publish, is_sealed=sealed, priority=priority)
+            publish = partial(self._manager.recipients.publish, is_sealed=sealed, priority=priority)
         elif sealed:
             publish = partial(groups.publish_sealed, priority=priority)
         if self._tracing.has_spans:
@@ -325,7 +329,7 @@ class Agent:
     async def broadcast(self, payload: bytes) -> Receipt:
         """Send to every other agent of the mesh. Raises ``MessageTooLarge`` above 1 MiB."""
         if get_ident() != self._thread_ident or self._mailbox.closed:
-            self._messenger.check_open(self)
+            self._manager.check_open(self)
         agent_id, groups, tracing = self.agent_id, self._groups, self._tracing
         if not (tracing.is_on and tracing.applies()):
             return groups.publish_at_once(agent_id, None, payload) or await groups.publish(agent_id, None, payload)
@@ -352,9 +356,9 @@ class Agent:
         Exactly one member of each ``queue`` gets each message. Publishers learn of a new member with the next
         heartbeats. Queues get no retained messages. An agent is in a group in one way, the one it has chosen last.
         """
-        self._messenger.check_open(self)
-        await self._groups.join(self, group, checked_last(last, last_values), queue, is_newest=newest)
-        await self._messenger.recipients.announce_membership(self, group, queue, is_present=True)
+        self._manager.check_open(self)
+        await self._groups.join(self, group, checked_last(last, last_values), queue, is_conflated=newest)
+        await self._manager.recipients.announce_membership(self, group, queue, is_present=True)
 
     def on_missed(self, callback: Callable[[MissedMessages], object] | None) -> None:
         """Call ``callback(missed)`` when this agent has missed messages of a group, or broadcasts, for good.
@@ -363,7 +367,7 @@ class Agent:
         policy forbade the group. The callback, a plain function, is called once for each gap, before the messages after
         it arrive. None removes the callback. Raises ``UsageError``.
         """
-        self._messenger.check_open(self)
+        self._manager.check_open(self)
         self._groups.on_missed(self.agent_id, callback)
 
     async def leave_group(self, group: str) -> None:
@@ -371,9 +375,9 @@ class Agent:
 
         A member of a queue may still get messages until publishers learn of its leaving with the next heartbeats.
         """
-        self._messenger.check_open(self)
+        self._manager.check_open(self)
         await self._groups.leave(self, group)
-        await self._messenger.recipients.announce_membership(self, group, None, is_present=False)
+        await self._manager.recipients.announce_membership(self, group, None, is_present=False)
 
     @property
     def capabilities(self) -> tuple[str, ...]:
@@ -413,11 +417,11 @@ class Agent:
         names = self._capabilities if capabilities is None else checked_capabilities(capabilities)
         metadata = self._metadata if metadata is None else metadata
         weight = self._weight if weight is None else weight
-        self._messenger.check_open(self)
+        self._manager.check_open(self)
         check_agent(self.agent_id, names, None, metadata, None, weight)
         self._capabilities, self._weight = names, weight
         self._metadata.replace(dict(metadata))
-        self._messenger.announce(self.agent_id)
+        self._manager.announce(self.agent_id)
 
     def __aiter__(self) -> Agent:
         return self
@@ -437,7 +441,7 @@ class Agent:
         """Take the agent off the mesh. Messages in its mailbox are dropped and counted. A second call does nothing."""
         self._thread.check()
         if not self._mailbox.closed:
-            await self._messenger.unregister(self.agent_id)
+            await self._manager.unregister(self.agent_id)
 
     def plain_route(self, to: int) -> Route | None:
         """The cached route of messages without a trace to agent ``to``; None if there is none."""
@@ -501,36 +505,36 @@ class Metadata(dict[str, str]):
 
 
 Given = ParamSpec("Given")
-Sending = Callable[Concatenate["Messenger", Agent, int | Capability, bytes, Given], Awaitable[Receipt]]
+Sending = Callable[Concatenate["AgentManager", Agent, int | Capability, bytes, Given], Awaitable[Receipt]]
 
 
 def _in_span(send: Sending[Given]) -> Sending[Given]:
-    """Give each message that this method of ``Messenger`` sends a span of its own, if the program traces."""
+    """Give each message that this method of ``AgentManager`` sends a span of its own, if the program traces."""
 
     def sent(
-        self: Messenger,
+        self: AgentManager,
         agent: Agent,
         to: int | Capability,
         payload: bytes,
         /,
-        *terms: Given.args,
+        *args: Given.args,
         **others: Given.kwargs,
     ) -> Awaitable[Receipt]:
         if not self.tracing.has_spans:
-            return send(self, agent, to, payload, *terms, **others)
+            return send(self, agent, to, payload, *args, **others)
         tracing = self.tracing.send
-        return tracing("send", to, agent.agent_id, payload, send, self, agent, to, payload, *terms, **others)
+        return tracing("send", to, agent.agent_id, payload, send, self, agent, to, payload, *args, **others)
 
     return sent
 
 
-class Messenger:
+class AgentManager:
     """Owns the agents of this node, and finds the routes for what they send."""
 
     def __init__(
         self,
         plane: DataPlane,
-        seal: BroadcastSigning,
+        signer: BroadcastSigning,
         registry: Registry,
         durable: DurableMessages,
         *,
@@ -539,7 +543,7 @@ class Messenger:
         member_absence_s: float,
         agents_changed: Callable[[tuple[AgentRecord, ...]], None],
         announce_publisher: Callable[[], None],
-        control: LoadCarrier,
+        control: LoadChannel,
         peers: InitialSync,
     ) -> None:
         self._runtime = runtime = plane.runtime
@@ -554,14 +558,14 @@ class Messenger:
         self.local = plane.local
         loads = LoadReports(runtime, plane.mailboxes, control, self._choosable)
         self.router = Router(runtime, plane.links, registry, self.local, loads)
-        self.turns, self.places = Turns(plane, registry, self.router), PlacesByAgent(plane)
+        self.slot_requester, self.slot_server = SlotRequester(plane, registry, self.router), SlotServer(plane)
         self.requests = plane.requests
         self.request_timeout_s, self.max_message_bytes = request_timeout_s, runtime.max_message_bytes
         self._plane = plane
         self.queues = Queues(
             runtime, registry, self.router, plane.requests, plane.dispatcher.delivery_status, self._append
         )
-        self.groups = Groups(plane, seal, self.queues, self.announce, announce_publisher, peers)
+        self.groups = Groups(plane, signer, self.queues, self.announce, announce_publisher, peers)
         self.health = HealthMonitor(self._announce_health, runtime.tasks)
         self._agents: dict[int, Agent] = {}
         self.recipients = Recipients(plane, registry, self.router, self.groups, durable, self._agents, member_absence_s)
@@ -574,12 +578,12 @@ class Messenger:
         self._announced_at = 0.0
         self.routing: dict[Agent, None] = {}  # agents with cached routes
         self._labelled = MessageRoutes(runtime.max_message_bytes)  # those of ``send_message``
-        self._chance = Random(f"agents of {runtime.node_id} {runtime.incarnation}")  # seeded: a simulation repeats it
+        self._rng = Random(f"agents of {runtime.node_id} {runtime.incarnation}")  # seeded: a simulation repeats it
         self._handler_concurrency = handler_concurrency
         self._agents_changed = agents_changed
         self._left = False
-        self._full_mailboxes.on_full.append(self._pace)
-        runtime.access.on_sender.append(self._note_sender)
+        self._full_mailboxes.on_full.append(self._on_mailbox_full)
+        runtime.access.on_sender.append(self._remember_sender)
 
     # -- agents ------------------------------------------------------------------------------------------------------
 
@@ -626,8 +630,8 @@ class Messenger:
         if agent is None:
             raise UnknownAgent(f"agent {agent_id} is not registered on this node")
         agent.forget_routes()
-        self.places.close(agent_id)
-        self.turns.fail(UnknownAgent(f"{agent!r} was closed: register it again"), agent_id)
+        self.slot_server.close(agent_id)
+        self.slot_requester.fail(UnknownAgent(f"{agent!r} was closed: register it again"), agent_id)
         self._durable.serve(agent_id, is_present=False)
         groups = self.recipients.groups_of(agent)
         self.groups.forget_agent(agent_id)
@@ -678,7 +682,14 @@ class Messenger:
 
         check_open, until_known = partial(self.check_open, agent), partial(self._until_known, agent)
         return Requester(
-            agent.agent_id, self._plane, self.router, self.turns, self._peers, check_open, until_known, outbox_to
+            agent.agent_id,
+            self._plane,
+            self.router,
+            self.slot_requester,
+            self._peers,
+            check_open,
+            until_known,
+            outbox_to,
         )
 
     def _choosable(self) -> list[int]:
@@ -691,7 +702,7 @@ class Messenger:
     def _free_id(self) -> int:
         """A random id of 12 digits, so that neither another node nor a person is likely to choose the same."""
         while True:
-            agent_id = self._chance.randrange(10**11, 10**12)
+            agent_id = self._rng.randrange(10**11, 10**12)
             if self._registry.home_of(agent_id) is None:
                 return agent_id
 
@@ -753,7 +764,7 @@ class Messenger:
         self.groups.policy_changed()
         self._mailboxes.policy_changed()
 
-    def _pace(self, agent_id: int) -> None:
+    def _on_mailbox_full(self, agent_id: int) -> None:
         """Take messages for a full mailbox off the hot path, which cannot wait."""
         for agent in self.routing:
             agent.forget_route(agent_id)
@@ -790,7 +801,7 @@ class Messenger:
         """Send a message that the hot path cannot: the first to its agent, a large one, or one without credit."""
         data = checked_payload(payload, self._runtime.max_message_bytes)
         if not self._peers.is_synced:
-            check_terms(agent.agent_id, message_type, priority, ttl_ms)
+            check_options(agent.agent_id, message_type, priority, ttl_ms)
             ttl_ms = await self._ttl_once_known(agent, to, ttl_ms)
         if isinstance(to, Capability):
             return await self._send_by_capability(agent, to, data, priority, ttl_ms, message_type)
@@ -800,7 +811,7 @@ class Messenger:
             if route is None:
                 route = self._route(agent.agent_id, to, message_type, priority, ttl_ms)
             else:
-                route = on_terms(route, agent.agent_id, priority, ttl_ms, message_type, self.tracing.headers())
+                route = with_options(route, agent.agent_id, priority, ttl_ms, message_type, self.tracing.headers())
             agent._routes.remember(route)
             self.routing[agent] = None
             try:
@@ -823,7 +834,7 @@ class Messenger:
     ) -> Receipt:
         """Send to the chosen agent. If all links are full, send to the first agent that has room again."""
         router, from_agent = self.router, agent.agent_id
-        check_terms(from_agent, message_type, priority, ttl_ms)
+        check_options(from_agent, message_type, priority, ttl_ms)
         self.check_open(agent)
         waits_alone = len(payload) > INLINE_BYTES or ttl_ms or priority > MessagePriority.NORMAL
         checked_capability(to.name)
@@ -833,8 +844,8 @@ class Messenger:
         while True:
             self.check_open(agent)
             destination, outbox = router.choose_open(to, from_agent)
-            terms = int(message_type), int(priority), ttl_ms, self.tracing.headers()
-            route = Route(outbox, Kind.MESSAGE, destination.agent_id, from_agent, *terms)
+            fields = int(message_type), int(priority), ttl_ms, self.tracing.headers()
+            route = Route(outbox, Kind.MESSAGE, destination.agent_id, from_agent, *fields)
             try:
                 if has_room(outbox, destination.agent_id) and len(payload) <= LAST_CHUNK_BYTES:
                     number = await self._append(route, payload)
@@ -869,7 +880,7 @@ class Messenger:
         except TimeoutError:
             text = f"its ttl of {ttl_ms} ms ran out while it waited for node {to_node} to take more"
             message_id = label[0] if label is not None else ""
-            self._runtime.losses.note(
+            self._runtime.losses.record(
                 LossCause.EXPIRED,
                 "",
                 0,
@@ -916,7 +927,7 @@ class Messenger:
         """Send a message that only the node of its receiver can open."""
         self.check_open(agent)
         from_agent = agent.agent_id
-        check_terms(from_agent, message_type, priority, ttl_ms)
+        check_options(from_agent, message_type, priority, ttl_ms)
         ttl_ms = await self._ttl_once_known(agent, to, ttl_ms)
         to_agent = self.router.choose(to, from_agent).agent_id if isinstance(to, Capability) else to
         node_id = self._runtime.node_id if to_agent in self._agents else self._home_of(to_agent)
@@ -985,7 +996,7 @@ class Messenger:
             return receipt
         data = checked_payload(data, self.max_message_bytes)
         if not self._peers.is_synced:
-            check_terms(from_agent, message_type, priority, ttl_ms)
+            check_options(from_agent, message_type, priority, ttl_ms)
             check_destination(to)
             await self._peers.wait_for_agent(to, ttl_ms / 1000 if ttl_ms else inf)
         route = self._route(from_agent, to, message_type, priority, ttl_ms)
@@ -995,12 +1006,12 @@ class Messenger:
     async def reply(self, agent: Agent, message: AgentMessage, payload: Answer) -> None:
         """See ``Agent.reply``."""
         self.thread.check()
-        most_bytes, is_items = self._runtime.max_message_bytes, is_streamed(payload)
+        max_bytes, is_items = self._runtime.max_message_bytes, is_streamed(payload)
         if is_items and not message.is_stream:
-            payload, is_items = await joined_items(payload, most_bytes), False
-        data = payload if is_items else checked_payload(payload, most_bytes)
+            payload, is_items = await joined_items(payload, max_bytes), False
+        data = payload if is_items else checked_payload(payload, max_bytes)
         mailbox = self._mailboxes.get(agent.agent_id)
-        if mailbox is None or not isinstance(message, ReceivedMessage) or message._answers_to is None:
+        if mailbox is None or not isinstance(message, ReceivedMessage) or message._reply_to is None:
             raise UsageError(f"{message!r:.200} is not a request that agent {agent.agent_id} has read and not answered")
         rest = mailbox.reply(message, data)
         if rest is not None:
@@ -1009,7 +1020,7 @@ class Messenger:
     def _route(
         self, from_agent: int, to: int, message_type: MessageType, priority: MessagePriority, ttl_ms: int
     ) -> Route:
-        check_terms(from_agent, message_type, priority, ttl_ms)
+        check_options(from_agent, message_type, priority, ttl_ms)
         trace = self.tracing.headers()
         return Route(self._outbox_to(to), Kind.MESSAGE, to, from_agent, message_type, priority, ttl_ms, trace)
 
@@ -1023,11 +1034,11 @@ class Messenger:
             raise UnknownAgent(f"agent {agent_id!r} is not on any node known to this one{reason}")
         return self._links.link_to_incarnation(node_id, self._registry.incarnation_of(node_id))
 
-    def _note_sender(self, node_id: str, agent_id: int) -> None:
+    def _remember_sender(self, node_id: str, agent_id: int) -> None:
         """Remember the node of an agent that sent a message here: the receiver may answer before heartbeats name it."""
         if agent_id == SYSTEM_AGENT or agent_id in self._agents or self._registry.home_of(agent_id) is not None:
             return
-        self._newcomers[agent_id] = node_id, self._runtime.clock() + self._runtime.patient(NEWCOMER_S)
+        self._newcomers[agent_id] = node_id, self._runtime.clock() + self._runtime.with_min_wait(NEWCOMER_S)
         if len(self._newcomers) > MAX_AGENTS:
             del self._newcomers[next(iter(self._newcomers))]
 
@@ -1064,5 +1075,5 @@ class Messenger:
         for mailbox in self._mailboxes.values():
             mailbox.close()
         self._mailboxes.clear()
-        self.turns.fail(error)
+        self.slot_requester.fail(error)
         self.local.close(error)

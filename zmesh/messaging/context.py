@@ -1,4 +1,4 @@
-"""``NodeRuntime``: the name, loop, clocks, limits, access rules, counters and losses that all message code shares."""
+"""``NodeContext``: the name, loop, clocks, limits, access rules, counters and losses that all message code shares."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SDK: Final = "opentelemetry.sdk.trace"
 PROVIDER_S: Final = 10.0  # after its import, until a provider is looked for only at each pulse
 
 
-class NodeRuntime:
+class NodeContext:
     """The state that all message code of a node shares. Used on the loop's thread."""
 
     def __init__(
@@ -72,11 +72,11 @@ class NodeRuntime:
         """The wall clock, in ms since the epoch."""
         return self.wall_ns() // 1_000_000
 
-    def patient(self, wait_s: float) -> float:
+    def with_min_wait(self, wait_s: float) -> float:
         """How long to wait for an answer that usually gets ``wait_s``: longer if the timings ask for patience."""
         return max(wait_s, self.least_wait_s)
 
-    def renumber(self, incarnation: int) -> None:
+    def set_incarnation(self, incarnation: int) -> None:
         """Continue under a new incarnation, as if the node had been restarted."""
         self.incarnation = incarnation
 
@@ -84,16 +84,16 @@ class NodeRuntime:
 
     def start(self) -> None:
         """Start the alarms."""
-        self.tracing.review()
-        self.timers.add(self._look_for_tracer)
+        self.tracing.detect_provider()
+        self.timers.add(self._check_for_tracer)
         self.timers.start()
 
-    def _look_for_tracer(self, now: float) -> float:
+    def _check_for_tracer(self, now: float) -> float:
         """OpenTelemetry announces no new provider. A program that has just imported its SDK is about to set one.
 
         That says nothing of a simulated program, which shares its process: there an import must not move any timer.
         """
-        self.tracing.review()
+        self.tracing.detect_provider()
         if SDK in sys.modules and not self.tracing.has_spans and not getattr(self.loop, "is_simulated", False):
             self._sdk_since = min(self._sdk_since, now)
             if now < self._sdk_since + PROVIDER_S:
@@ -123,7 +123,7 @@ class NodeRuntime:
         self.incidents.report(IncidentKind(violation.reason), source=node_id, reason=str(violation))
 
 
-def unsealed(runtime: NodeRuntime, sender: str, payloads: Sequence[bytes], purpose: str) -> list[bytes]:
+def unsealed(runtime: NodeContext, sender: str, payloads: Sequence[bytes], purpose: str) -> list[bytes]:
     """Open the payloads of sealed messages from a node. Raises ``Refused``.
 
     A payload is accepted only from the node that has sealed it. So nobody can resend a payload that he found on a disk.

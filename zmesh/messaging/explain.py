@@ -86,13 +86,13 @@ async def explain(plane: DataPlane, registry: Registry, rpc: NodeRpc, message_id
     accounts = [await _own(plane, message_id)]
     others = _others(plane.runtime.node_id, registry, message_id)
     accounts += await asyncio.gather(*(_asked(plane, rpc, node_id, message_id) for node_id in others))
-    return _judged(message_id, accounts)
+    return _conclude(message_id, accounts)
 
 
 def _others(own: str, registry: Registry, message_id: str) -> list[str]:
     """The nodes to ask: those that the id names, or all active ones if it names no known receiver."""
-    there = [node for node in registry.nodes() if node.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)]
-    active = [node.node_id for node in there]
+    present = [node for node in registry.nodes() if node.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)]
+    active = [node.node_id for node in present]
     identity = parse_message_id(message_id)
     if identity is None or identity.receiver not in registry.names():
         named = []  # the message went to a group, most likely
@@ -101,7 +101,7 @@ def _others(own: str, registry: Registry, message_id: str) -> list[str]:
     else:
         named = [identity.sender, identity.receiver]
     # Clients store nothing for other nodes, and most are about to leave.
-    keeping = [node.node_id for node in there if not node.is_client]
+    keeping = [node.node_id for node in present if not node.is_client]
     chosen = [node_id for node_id in active if node_id in named] if named else keeping[:MAX_ASKED]
     return [node_id for node_id in chosen if node_id != own]
 
@@ -111,7 +111,7 @@ async def _own(plane: DataPlane, message_id: str) -> NodeAccount:
 
 
 async def _asked(plane: DataPlane, rpc: NodeRpc, node_id: str, message_id: str) -> NodeAccount:
-    wait_s = plane.runtime.patient(ANSWER_S)
+    wait_s = plane.runtime.with_min_wait(ANSWER_S)
     try:
         async with asyncio.timeout(wait_s):
             report = await rpc.call(node_id, partial(AskMessageReport, message_id=message_id), MessageReport)
@@ -138,7 +138,7 @@ def _of_node(node_id: str, report: MessageReport) -> NodeAccount:
     return NodeAccount(node_id=node_id, state=state, cause=cause, when_ms=when_ms, detail=detail, trace_id=trace_id)
 
 
-def _judged(message_id: str, accounts: Sequence[NodeAccount]) -> Explanation:
+def _conclude(message_id: str, accounts: Sequence[NodeAccount]) -> Explanation:
     def rank(account: NodeAccount) -> int:
         if account.cause == LossCause.PEER_LOST:
             return len(_RANKS)  # the sender does not know what became of it; the receiver may

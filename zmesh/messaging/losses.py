@@ -16,13 +16,13 @@ from zmesh.base.limits import LAST_CHUNK_BYTES
 from zmesh.base.statistics import Counters
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, answer_route
 from zmesh.messaging.pending_requests import UNKNOWN_AGENT
-from zmesh.messaging.protocol.frames import Kind, RefusalNote, Run, encode_failure, run_length
-from zmesh.messaging.protocol.loss_log import Loss, LossCause, LossLedger, shortened
+from zmesh.messaging.protocol.frames import Kind, RecordGroup, RefusalReport, encode_failure, record_count
+from zmesh.messaging.protocol.loss_log import Loss, LossCause, LossLog, shortened
 
 logger = logging.getLogger("zmesh.data")
 HANDLED: Final = "handled"
-MAX_TOLD: Final = 1024  # unknown agents that are logged by name; a peer may name as many as it likes
-Tell = Callable[[str, str], None]  # the outcome and the detail
+MAX_LOGGED: Final = 1024  # unknown agents that are logged by name; a peer may name as many as it likes
+OnOutcome = Callable[[str, str], None]  # the outcome and the detail
 USERS_KINDS: Final = frozenset(
     (Kind.MESSAGE, Kind.REQUEST, Kind.REPLY, Kind.FAILURE, Kind.STREAM, Kind.ITEM, Kind.QUEUED)
 )  # records that nodes exchange for themselves are no user's loss, and durable messages are sent again
@@ -32,13 +32,13 @@ class Losses:
     """Counts every loss of this node, and enters it in the ledger. No other code does."""
 
     def __init__(self, node_id: str, statistics: Counters, wall_ms: Callable[[], int]) -> None:
-        self.ledger = LossLedger()
+        self.log = LossLog()
         self.watched = AwaitedOutcomes()
         self._node_id = node_id
         self._statistics = statistics
         self.wall_ms = wall_ms
 
-    def note(
+    def record(
         self,
         cause: LossCause,
         prefix: str,
@@ -72,12 +72,12 @@ class Losses:
             shortened(detail),
         )
         if len(ids) != count:
-            self.ledger.add(loss, prefix, first, ids)
+            self.log.add(loss, prefix, first, ids)
             return
         for number, given in enumerate(ids, first):  # a range would name none of them
-            self.ledger.add(replace(loss, message_id=given or f"{prefix}{number:x}", count=1), prefix, number, [given])
+            self.log.add(replace(loss, message_id=given or f"{prefix}{number:x}", count=1), prefix, number, [given])
 
-    def note_received(
+    def record_received(
         self, cause: LossCause, messages: Sequence[ReceivedMessage], to_agent: int, detail: str = ""
     ) -> None:
         """Record the loss of consecutive messages of one run, for an agent of this node."""
@@ -86,7 +86,7 @@ class Losses:
         first = messages[0]
         origin = first._origin
         has_plain_id = origin is not None and first.message_id == f"{origin.id_prefix}{first._number:x}"
-        self.note(
+        self.record(
             cause,
             origin.id_prefix if origin is not None else "",
             first._number,
@@ -98,7 +98,7 @@ class Losses:
             ids=() if has_plain_id else [message.message_id for message in messages],
         )
 
-    def note_durable(
+    def record_durable(
         self,
         cause: LossCause,
         message_id: str,
@@ -109,24 +109,24 @@ class Losses:
         from_node: str | None = None,
     ) -> None:
         """Record a durable message that will not be handled."""
-        self.note(
+        self.record(
             cause, "", 0, detail=detail, from_node=from_node, from_agent=from_agent, to_agent=to_agent, ids=[message_id]
         )
 
 
-def messages_among(records: Iterable[tuple[int, Run]]) -> list[tuple[int, int, int | None, int | None]]:
+def messages_among(records: Iterable[tuple[int, RecordGroup]]) -> list[tuple[int, int, int | None, int | None]]:
     """The users' messages among these runs, each with the number of its first record.
 
     They are returned as ranges: the first number, the count, the sender and the receiver. A sender or receiver that
     differs within the range is None.
     """
     ranges: list[tuple[int, int, int | None, int | None]] = []
-    for number, run in records:
-        if run.kind not in USERS_KINDS:
+    for number, record_group in records:
+        if record_group.kind not in USERS_KINDS:
             continue
-        if run.part is not None and run.part[1] + LAST_CHUNK_BYTES < run.part[0]:
+        if record_group.part is not None and record_group.part[1] + LAST_CHUNK_BYTES < record_group.part[0]:
             continue  # a message is named by its last chunk
-        count, sender, receiver = run_length(run), run.from_agent, run.to_agent
+        count, sender, receiver = record_count(record_group), record_group.from_agent, record_group.to_agent
         if ranges and sum(ranges[-1][:2]) == number:
             first, before, from_agent, to_agent = ranges.pop()
             same_sender = from_agent if from_agent == sender else None
@@ -144,39 +144,39 @@ class AwaitedOutcomes:
     """
 
     def __init__(self) -> None:
-        self.tells: dict[tuple[Origin | None, int], list[Tell]] = {}  # hot paths test it directly
+        self.callbacks: dict[tuple[Origin | None, int], list[OnOutcome]] = {}  # hot paths test it directly
 
     def __len__(self) -> int:
-        return len(self.tells)
+        return len(self.callbacks)
 
     def __contains__(self, message: tuple[Origin, int]) -> bool:
-        return message in self.tells
+        return message in self.callbacks
 
-    def add(self, origin: Origin, number: int, tell: Tell) -> None:
-        """Call ``tell`` with the outcome once this message has been handled, or was lost."""
-        self.tells.setdefault((origin, number), []).append(tell)
+    def add(self, origin: Origin, number: int, on_outcome: OnOutcome) -> None:
+        """Call ``on_outcome`` with the outcome once this message has been handled, or was lost."""
+        self.callbacks.setdefault((origin, number), []).append(on_outcome)
 
     def ended(self, message: ReceivedMessage) -> None:
         """Report that a message has been handled."""
-        self._tell(message._origin, message._number, HANDLED, "")
+        self._report(message._origin, message._number, HANDLED, "")
 
     def lost(self, messages: Iterable[ReceivedMessage], outcome: str, detail: str) -> None:
         """Report that messages were lost."""
         for message in messages:
-            self._tell(message._origin, message._number, outcome, detail)
+            self._report(message._origin, message._number, outcome, detail)
 
-    def review(self, origin: Origin | None, numbers: range, is_open: Callable[[int], bool]) -> None:
+    def report_handled(self, origin: Origin | None, numbers: range, is_open: Callable[[int], bool]) -> None:
         """Report those of these messages that have been handled. All have begun; ``is_open`` if one is not done yet."""
-        there: Iterable[int] = numbers
-        if len(self.tells) < len(numbers):
-            there = [number for its_origin, number in self.tells if its_origin is origin and number in numbers]
-        for number in there:
-            if (origin, number) in self.tells and not is_open(number):
-                self._tell(origin, number, HANDLED, "")
+        awaited: Iterable[int] = numbers
+        if len(self.callbacks) < len(numbers):
+            awaited = [number for its_origin, number in self.callbacks if its_origin is origin and number in numbers]
+        for number in awaited:
+            if (origin, number) in self.callbacks and not is_open(number):
+                self._report(origin, number, HANDLED, "")
 
-    def _tell(self, origin: Origin | None, number: int, outcome: str, detail: str) -> None:
-        for tell in self.tells.pop((origin, number), ()):
-            tell(outcome, detail)
+    def _report(self, origin: Origin | None, number: int, outcome: str, detail: str) -> None:
+        for on_outcome in self.callbacks.pop((origin, number), ()):
+            on_outcome(outcome, detail)
 
 
 class Undeliverable:
@@ -185,34 +185,36 @@ class Undeliverable:
     def __init__(self, node_id: str, losses: Losses) -> None:
         self._node_id = node_id
         self._losses = losses
-        self._told: dict[int, None] = {}
+        self._logged: dict[int, None] = {}
 
-    def take(self, outbox: Outbox, run: Run, first: int) -> None:
+    def take(self, outbox: Outbox, record_group: RecordGroup, first: int) -> None:
         """Drop a run whose first record is numbered ``first``, because its agent is not here."""
-        if run.to_agent not in self._told and len(self._told) < MAX_TOLD:
-            self._told[run.to_agent] = None
+        if record_group.to_agent not in self._logged and len(self._logged) < MAX_LOGGED:
+            self._logged[record_group.to_agent] = None
             logger.warning(
-                "dropped messages for agent %d, which is not on this node; more are only counted", run.to_agent
+                "dropped messages for agent %d, which is not on this node; more are only counted", record_group.to_agent
             )
-        text = f"agent {run.to_agent} is not on node {self._node_id}"
-        self.refuse(outbox, run, first, LossCause.UNKNOWN_AGENT, UNKNOWN_AGENT, text)
+        text = f"agent {record_group.to_agent} is not on node {self._node_id}"
+        self.refuse(outbox, record_group, first, LossCause.UNKNOWN_AGENT, UNKNOWN_AGENT, text)
 
-    def refuse(self, outbox: Outbox, run: Run, first: int, cause: LossCause, error_type: str, text: str) -> None:
+    def refuse(
+        self, outbox: Outbox, record_group: RecordGroup, first: int, cause: LossCause, error_type: str, text: str
+    ) -> None:
         """Drop a run, and answer its requests with this error."""
-        self._losses.note(
+        self._losses.record(
             cause,
             outbox.origin.id_prefix,
             first,
-            len(run.payloads),
+            len(record_group.payloads),
             detail=text,
             from_node=outbox.origin.node_id,
-            from_agent=run.from_agent,
-            to_agent=run.to_agent,
-            ids=run.ids or (),
+            from_agent=record_group.from_agent,
+            to_agent=record_group.to_agent,
+            ids=record_group.ids or (),
         )
-        if run.kind in (Kind.REQUEST, Kind.STREAM):
-            route = answer_route(outbox, Kind.FAILURE, run.from_agent, run.to_agent)
-            for number in range(first, first + len(run.payloads)):
+        if record_group.kind in (Kind.REQUEST, Kind.STREAM):
+            route = answer_route(outbox, Kind.FAILURE, record_group.from_agent, record_group.to_agent)
+            for number in range(first, first + len(record_group.payloads)):
                 outbox.append_reply(route, number, encode_failure(error_type, text))
         elif cause is LossCause.REFUSED:
-            outbox.tell(RefusalNote(first, len(run.payloads), cause, text))
+            outbox.send_control(RefusalReport(first, len(record_group.payloads), cause, text))

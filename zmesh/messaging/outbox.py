@@ -21,7 +21,7 @@ from math import inf
 from operator import add
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from zmesh.base.limits import ANSWERS_IN_FRAME, FRAME_BYTES, INLINE_BYTES, RECORD_OVERHEAD_BYTES, RESERVE_BYTES
 from zmesh.base.model import AgentMessage, MessagePriority, MessageType
@@ -30,24 +30,24 @@ from zmesh.errors import MessageTooLarge, NetworkError
 from zmesh.messaging.protocol.backpressure import FullMailbox, PriorityQueue, TicketQueue
 from zmesh.messaging.protocol.frames import (
     TRACEPARENT_CHARS,
+    AllowanceUpdate,
+    ControlMessage,
     Kind,
-    NodeNote,
-    PaceNote,
-    Run,
-    RunOfTraces,
-    TracedRun,
+    MultiTraceRecordGroup,
+    RecordGroup,
+    TracedRecordGroup,
     TraceHeaders,
     checked_progress,
+    encode_control,
     encode_failure,
-    encode_node_note,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.streams import StreamSource
-from zmesh.messaging.protocol.topics import Record
+from zmesh.messaging.protocol.topics import RetainedMessage
 from zmesh.messaging.tracing import UnsampledTrace
 
 if TYPE_CHECKING:
-    from zmesh.messaging.protocol.frames import BroadcastTerms
+    from zmesh.messaging.protocol.frames import BroadcastOptions
 
 
 NORMAL, HIGH, CRITICAL = MessagePriority.NORMAL, MessagePriority.HIGH, MessagePriority.CRITICAL
@@ -238,8 +238,8 @@ class Route:
 
     def copy(self) -> Route:
         """A route with the same fields, and without an open run."""
-        terms = self.message_type, self.priority, self.ttl_ms, self.trace
-        return Route(self.outbox, self.kind, self.to_agent, self.from_agent, *terms)
+        fields = self.message_type, self.priority, self.ttl_ms, self.trace
+        return Route(self.outbox, self.kind, self.to_agent, self.from_agent, *fields)
 
     @property
     def mailbox(self) -> int | None:
@@ -284,12 +284,12 @@ class Outbox(SendQueue):
     __slots__ = (
         "_about",
         "_call_soon",
+        "_control_route",
         "_flush_scheduled",
         "_gathered",
         "_gathered_from",
         "_gathering",
         "_ids",
-        "_note_route",
         "_open_route",
         "_timestamps",
         "correlations",
@@ -299,9 +299,9 @@ class Outbox(SendQueue):
         "next_record",
         "origin",
         "receipt_prefix",
+        "record_groups",
         "refused",
         "requests",
-        "runs",
         "thread",
         "times_forgotten",
     )
@@ -314,19 +314,21 @@ class Outbox(SendQueue):
         self.receipt_prefix = receipt_prefix  # with a record's number behind it: the id of a message sent
         self._flush_scheduled = False
         self._open_route: Route | None = None
-        self._note_route: Route | None = None
+        self._control_route: Route | None = None
         self.refused: dict[int, tuple[str, str]] = {}  # records that the receiver refused: cause and detail
         self.full_mailboxes: dict[int, FullMailbox[WaitingSender]] = {}  # by agent of the other side: its full mailbox
         self._about: Route | None = None  # the route that ``append_about`` used last
-        self.runs: list[Run] = []
+        self.record_groups: list[RecordGroup] = []
         self.correlations: list[int] = []
         self._ids: list[str] = []  # with ``_timestamps``: the columns of the last run whose messages have labels
         self._timestamps: list[int] = []
         self.next_record = 1
-        self.requests: dict[int, OpenRequest] = {}  # by number; ``end_run`` adds those that are gathered
+        self.requests: dict[int, OpenRequest] = {}  # by number; ``end_record_group`` adds those that are gathered
         self._gathered: list[list[OpenRequest]] = []  # those of the last runs, which have no numbers yet
         self._gathered_from = 0  # the number that the first of them gets
-        self._gathering: dict[int, tuple[Route, Run, list[OpenRequest]]] = {}  # by agent: the last of these runs
+        self._gathering: dict[
+            int, tuple[Route, RecordGroup, list[OpenRequest]]
+        ] = {}  # by agent: the last of these runs
         self.loads: dict[int, int] = {}  # how busy agents of the other side were when they last answered
         self.earliest_deadline = inf  # no request in ``requests`` ends before it
         self.times_forgotten = 0  # how often the other side has given up its session, and with it the answers it owed
@@ -338,7 +340,7 @@ class Outbox(SendQueue):
         """
         payloads = route.payloads
         if payloads is None:
-            payloads = self.open_run(route)
+            payloads = self.open_record_group(route)
         payloads.append(payload)
         number = self.next_record
         self.next_record = number + 1
@@ -362,11 +364,11 @@ class Outbox(SendQueue):
         self.budget -= len(payload) + RECORD_OVERHEAD_BYTES
         if not self.requests and not self._gathered:
             if self._open_route is not None:
-                self.end_run()
-            run = self._add_run(route)
-            run.payloads.append(payload)
-            if run.correlations is not None:  # of a stream
-                run.correlations.append(request.offset or 0)
+                self.end_record_group()
+            record_group = self._add_record_group(route)
+            record_group.payloads.append(payload)
+            if record_group.correlations is not None:  # of a stream
+                record_group.correlations.append(request.offset or 0)
             self.next_record += 1
             self.add_numbered_request(request, self.next_record - 1)
             self.flush_soonest()
@@ -374,20 +376,20 @@ class Outbox(SendQueue):
         gathering = self._gathering.get(route.to_agent)
         if gathering is None or gathering[0] is not route:
             if not self._gathered:
-                self.end_run()
+                self.end_record_group()
                 self._gathered_from = self.next_record
-            gathering = self._gathering[route.to_agent] = route, self._add_run(route), []
+            gathering = self._gathering[route.to_agent] = route, self._add_record_group(route), []
             self._gathered.append(gathering[2])
             self.schedule_flush()
-        _, run, requests = gathering
-        run.payloads.append(payload)
+        _, record_group, requests = gathering
+        record_group.payloads.append(payload)
         requests.append(request)
         self.next_record += 1
         if request.options:  # every stream has some
             self.next_record += len(request.options)
             self.budget -= len(request.options) * 2 * RECORD_OVERHEAD_BYTES
-            if run.correlations is not None:
-                run.correlations.append(request.offset or 0)
+            if record_group.correlations is not None:
+                record_group.correlations.append(request.offset or 0)
 
     def add_numbered_request(self, request: OpenRequest, number: int) -> None:
         """Add a request whose record has just got its number, as by ``send_large``."""
@@ -398,7 +400,7 @@ class Outbox(SendQueue):
     def number_of(self, request: OpenRequest) -> int:
         """The number of a request's record."""
         if not request.number:
-            self.end_run()
+            self.end_record_group()
         return request.number
 
     def _number_gathered(self) -> None:
@@ -413,8 +415,8 @@ class Outbox(SendQueue):
             for kind in (WATCH, Kind.CREDIT):
                 found = {one.number: payload for one in requests for its, payload in one.options if its is kind}
                 if found:
-                    terms = route.to_agent, route.from_agent, route.message_type, route.priority
-                    self.runs.append(Run(kind, *terms, 0, list(found.values()), list(found)))
+                    fields = route.to_agent, route.from_agent, route.message_type, route.priority
+                    self.record_groups.append(RecordGroup(kind, *fields, 0, list(found.values()), list(found)))
         self._gathered.clear()
         self._gathering.clear()
 
@@ -425,7 +427,7 @@ class Outbox(SendQueue):
             self.answer_large(route, payload, correlation)
             return
         if payloads is None:  # from here on, ``append`` written out
-            payloads = self.open_run(route)
+            payloads = self.open_record_group(route)
         payloads.append(payload)
         self.correlations.append(correlation)
         self.next_record += 1
@@ -454,42 +456,42 @@ class Outbox(SendQueue):
     ) -> None:
         if self.closed is not None:
             return
-        route, terms = self._about, (kind, to_agent, from_agent, priority)
-        if route is None or (route.kind, route.to_agent, route.from_agent, route.priority) != terms:
+        route, fields = self._about, (kind, to_agent, from_agent, priority)
+        if route is None or (route.kind, route.to_agent, route.from_agent, route.priority) != fields:
             message_type = MessageType.RESPONSE if kind is Kind.PROGRESS else MessageType.QUERY
             route = self._about = Route(self, kind, to_agent, from_agent, message_type, priority, 0)
         self.append_reply(route, number, payload)
 
-    def refuses_answer(self, route: Route, size: int, correlation: int, most_bytes: int) -> bool:
+    def refuses_answer(self, route: Route, size: int, correlation: int, max_bytes: int) -> bool:
         """Whether an answer is too large to be sent. If so, the requester gets ``MessageTooLarge``."""
-        if size > most_bytes:
+        if size > max_bytes:
             failure = answer_route(self, Kind.FAILURE, route.to_agent, route.from_agent)
-            text = f"the answer has {size} bytes, and max_message_bytes is {most_bytes}"
+            text = f"the answer has {size} bytes, and max_message_bytes is {max_bytes}"
             self.append_reply(failure, correlation, encode_failure(MessageTooLarge.__name__, text))
-        return size > most_bytes
+        return size > max_bytes
 
-    def open_run(self, route: Route) -> list[bytes]:
+    def open_record_group(self, route: Route) -> list[bytes]:
         """Start a run for ``route``, end the run before it, and return the list to append payloads to.
 
         Schedules a flush in the next turn of the loop.
         """
         if (before := self._open_route) is not None:
             before.payloads = None
-            if type(route.trace) is UnsampledTrace and (shared := self._share_run(before, route)) is not None:
+            if type(route.trace) is UnsampledTrace and (shared := self._extend_record_group(before, route)) is not None:
                 return shared
         elif self._gathered:
             self._number_gathered()
-        payloads = route.payloads = self._add_run(route).payloads
+        payloads = route.payloads = self._add_record_group(route).payloads
         self._open_route = route
         if not self._flush_scheduled:
             self.schedule_flush()
         return payloads
 
-    def _share_run(self, before: Route, route: Route) -> list[bytes] | None:
+    def _extend_record_group(self, before: Route, route: Route) -> list[bytes] | None:
         """Continue the open run if only its trace differs, and neither is sampled. Returns its payloads if so."""
-        run = self.runs[-1]
+        record_group = self.record_groups[-1]
         if not (
-            type(run) is RunOfTraces
+            type(record_group) is MultiTraceRecordGroup
             and before.trace is not None
             and route.trace is not None
             and before.to_agent == route.to_agent
@@ -499,26 +501,34 @@ class Outbox(SendQueue):
             and before.ttl_ms == route.ttl_ms
         ):
             return None
-        if run.parents is None:
-            run.parents = [before.trace["traceparent"]]
-        run.parents.append(route.trace["traceparent"])
+        if record_group.parents is None:
+            record_group.parents = [before.trace["traceparent"]]
+        record_group.parents.append(route.trace["traceparent"])
         self.budget -= TRACEPARENT_CHARS
-        route.payloads, self._open_route = run.payloads, route
-        return run.payloads
+        route.payloads, self._open_route = record_group.payloads, route
+        return record_group.payloads
 
-    def _add_run(self, route: Route) -> Run:
+    def _add_record_group(self, route: Route) -> RecordGroup:
         kind, trace = route.kind, route.trace
-        make: Any = Run if trace is None else RunOfTraces if type(trace) is UnsampledTrace else TracedRun
-        run = make(kind, route.to_agent, route.from_agent, route.message_type, route.priority, route.ttl_ms, [])
+        make: Any = (
+            RecordGroup
+            if trace is None
+            else MultiTraceRecordGroup
+            if type(trace) is UnsampledTrace
+            else TracedRecordGroup
+        )
+        record_group = make(
+            kind, route.to_agent, route.from_agent, route.message_type, route.priority, route.ttl_ms, []
+        )
         if kind >= REPLY and (kind <= FAILURE or CANCEL <= kind <= WATCH):
-            run.correlations = self.correlations = []
+            record_group.correlations = self.correlations = []
         if trace is not None:
-            run.trace = trace
+            record_group.trace = trace
             self.budget -= len("".join(trace.values()).encode(errors="replace")) + TRACE_OVERHEAD_BYTES
-        self.runs.append(run)
-        return run  # type: ignore[no-any-return]  # one of the three
+        self.record_groups.append(record_group)
+        return record_group  # type: ignore[no-any-return]  # one of the three
 
-    def end_run(self) -> None:
+    def end_record_group(self) -> None:
         """Let the next record start a new run."""
         if self._open_route is not None:
             self._open_route.payloads = None
@@ -526,15 +536,15 @@ class Outbox(SendQueue):
         elif self._gathered:
             self._number_gathered()
 
-    def take_runs(self) -> list[Run]:
+    def take_record_groups(self) -> list[RecordGroup]:
         """Return the runs that were appended since the last call."""
         if self._open_route is not None:
             self._open_route.payloads = None
             self._open_route = None
         elif self._gathered:
             self._number_gathered()
-        runs, self.runs = self.runs, []
-        return runs
+        record_groups, self.record_groups = self.record_groups, []
+        return record_groups
 
     def append_labelled(self, route: Route, payload: bytes, label: Label) -> int:
         """Like ``append``, for a message with an id and a timestamp that the caller chose.
@@ -542,20 +552,20 @@ class Outbox(SendQueue):
         The other messages of its route must have them too.
         """
         if route.payloads is None:
-            self.open_run(route)
-            self._ids, self._timestamps = self.runs[-1].ids, self.runs[-1].timestamps = [], []
+            self.open_record_group(route)
+            self._ids, self._timestamps = self.record_groups[-1].ids, self.record_groups[-1].timestamps = [], []
         message_id, timestamp = label
         self._ids.append(message_id)
         self._timestamps.append(timestamp)
         self.budget -= len(message_id.encode()) + LABEL_OVERHEAD_BYTES
         return self.append(route, payload)
 
-    def append_note(self, note: NodeNote) -> None:
+    def append_control(self, control: ControlMessage) -> None:
         """Send the other node a note, even without credit: notes are small, and some of them bring credit."""
-        route = self._note_route
+        route = self._control_route
         if route is None:
-            route = self._note_route = Route(self, Kind.NODE_NOTE, 0, 0, 0, 0, 0)
-        self.append(route, encode_node_note(note))
+            route = self._control_route = Route(self, Kind.CONTROL, 0, 0, 0, 0, 0)
+        self.append(route, encode_control(control))
 
     def schedule_flush(self) -> None:
         """Flush once in the next turn of the loop, however often this is called."""
@@ -580,7 +590,7 @@ class Outbox(SendQueue):
     # -- what a link and the local outbox do differently ---------------------------------------------------------------
 
     @abstractmethod
-    def tell(self, note: NodeNote) -> None:
+    def send_control(self, control: ControlMessage) -> None:
         """Send a note to the node at the other end."""
 
     @property
@@ -610,7 +620,7 @@ class Outbox(SendQueue):
         """Wait until the other side has the record. Raises ``PeerLost``, and ``MessageFailed`` if it was refused."""
 
     @abstractmethod
-    def ask_after(self, number: int) -> None:
+    def request_outcome(self, number: int) -> None:
         """Ask the receiver to report when the record has been handled, or has failed."""
 
     @abstractmethod
@@ -628,7 +638,7 @@ class Outbox(SendQueue):
         """Send a payload of any size, a chunk at a time as credit allows. Returns the number of its last record."""
 
 
-MAX_PACED: Final = 10_000  # agents of one node: as many as it may have
+MAX_FULL_MAILBOXES: Final = 10_000  # agents of one node: as many as it may have
 
 
 class FullMailboxes:
@@ -638,32 +648,34 @@ class FullMailboxes:
         # Called with an agent whose mailbox is full: its messages must go through ``enter``.
         self.on_full: list[Callable[[int], None]] = []
 
-    def receive_note(self, outbox: Outbox, note: PaceNote) -> None:
+    def receive_control(self, outbox: Outbox, control: AllowanceUpdate) -> None:
         """Handle a note of the receiver: a mailbox is full, has room for some more messages, or is no longer full."""
-        paced = outbox.full_mailboxes.get(note.agent)
-        if note.allowance is None:
-            if paced is not None:
-                del outbox.full_mailboxes[note.agent]
-                _wake_all(paced.free())
+        full_mailbox = outbox.full_mailboxes.get(control.agent)
+        if control.allowance is None:
+            if full_mailbox is not None:
+                del outbox.full_mailboxes[control.agent]
+                _wake_all(full_mailbox.free())
             return
-        if paced is None:
-            if len(outbox.full_mailboxes) >= MAX_PACED:
+        if full_mailbox is None:
+            if len(outbox.full_mailboxes) >= MAX_FULL_MAILBOXES:
                 return
-            paced = outbox.full_mailboxes[note.agent] = FullMailbox()
-            outbox.end_run()
+            full_mailbox = outbox.full_mailboxes[control.agent] = FullMailbox()
+            outbox.end_record_group()
             for callback in self.on_full:
-                callback(note.agent)
-        for waiter in outbox.take_waiting(note.agent, paced.level) if note.priority > paced.level else ():
-            _hold(paced, waiter)  # else they would use up the credit that senders to other agents wait for
-        _wake_all(paced.update_allowance(note.priority, note.allowance))
+                callback(control.agent)
+        for waiter in (
+            outbox.take_waiting(control.agent, full_mailbox.level) if control.priority > full_mailbox.level else ()
+        ):
+            _hold(full_mailbox, waiter)  # else they would use up the credit that senders to other agents wait for
+        _wake_all(full_mailbox.update_allowance(control.priority, control.allowance))
 
     async def enter(self, outbox: Outbox, to_agent: int, priority: int) -> None:
         """Wait until a message may go to that agent. Raises ``PeerLost``."""
-        paced = outbox.full_mailboxes.get(to_agent)
-        if paced is None or paced.may_send(priority):
+        full_mailbox = outbox.full_mailboxes.get(to_agent)
+        if full_mailbox is None or full_mailbox.may_send(priority):
             return
         waiter = WaitingSender(priority, to_agent)
-        _hold(paced, waiter)
+        _hold(full_mailbox, waiter)
         await waiter.wait()
 
     def forget(self, outbox: Outbox) -> None:
@@ -675,15 +687,15 @@ class FullMailboxes:
         """Fail all waiting senders, because the session is over."""
         full_mailboxes = list(outbox.full_mailboxes.values())
         outbox.full_mailboxes.clear()
-        for paced in full_mailboxes:
-            for waiter in paced.free():
+        for full_mailbox in full_mailboxes:
+            for waiter in full_mailbox.free():
                 if not waiter.future.done():
                     waiter.future.set_exception(type(error)(*error.args))
 
 
-def _hold(paced: FullMailbox[WaitingSender], waiter: WaitingSender) -> None:
-    waiter.held_by = paced
-    paced.wait(waiter.priority, waiter)
+def _hold(full_mailbox: FullMailbox[WaitingSender], waiter: WaitingSender) -> None:
+    waiter.held_by = full_mailbox
+    full_mailbox.wait(waiter.priority, waiter)
 
 
 def _take_waiting(waiters: PriorityQueue[WaitingSender], mailbox: int, above: int) -> list[WaitingSender]:
@@ -772,7 +784,7 @@ class PriorityLock:
         self.is_taken = False
 
 
-class ResponseOptions:
+class StreamState:
     """The options of a request: how often the requester wants signs of work, and its credit for the items of a stream.
 
     They stay with the request while it waits in a mailbox, while a handler works on it, and after it was read.
@@ -828,14 +840,15 @@ class ReceivedMessage(AgentMessage, gc=False, omit_defaults=True):
 
     _origin: Origin | None = None
     _number: int = 0
-    _answers_to: Outbox | None = None  # of a request read by iteration, until it is answered
+    # Of a request that was read by iteration, until it is answered.
+    _reply_to: Outbox | None = field(default=None, name="_answers_to")
     _deadline: float | None = None  # of a request, by the clock of its origin
     _is_cancelled: bool = False
     _key: str = ""
     _group: str | None = None  # of a message to one member of a queue
     _is_stream: bool = False
     _offset: int = 0  # of a stream: the items that its requester has already
-    _response_options: ResponseOptions | None = None
+    _stream_state: StreamState | None = field(default=None, name="_response_options")
     _trace: TraceHeaders | None = None
 
     @property
@@ -886,7 +899,7 @@ class ReceivedMessage(AgentMessage, gc=False, omit_defaults=True):
 
     def __reduce__(self) -> tuple[type[AgentMessage], tuple[object, ...]]:
         fields = (getattr(self, name) for name in AgentMessage.__struct_fields__)
-        return AgentMessage, tuple(bytes(field) if isinstance(field, memoryview) else field for field in fields)
+        return AgentMessage, tuple(bytes(value) if isinstance(value, memoryview) else value for value in fields)
 
     async def progress(self, fraction: float | None = None, text: str = "") -> None:
         if self._origin is None:
@@ -909,23 +922,25 @@ class ReceivedMessage(AgentMessage, gc=False, omit_defaults=True):
         )
 
 
-def received_messages(run: Run, first: int, timestamp: int, origin: Origin) -> Iterator[ReceivedMessage]:
+def received_messages(
+    record_group: RecordGroup, first: int, timestamp: int, origin: Origin
+) -> Iterator[ReceivedMessage]:
     """The messages of a run, made one by one when they are needed.
 
     ``map`` over columns keeps the loop in C: 110 ns a message, instead of 170 ns with a generator.
     """
-    message_type, priority = MESSAGE_TYPES[run.message_type], PRIORITIES[run.priority]
-    payloads = run.payloads
-    if len(payloads) == 1 and run.ids is None and run.timestamps is None:
+    message_type, priority = MESSAGE_TYPES[record_group.message_type], PRIORITIES[record_group.priority]
+    payloads = record_group.payloads
+    if len(payloads) == 1 and record_group.ids is None and record_group.timestamps is None:
         return iter(
             (
                 ReceivedMessage(
-                    run.from_agent,
-                    run.to_agent,
+                    record_group.from_agent,
+                    record_group.to_agent,
                     payloads[0],
                     message_type,
                     timestamp,
-                    run.ttl_ms,
+                    record_group.ttl_ms,
                     priority,
                     f"{origin.id_prefix}{first:x}",
                     origin,
@@ -935,14 +950,14 @@ def received_messages(run: Run, first: int, timestamp: int, origin: Origin) -> I
         )
     return map(
         ReceivedMessage,
-        repeat(run.from_agent),
-        repeat(run.to_agent),
+        repeat(record_group.from_agent),
+        repeat(record_group.to_agent),
         payloads,
         repeat(message_type),
-        run.timestamps or repeat(timestamp),
-        repeat(run.ttl_ms),
+        record_group.timestamps or repeat(timestamp),
+        repeat(record_group.ttl_ms),
         repeat(priority),
-        run.ids or message_ids(origin.id_prefix, first, len(payloads)),
+        record_group.ids or message_ids(origin.id_prefix, first, len(payloads)),
         repeat(origin),
         count(first),
     )
@@ -963,19 +978,24 @@ def message_ids(prefix: str, first: int, amount: int) -> Iterable[str]:
     return chain(ids, message_ids(prefix, first + amount - beyond, beyond)) if beyond > 0 else ids
 
 
-def stream_messages(run: Run, first: int, timestamp: int, origin: Origin) -> Iterator[ReceivedMessage]:
+def stream_messages(record_group: RecordGroup, first: int, timestamp: int, origin: Origin) -> Iterator[ReceivedMessage]:
     """The messages of a run of stream requests, each with the offset at which its stream begins."""
-    messages = received_messages(run, first, timestamp, origin)
-    for message, offset in zip(messages, run.correlations or (), strict=True):
+    messages = received_messages(record_group, first, timestamp, origin)
+    for message, offset in zip(messages, record_group.correlations or (), strict=True):
         message._is_stream, message._offset = True, offset
         yield message
 
 
-def queued_messages(run: Run, first: int, timestamp: int, origin: Origin) -> Iterator[ReceivedMessage]:
+def queued_messages(record_group: RecordGroup, first: int, timestamp: int, origin: Origin) -> Iterator[ReceivedMessage]:
     """The messages of a run to a member of a queue: like messages of a group, but for one agent."""
-    from_agent, to_agent, priority, kind = run.from_agent, run.to_agent, PRIORITIES[run.priority], MessageType.BROADCAST
-    ids, head, group, key = message_ids(origin.id_prefix, first, len(run.payloads)), b"", "", ""
-    for number, payload, message_id in zip(count(first), run.payloads, ids):
+    from_agent, to_agent, priority, kind = (
+        record_group.from_agent,
+        record_group.to_agent,
+        PRIORITIES[record_group.priority],
+        MessageType.BROADCAST,
+    )
+    ids, head, group, key = message_ids(origin.id_prefix, first, len(record_group.payloads)), b"", "", ""
+    for number, payload, message_id in zip(count(first), record_group.payloads, ids):
         if not (head and payload.startswith(head)):  # most have the group and the key of the one before
             name, _, content = payload.partition(b"\0")
             end = 1 + content[0] if content else 0
@@ -998,15 +1018,15 @@ def queued_messages(run: Run, first: int, timestamp: int, origin: Origin) -> Ite
         )
 
 
-def messages_with_terms(messages: Iterable[ReceivedMessage], terms: BroadcastTerms) -> Iterator[ReceivedMessage]:
+def messages_with_options(messages: Iterable[ReceivedMessage], options: BroadcastOptions) -> Iterator[ReceivedMessage]:
     """The same messages, with the id, timestamp, type, priority and ttl that their sender chose."""
     for message in messages:
-        message.message_id, message.timestamp, message.ttl = terms.message_id, terms.timestamp, terms.ttl_ms
-        message.message_type, message.priority = MESSAGE_TYPES[terms.message_type], PRIORITIES[terms.priority]
+        message.message_id, message.timestamp, message.ttl = options.message_id, options.timestamp, options.ttl_ms
+        message.message_type, message.priority = MESSAGE_TYPES[options.message_type], PRIORITIES[options.priority]
         yield message
 
 
-def retained_messages(records: Iterable[Record], origin: Origin) -> Iterator[ReceivedMessage]:
+def retained_messages(records: Iterable[RetainedMessage], origin: Origin) -> Iterator[ReceivedMessage]:
     """The messages that a publisher has retained."""
     for r in records:
         yield ReceivedMessage(

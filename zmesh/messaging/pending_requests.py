@@ -41,7 +41,7 @@ from zmesh.messaging.outbox import OpenRequest, Outbox, ReceivedMessage, Route, 
 from zmesh.messaging.protocol.frames import (
     Kind,
     Progress,
-    Run,
+    RecordGroup,
     decode_failure,
     decode_progress,
     encode_credit,
@@ -63,14 +63,16 @@ CANCEL: Final = Kind.CANCEL
 ITEM: Final = Kind.ITEM
 WATCH: Final = Kind.WATCH
 STALL_S: Final = 0.5  # a loop that is late by more has stood still
-STALL_LOOK_S: Final = 0.1  # between two looks while silence is timed, so that the length of a stall is known
-WORDS_IN_SILENCE: Final = 4  # signs of work that a handler's node sends within ``idle_timeout_s``: some may be late
+STALL_CHECK_S: Final = 0.1  # between two looks while silence is timed, so that the length of a stall is known
+KEEPALIVES_PER_TIMEOUT: Final = (
+    4  # signs of work that a handler's node sends within ``idle_timeout_s``: some may be late
+)
 T = TypeVar("T")
 OnProgress = Callable[[Progress], object]
 DEADLINE: Final[ContextVar[float | None]] = ContextVar("zmesh_deadline", default=None)
 
 
-class Requests:
+class OpenRequests:
     """The requests of a node that are not answered yet."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, statistics: Counters, clock: Callable[[], float]) -> None:
@@ -152,7 +154,7 @@ class Requests:
             self._waiting[scope] = type(error)(*error.args)
             if not scope.expired():
                 scope.reschedule(self._loop.time())
-        outbox.end_run()
+        outbox.end_record_group()
         requests, outbox.requests = outbox.requests, {}
         for number, request in requests.items():
             outbox.append_about(CANCEL, request.route, number)  # a suspended peer need not start the handler
@@ -166,7 +168,7 @@ class Requests:
             if not future.done():
                 future.set_exception(type(error)(*error.args))
 
-    def note_delay(self, now: float, late_s: float) -> None:
+    def record_delay(self, now: float, late_s: float) -> None:
         """Note how late the loop has run a timer."""
         if late_s > STALL_S:
             self._stall = now, late_s
@@ -176,10 +178,10 @@ class Requests:
         for outbox in [outbox for outbox in self._outboxes if outbox.earliest_deadline <= now]:
             self._expire(outbox, now)
         due = min((outbox.earliest_deadline for outbox in self._outboxes), default=inf)
-        return min(due, now + STALL_LOOK_S) if self._followed else due
+        return min(due, now + STALL_CHECK_S) if self._followed else due
 
     def _expire(self, outbox: Outbox, now: float) -> None:
-        outbox.end_run()
+        outbox.end_record_group()
         requests = outbox.requests
         for request in [request for request in requests.values() if request.deadline <= now]:
             del requests[request.number]
@@ -193,15 +195,18 @@ class Requests:
         if not requests:
             del self._outboxes[outbox]
 
-    def deliver(self, outbox: Outbox, run: Run, first: int, timestamp: int) -> None:
+    def deliver(self, outbox: Outbox, record_group: RecordGroup, first: int, timestamp: int) -> None:
         """Hand a run of answers to the requesters."""
         requests = outbox.requests
-        failed = run.kind is FAILURE
+        failed = record_group.kind is FAILURE
         if not failed:
-            outbox.loads[run.from_agent], run.ttl_ms = run.ttl_ms, 0  # in the place of a ttl, an answer has a load
-        replies = received_messages(run, first, timestamp, outbox.origin)
+            outbox.loads[record_group.from_agent], record_group.ttl_ms = (
+                record_group.ttl_ms,
+                0,
+            )  # in the place of a ttl, an answer has a load
+        replies = received_messages(record_group, first, timestamp, outbox.origin)
         request = None
-        for correlation, reply in zip(run.correlations or (), replies, strict=True):
+        for correlation, reply in zip(record_group.correlations or (), replies, strict=True):
             try:
                 request = requests.pop(correlation)
                 if failed:
@@ -212,7 +217,7 @@ class Requests:
                 self._statistics.late_replies += 1
         if request is not None and request not in self._followed:
             # One measurement stands for the whole run, because reading the clock costs as much as an answer.
-            self.times.add(self.clock() - request.deadline + request.timeout_s, len(run.payloads))
+            self.times.add(self.clock() - request.deadline + request.timeout_s, len(record_group.payloads))
 
     # -- requests that are followed while they are open ----------------------------------------------------------------
 
@@ -245,11 +250,13 @@ class Requests:
         """How many requests are followed now."""
         return len(self._followed)
 
-    def receive_items(self, outbox: Outbox, run: Run, _share: int, _creditor: object) -> int:
+    def receive_items(
+        self, outbox: Outbox, record_group: RecordGroup, _credit_bytes: int, _credit_window: object
+    ) -> int:
         """Process a run of PROGRESS or ITEM records; they hold no credit. Raises ``ProtocolViolation``."""
         now = self.clock()
-        followed, last, is_item = None, -1, run.kind is ITEM
-        for number, payload in zip(run.correlations or (), run.payloads, strict=True):
+        followed, last, is_item = None, -1, record_group.kind is ITEM
+        for number, payload in zip(record_group.correlations or (), record_group.payloads, strict=True):
             if number != last:
                 request, last = outbox.requests.get(number), number
                 followed = None if request is None else self._followed.get(request)
@@ -301,7 +308,7 @@ class FollowedRequest:
         """The records that ask the handler's node for signs of work, and for items."""
         options: tuple[tuple[Kind, bytes], ...] = ()
         if self.idle_s < inf:
-            interval_ms = max(1, int(min(self.idle_s * 1000 / WORDS_IN_SILENCE, MAX_TTL_MS)))
+            interval_ms = max(1, int(min(self.idle_s * 1000 / KEEPALIVES_PER_TIMEOUT, MAX_TTL_MS)))
             options += ((WATCH, encode_watch(interval_ms)),)
         if self.sink is not None:
             granted = self.sink.begin()

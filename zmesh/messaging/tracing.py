@@ -1,6 +1,6 @@
 """OpenTelemetry traces: spans for what agents send and handle, and the headers that carry a trace across the mesh.
 
-A program that traces has imported OpenTelemetry's API and set a tracer provider, which ``Tracing.review`` detects. A
+A program that traces has imported OpenTelemetry's API and set a tracer provider, which ``Tracing.detect_provider`` detects. A
 node whose program does not trace passes on the traces of others, from the first message that belongs to one. Until
 either happens ``is_on`` is False, nothing is imported, and nothing is added to a message.
 
@@ -89,7 +89,7 @@ class TraceContext(Struct):
     is_dropped: bool  # no span in it would be recorded
 
 
-class Scope:
+class TraceScope:
     """Makes a context the current one within ``with``. Ends ``span`` afterwards, with the error if there is one."""
 
     __slots__ = ("_span", "_token", "_where")
@@ -104,7 +104,7 @@ class Scope:
         context.detach(self._token)
         if self._span is not None:
             if error is not None:
-                _note_error(self._span, error)
+                _record_error(self._span, error)
             self._span.end()
 
 
@@ -127,7 +127,7 @@ class Tracing:
         self._receiving: TraceContext | None = None  # and of the last one received
         self._traces: OrderedDict[str, str] = OrderedDict()  # ids of traces, by message id
 
-    def review(self, _now: float = 0.0) -> None:
+    def detect_provider(self, _now: float = 0.0) -> None:
         """Check whether the program has set a tracer provider, and start tracing if so."""
         if self._tracer is None and API in sys.modules:
             _import_api()
@@ -205,7 +205,7 @@ class Tracing:
         """Send a message in the span that ``begin`` has returned for it, and end the span."""
         if span is None:
             return await send()
-        with Scope(_with_span(span, _current_context()), span):
+        with TraceScope(_with_span(span, _current_context()), span):
             receipt = await send()
             if span.is_recording():
                 self._sent(span, receipt.message_id)
@@ -214,15 +214,15 @@ class Tracing:
     def request(self, to: Destination, from_agent: int, payload: object) -> AbstractContextManager[None]:
         """Put the request that is made within this context in a span, until it is answered."""
         span = self.begin("request", to, from_agent, payload)
-        return NO_SCOPE if span is None else Scope(_with_span(span, _current_context()), span)
+        return NO_SCOPE if span is None else TraceScope(_with_span(span, _current_context()), span)
 
     def begin_stream(self, to: Destination, from_agent: int, payload: object) -> Span | None:
         """Like ``request``, for a stream, whose parts run ``within`` the span. The caller must ``end`` it."""
         return self.begin("stream", to, from_agent, payload)
 
-    def within(self, span: Span) -> Scope:
+    def within(self, span: Span) -> TraceScope:
         """Make a span of ``begin_stream`` the current one."""
-        return Scope(_with_span(span, _current_context()))
+        return TraceScope(_with_span(span, _current_context()))
 
     def is_recording(self) -> bool:
         """Whether the current span is recorded."""
@@ -231,7 +231,7 @@ class Tracing:
     def end(self, span: Span, error: BaseException | None = None) -> None:
         """End a span of ``begin_stream``. ``error`` is the reason if the stream has failed."""
         if error is not None:
-            _note_error(span, error)
+            _record_error(span, error)
         span.end()
 
     def request_sent(self, message_id: str) -> None:
@@ -244,12 +244,12 @@ class Tracing:
 
     # -- receiving -----------------------------------------------------------------------------------------------------
 
-    def without_spans(self, headers: TraceHeaders) -> Scope | None:
+    def without_spans(self, headers: TraceHeaders) -> TraceScope | None:
         """The scope in which all messages with these headers are handled; None if each needs a span."""
         if headers is OWN_TRACES:
-            return Scope(context.Context()) if self._follows_parents or self._tracer is None else None
+            return TraceScope(context.Context()) if self._follows_parents or self._tracer is None else None
         known = self._received_with(headers)
-        return Scope(known.where) if known.is_dropped or self._tracer is None else None
+        return TraceScope(known.where) if known.is_dropped or self._tracer is None else None
 
     def enter(self, message: AgentMessage) -> None:
         """Within the scope of ``OWN_TRACES``: change to the trace of this message."""
@@ -262,7 +262,7 @@ class Tracing:
             return NO_SCOPE
         known = self._received_with(headers)
         span = self._received("process", message, known, is_request=is_request)
-        return Scope(known.where) if span is None else Scope(_with_span(span, known.where), span)
+        return TraceScope(known.where) if span is None else TraceScope(_with_span(span, known.where), span)
 
     def read(self, message: AgentMessage | None) -> None:
         """Put the current task, which has read a message by iterating, in the message's trace until it reads another
@@ -300,7 +300,7 @@ class Tracing:
     def failed(self, error: BaseException) -> None:
         """Record the exception that the handler of the current span has raised."""
         if self._tracer is not None:
-            _note_error(trace.get_current_span(), error)
+            _record_error(trace.get_current_span(), error)
 
     @contextmanager
     def continuing(self, headers: Mapping[str, str]) -> Iterator[None]:
@@ -311,7 +311,7 @@ class Tracing:
         if not self.is_on or _is_in_other_trace(headers):
             yield
             return
-        with Scope(_context_of(headers)):
+        with TraceScope(_context_of(headers)):
             yield
 
     @contextmanager
@@ -328,7 +328,7 @@ class Tracing:
         where, span = _current_context() if headers is None else _context_of(headers), None
         if self._tracer is not None:
             span = self._tracer.start_span(name, where, attributes={f"zmesh.{k}": v for k, v in attributes.items()})
-        with Scope(where if span is None else _with_span(span, where), span):
+        with TraceScope(where if span is None else _with_span(span, where), span):
             yield
 
     # -- which trace a message belongs to ------------------------------------------------------------------------------
@@ -500,7 +500,7 @@ def _context_of(headers: Mapping[str, str]) -> Context:
     return context.Context({_SPAN_KEY: trace.NonRecordingSpan(parent)})
 
 
-def _note_error(span: Span, error: BaseException) -> None:
+def _record_error(span: Span, error: BaseException) -> None:
     if isinstance(error, CancelledError):
         span.add_event("cancelled")  # the request was given up, which is no error
     elif not isinstance(error, GeneratorExit | StopAsyncIteration) and span.is_recording():

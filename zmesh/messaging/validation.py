@@ -102,7 +102,7 @@ def check_destination(to: object) -> None:
         check_agent_id(to)
 
 
-def check_terms(from_agent: object, message_type: object, priority: object, ttl_ms: object) -> None:
+def check_options(from_agent: object, message_type: object, priority: object, ttl_ms: object) -> None:
     """Raises ``UsageError``."""
     if not is_agent_id(from_agent):
         raise UsageError(f"from_agent={from_agent!r} is not an integer from 0 to 2**64 - 1")
@@ -154,14 +154,14 @@ def checked_letters(letters: object) -> list[int]:
     return wanted
 
 
-def checked_payload(payload: object, most_bytes: int, limit: str = "max_message_bytes") -> bytes:
+def checked_payload(payload: object, max_bytes: int, limit: str = "max_message_bytes") -> bytes:
     """The payload as bytes. Raises ``UsageError``, ``MessageTooLarge``."""
     if type(payload) is not bytes:
         if not isinstance(payload, bytes | bytearray | memoryview):
             raise UsageError(f"a payload is bytes, not {type(payload).__name__}: encode it first")
         payload = bytes(payload)
-    if len(payload) > most_bytes:
-        raise MessageTooLarge(f"{len(payload)} bytes, and {limit} is {most_bytes}")
+    if len(payload) > max_bytes:
+        raise MessageTooLarge(f"{len(payload)} bytes, and {limit} is {max_bytes}")
     return payload
 
 
@@ -220,11 +220,11 @@ def checked_queue(queue: str) -> str:
     return queue
 
 
-def is_text(value: object, most_bytes: int) -> bool:
-    """Whether ``value`` is a string that has 1 to ``most_bytes`` bytes in UTF-8."""
+def is_text(value: object, max_bytes: int) -> bool:
+    """Whether ``value`` is a string that has 1 to ``max_bytes`` bytes in UTF-8."""
     if type(value) is not str:
         return False
     try:
-        return 0 < len(value.encode()) <= most_bytes
+        return 0 < len(value.encode()) <= max_bytes
     except UnicodeEncodeError:  # half of a surrogate pair
         return False

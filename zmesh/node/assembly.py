@@ -26,7 +26,7 @@ from zmesh.coordinator.drain import Drainer, flush_links
 from zmesh.coordinator.member_events import MemberEventHandler
 from zmesh.coordinator.partitions import Partitions
 from zmesh.errors import InvitationError, KeystoreError, PeerLost, RequestTimeout, UsageError
-from zmesh.messaging.agent import Messenger
+from zmesh.messaging.agent import AgentManager
 from zmesh.messaging.durable.service import DurableMessages, report_messages_elsewhere
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
@@ -178,7 +178,7 @@ class Node:
         )
         self.plane = self._make_data_plane()
         self.rpc = NodeRpc(self.plane, self.registry)
-        self._join_wait_s = self.plane.runtime.patient(JOIN_PATIENCE_S)
+        self._join_wait_s = self.plane.runtime.with_min_wait(JOIN_PATIENCE_S)
         self.auditor = Auditor(
             self.plane,
             self.registry,
@@ -327,8 +327,8 @@ class Node:
             takeover_s=config.durable_takeover_s,
         )
 
-    def _make_messenger(self) -> Messenger:
-        return Messenger(
+    def _make_messenger(self) -> AgentManager:
+        return AgentManager(
             self.plane,
             self._planes.seal,
             self.registry,
@@ -482,8 +482,8 @@ class Node:
             audit_unsigned_s=self.auditor.unsigned_s,
             nodes_missing=len(status.missing),
             is_in_minority=status.has_majority is False,
-            lost_superseded=plane.runtime.losses.ledger.counts[LossCause.SUPERSEDED],
-            lost_too_large=plane.runtime.losses.ledger.counts[LossCause.TOO_LARGE],
+            lost_superseded=plane.runtime.losses.log.counts[LossCause.SUPERSEDED],
+            lost_too_large=plane.runtime.losses.log.counts[LossCause.TOO_LARGE],
             jobs_done=plane.runtime.ended_jobs["done"],
             jobs_failed=plane.runtime.ended_jobs["failed"],
         )
@@ -496,7 +496,7 @@ class Node:
         if node_id != self.record.node_id:
             try:
                 async with asyncio.timeout(timeout_s):
-                    await self.rpc.link_to(node_id).notes_taken()
+                    await self.rpc.link_to(node_id).flush_control_messages()
             except TimeoutError:
                 raise RequestTimeout(f"node {node_id} did not answer within {timeout_s:g} s") from None
         return self.plane.runtime.clock() - began
@@ -629,7 +629,7 @@ class Node:
         if self.initial_sync.are_met() and self.credentials.local_nodes():
             self._dial_neighbours()
             with suppress(RequestTimeout):
-                await self.registry.wait_for_others(self.plane.runtime.patient(NEIGHBOUR_S))
+                await self.registry.wait_for_others(self.plane.runtime.with_min_wait(NEIGHBOUR_S))
 
     def _take_incident(self, incident: Incident) -> None:
         if incident.kind == IncidentKind.FOREIGN_MESH:
@@ -722,7 +722,7 @@ class Node:
         """
         self.is_leaving = True
         await self._tasks.close()
-        drain_s = self.plane.runtime.patient(DRAIN_TIMEOUT_S)
+        drain_s = self.plane.runtime.with_min_wait(DRAIN_TIMEOUT_S)
         if self._coordination is not None:
             await self._coordination.leave(drain_s)
         if self._shared is not None:
@@ -754,7 +754,7 @@ class Node:
     async def abandon(self) -> None:
         """Close a node whose start has failed at any step. Parts that never started may fail to close."""
         self.is_leaving = True
-        limit_s = self.plane.runtime.patient(ABANDON_STEP_S)
+        limit_s = self.plane.runtime.with_min_wait(ABANDON_STEP_S)
         steps = [self._tasks.close, *self._closing_steps(None), self._planes.abort, self.credentials.release]
         for failure in await do_all(steps, limit_s):
             logger.debug("a part of a node that could not start has failed to close", exc_info=failure)
@@ -849,7 +849,7 @@ class Node:
             return
         take_later_number(self.credentials, above, self._incidents)
         if self.credentials.incarnation != self.record.incarnation:
-            self.plane.renumber(self.credentials.incarnation)
+            self.plane.set_incarnation(self.credentials.incarnation)
             self._change_record(incarnation=self.credentials.incarnation)
             self.coordination.renumbered()
 

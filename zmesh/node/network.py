@@ -585,7 +585,7 @@ class AgentNetwork:
 
         Raises ``NotJoined``.
         """
-        return self._joined.plane.runtime.losses.ledger.losses()
+        return self._joined.plane.runtime.losses.log.losses()
 
     @contextmanager
     def continue_trace(self, headers: Mapping[str, str]) -> Iterator[None]:

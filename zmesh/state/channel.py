@@ -14,11 +14,11 @@ from typing import Final
 
 from zmesh.base.limits import FRAME_BYTES, INLINE_BYTES
 from zmesh.errors import PeerLost, ProtocolViolation
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.link import Link
 from zmesh.messaging.outbox import Outbox, Route
-from zmesh.messaging.protocol.frames import Kind, Run
+from zmesh.messaging.protocol.frames import Kind, RecordGroup
 
 __all__ = ["Channel", "Service"]
 
@@ -50,7 +50,7 @@ class _StateQueue:
 class Channel:
     """Sends the services' messages to other nodes, and dispatches those that arrive. Used on the loop's thread."""
 
-    def __init__(self, runtime: NodeRuntime, dispatcher: RecordDispatcher, link_to: Callable[[str], Link]) -> None:
+    def __init__(self, runtime: NodeContext, dispatcher: RecordDispatcher, link_to: Callable[[str], Link]) -> None:
         """``link_to`` returns the link to a node, and makes it on first use."""
         # called with a node's name if the last messages to that node, or from it, may be lost
         self.on_lost: list[Callable[[str], None]] = []
@@ -129,7 +129,7 @@ class Channel:
         finally:
             queue.is_busy = False
 
-    def receive(self, outbox: Outbox, run: Run, _share: int, _creditor: object) -> int:
+    def receive(self, outbox: Outbox, run: RecordGroup, _credit_bytes: int, _credit_window: object) -> int:
         """The ``RecordReceiver`` of STATE records."""
         for payload in run.payloads:
             receive = self._receivers.get(payload[0]) if payload else None

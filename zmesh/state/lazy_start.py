@@ -10,7 +10,7 @@ from zmesh.base.lazy import load
 from zmesh.base.process.threads import in_thread
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.frames import Kind, Run
+from zmesh.messaging.protocol.frames import Kind, RecordGroup
 from zmesh.state.channel import Channel
 
 DELAY_S: Final = 1.0  # a node that stays longer must follow the voters, to tell later whether it is in a minority
@@ -37,8 +37,8 @@ class LazyStart:
         await in_thread(load_state)  # on a busy machine it would block the loop for seconds
         self._begin()
 
-    def _receive(self, outbox: Outbox, run: Run, share: int, creditor: object) -> int:
-        return self._begin().receive(outbox, run, share, creditor)
+    def _receive(self, outbox: Outbox, run: RecordGroup, credit_bytes: int, credit_window: object) -> int:
+        return self._begin().receive(outbox, run, credit_bytes, credit_window)
 
     def close(self) -> None:
         """Begin nothing any more, because the node leaves."""

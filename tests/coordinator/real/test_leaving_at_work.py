@@ -80,7 +80,7 @@ async def test_it_is_lost_with_its_agent_and_not_by_its_handler(
         await until(lambda: got, "it is being handled")
         plane = node_of(b).plane
         await b.leave_network()
-        assert [loss.cause for loss in plane.runtime.losses.ledger.losses()] == [LossCause.AGENT_CLOSED]
+        assert [loss.cause for loss in plane.runtime.losses.log.losses()] == [LossCause.AGENT_CLOSED]
         counters = plane.runtime.statistics
         assert (counters.handlers_cancelled, counters.handlers_failed, counters.lost_handler_error) == (1, 0, 0)
         assert not [record for record in caplog.records if record.name == "zmesh.handlers"]

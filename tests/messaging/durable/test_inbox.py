@@ -12,9 +12,9 @@ from tests.support.directed import directed
 from tests.support.real_meshes import node_of
 from zmesh.messaging.durable.receiver import MAX_UNCOMMITTED, MESSAGE_BYTES, DispatchedSpan
 from zmesh.messaging.durable.tables import InboxTable
-from zmesh.messaging.mailboxes.handlers import CANCEL_PATIENCE_S
+from zmesh.messaging.mailboxes.handlers import CANCEL_GRACE_S
 from zmesh.messaging.protocol.durable import COUNTED_AT_START
-from zmesh.messaging.protocol.frames import MAX_POSTED, PostNote, SharesNote
+from zmesh.messaging.protocol.frames import MAX_DURABLE_BATCH, AssignmentUpdate, DurableBatchAck
 
 pytestmark = pytest.mark.computes
 
@@ -128,7 +128,7 @@ async def test_a_message_that_comes_twice_is_handled_once(mesh):
 async def test_every_receipt_hears_of_its_outcome_if_one_note_cannot_hold_them_all(mesh):
     sender, b = await pair(mesh)
     nine = await b.agent(9)
-    receipts = await sender.together(9, numbers(2 * MAX_POSTED + 1))
+    receipts = await sender.together(9, numbers(2 * MAX_DURABLE_BATCH + 1))
     await sender.node.call(receipts[-1].delivered, 5.0)
     await b.call(nine.close)
     await asyncio.sleep(0.5)
@@ -320,8 +320,8 @@ async def test_a_handler_that_ignores_its_cancellation_is_given_up(mesh):
     await b.agent(9, handler=deaf)
     stuck, began = await sender.send(9), mesh.now
     with pytest.raises(zmesh.MessageFailed, match="no sign of work for 1 s"):
-        await sender.handled(stuck, within_s=CANCEL_PATIENCE_S + 2.0)
-    assert mesh.now - began > 1.0 + CANCEL_PATIENCE_S
+        await sender.handled(stuck, within_s=CANCEL_GRACE_S + 2.0)
+    assert mesh.now - began > 1.0 + CANCEL_GRACE_S
 
 
 @directed
@@ -344,7 +344,9 @@ async def test_only_the_sender_says_that_its_messages_were_moved(mesh, speaker, 
     journal_id = node_of(sender.node.network).durable.outbox.table.journal.journal_id
     last = int(receipts[-1].message_id.rpartition(":")[2], 16)
     known = [(int(receipts[-1].message_id[:12], 16), last)]
-    nothing_is_left = PostNote(journal_id, shares=[SharesNote(9, int(zmesh.MessagePriority.NORMAL), last, [], known)])
+    nothing_is_left = DurableBatchAck(
+        journal_id, assignments=[AssignmentUpdate(9, int(zmesh.MessagePriority.NORMAL), last, [], known)]
+    )
     await b.call(node_of(b.network).durable.inbox.receive_note, speaker, nothing_is_left)
     await mesh.until(lambda: not held_bytes(b), 3.0)
     assert worker.done == numbers(1 if is_believed else 4)

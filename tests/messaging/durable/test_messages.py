@@ -17,7 +17,7 @@ from tests.support.real_meshes import Mesh, in_loop, until
 from zmesh.messaging.durable.receiver import runs_of
 from zmesh.messaging.durable.service import PendingBatch, PendingBatches, report_from_journal
 from zmesh.messaging.protocol.durable import RUN_BYTES
-from zmesh.messaging.protocol.frames import Post, PostedMessage
+from zmesh.messaging.protocol.frames import DurableBatch, DurableRecord
 
 ONE, OTHER = b"one journal's id", b"the other one's."
 
@@ -30,7 +30,7 @@ class Pending:
         self.dropped: list[int] = []
 
     def arrive(self, number: int, session: object, journal_id: bytes = ONE) -> None:
-        post = Post(journal_id, [PostedMessage(9, 1, number, 0, 7, 1, 0, 0, f"id-{number}", b"x")])
+        post = DurableBatch(journal_id, [DurableRecord(9, 1, number, 0, 7, 1, 0, 0, f"id-{number}", b"x")])
         self.posts.add(PendingBatch("a", post, lambda: self.dropped.append(number), session))
 
     def take(self, room: int) -> list[int]:
@@ -71,18 +71,18 @@ def test_the_posts_of_other_journals_stay() -> None:
 # -- which messages of a Post share a row ------------------------------------------------------------------------------
 
 
-def posted(number: int, **changes: Any) -> PostedMessage:
+def posted(number: int, **changes: Any) -> DurableRecord:
     """A message that was sent together with those before and after it."""
-    message = PostedMessage(9, 1, number, number - 1, 7, 1, 1000, 0, f"abc:9:1:{number:x}", b"%d" % number)
+    message = DurableRecord(9, 1, number, number - 1, 7, 1, 1000, 0, f"abc:9:1:{number:x}", b"%d" % number)
     return replace(message, **changes)
 
 
 FORBIDDEN = 99  # a sender that the policy refuses
 
 
-def together(*messages: PostedMessage) -> list[tuple[list[str], list[bytes], int]]:
+def together(*messages: DurableRecord) -> list[tuple[list[str], list[bytes], int]]:
     """Of each run its ids, its payloads, and the number before it."""
-    runs = runs_of(Post(ONE, list(messages)), "a", 5000, lambda node, sender, *_: sender != FORBIDDEN)
+    runs = runs_of(DurableBatch(ONE, list(messages)), "a", 5000, lambda node, sender, *_: sender != FORBIDDEN)
     return [(run.ids(), run.payloads or [], before) for run, before in runs]
 
 
@@ -102,7 +102,7 @@ def test_messages_that_were_sent_together_share_a_row_whoever_sent_them() -> Non
         {"ttl_ms": 50},
         {"after": 7},
         {"group": "jobs"},
-        {"is_shared": True},
+        {"is_reassignable": True},
         {"message_id": "abc:7:1:3"},
         {"payload": bytes(RUN_BYTES)},
     ],

@@ -8,7 +8,7 @@ from tests.messaging.durable.test_outbox import WORK, Sender, Worker, fill_disk,
 from tests.support.directed import directed
 from zmesh.messaging.durable import receiver as inbox
 from zmesh.messaging.durable.sender_epochs import FORGOTTEN, SPARE_EPOCHS, UNKNOWN, ProducerHistory
-from zmesh.messaging.protocol.frames import Post
+from zmesh.messaging.protocol.frames import DurableBatch
 
 pytestmark = pytest.mark.computes
 
@@ -90,7 +90,7 @@ async def test_a_receiver_that_knows_no_epochs_shows_the_set_back_by_its_last_nu
     monkeypatch.setattr(
         inbox.DurableInbox,
         "receive",
-        lambda self, node, post, release: receive(self, node, Post(post.journal_id, post.messages), release),
+        lambda self, node, post, release: receive(self, node, DurableBatch(post.journal_id, post.messages), release),
     )
     a, _ = await forget_a_batch(mesh, worker := Worker())
     sender = await Sender.on(a)

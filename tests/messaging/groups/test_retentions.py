@@ -8,7 +8,7 @@ from itertools import product
 import pytest
 
 from zmesh.base.wildcards import matches
-from zmesh.messaging.groups.retention import Declarations
+from zmesh.messaging.groups.retention import RetentionRules
 
 pytestmark = pytest.mark.computes
 NAMES = [".".join(tokens) for length in (1, 2, 3) for tokens in product("ab", repeat=length)]
@@ -18,7 +18,7 @@ PATTERNS = [">", "*", "a.>", "*.>", "a.*", "*.b", "*.*", "a.*.>", "*.a.*", "b.a.
 def test_each_name_has_what_was_declared_last_for_it() -> None:
     chance = random.Random(0)
     for _ in range(20):
-        declarations, expected = Declarations[int](), dict.fromkeys(NAMES)
+        declarations, expected = RetentionRules[int](), dict.fromkeys(NAMES)
         for step in range(20):
             group, value = chance.choice(NAMES + PATTERNS), chance.choice((step, None))
             declarations.declare(group, value)
@@ -28,7 +28,7 @@ def test_each_name_has_what_was_declared_last_for_it() -> None:
 
 @pytest.mark.parametrize(("begun", "ended"), [("job.7", "job.7"), ("job.7.*", "job.7.*"), ("job.7.log", "job.7.>")])
 def test_a_declaration_that_has_ended_is_forgotten(begun: str, ended: str) -> None:
-    declarations = Declarations[int]()
+    declarations = RetentionRules[int]()
     declarations.declare("rooms.>", 1)
     declarations.declare(begun, 2)
     declarations.declare(ended, None)

@@ -8,9 +8,9 @@ from tests.messaging.links.test_link import Bench, run
 from zmesh.base.limits import FRAME_BYTES, WIRE_VERSION
 from zmesh.base.model import Overflow
 from zmesh.errors import ProtocolViolation
-from zmesh.messaging.links.link import BURST_AFTER, BURST_FRAME_BYTES, KEPT_BUNDLES
+from zmesh.messaging.links.link import BURST_AFTER, BURST_FRAME_BYTES, MAX_PINNED_BUNDLES
 from zmesh.messaging.outbox import Route
-from zmesh.messaging.protocol.frames import Frame, Kind, Run, decode_frame, encode, with_bundle
+from zmesh.messaging.protocol.frames import Frame, Kind, RecordGroup, decode_frame, encode, with_bundle
 
 SIZE = 20_000
 
@@ -62,7 +62,7 @@ class Pair:
         for data, *pieces in carried:
             target.plane.links.receive_frame("b", bytes(data), memoryview(Lent(b"".join(pieces))) if pieces else None)
         frames = [decode_frame(data) for data, *_ in carried]
-        return [len(frame.bundle or ()) for frame in frames if frame.runs]
+        return [len(frame.bundle or ()) for frame in frames if frame.record_groups]
 
 
 def test_a_burst_shares_frames_and_arrives_in_order_as_each_agent_wants_it() -> None:
@@ -111,7 +111,7 @@ def test_bundles_stop_while_views_of_several_are_kept() -> None:
         pair = Pair(bench)
         await pair.send(BURST_AFTER)
         pair.carry()
-        for expected in [[2]] * KEPT_BUNDLES + [[0, 0]]:
+        for expected in [[2]] * MAX_PINNED_BUNDLES + [[0, 0]]:
             await pair.send(2, to=9)
             assert pair.carry() == expected
         await pair.read(9)
@@ -147,7 +147,7 @@ def test_a_bundle_is_sent_again_over_a_new_connection() -> None:
 )
 def test_a_bundle_of_wrong_sizes_is_refused(sizes: list[int], attached: int, reason: str) -> None:
     async def steps(bench: Bench) -> None:
-        frame = Frame(WIRE_VERSION, 5, 0, 1, 1, 0, 0, 0, [Run(Kind.MESSAGE, 9, 7, 1, 1, 0, [b"", b""])])
+        frame = Frame(WIRE_VERSION, 5, 0, 1, 1, 0, 0, 0, [RecordGroup(Kind.MESSAGE, 9, 7, 1, 1, 0, [b"", b""])])
         with pytest.raises(ProtocolViolation) as refused:
             bench.plane.links.receive_frame("b", encode(with_bundle(frame, sizes)), bytes(attached) or None)
         assert refused.value.reason == reason
@@ -159,11 +159,14 @@ def test_a_bundle_of_wrong_sizes_is_refused(sizes: list[int], attached: int, rea
 def test_each_agent_is_charged_for_its_own_part_of_a_large_frame() -> None:
     async def steps(bench: Bench) -> None:
         bench.plane.mailboxes.open(9, None, 1, 1000, Overflow.BLOCK)
-        runs = [Run(Kind.MESSAGE, 9, 7, 1, 1, 0, [b""]), Run(Kind.MESSAGE, 8, 7, 1, 1, 0, [b"small"] * 99)]
+        runs = [
+            RecordGroup(Kind.MESSAGE, 9, 7, 1, 1, 0, [b""]),
+            RecordGroup(Kind.MESSAGE, 8, 7, 1, 1, 0, [b"small"] * 99),
+        ]
         size = 1 << 18
         frame = with_bundle(Frame(WIRE_VERSION, 5, 0, 1, 1, 0, 0, 0, runs), [size])
         bench.plane.links.receive_frame("b", encode(frame), bytes(size))
-        assert bench.plane.mailboxes[9].backlog.first().share >= size
+        assert bench.plane.mailboxes[9].backlog.first().credit_bytes >= size
 
     run(steps)
 

@@ -12,13 +12,13 @@ import pytest
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.model import Overflow
 from zmesh.base.records import AgentRecord
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.access_check import UNKNOWN_S
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
 from zmesh.messaging.outbox import Origin
-from zmesh.messaging.pending_requests import Requests
-from zmesh.messaging.protocol.frames import Kind, RefusalNote, Run, decode_failure
+from zmesh.messaging.pending_requests import OpenRequests
+from zmesh.messaging.protocol.frames import Kind, RecordGroup, RefusalReport, decode_failure
 from zmesh.security import read_policy
 from zmesh.security.policy.enforcer import AccessControl
 
@@ -52,15 +52,15 @@ class Bench:
         self.access = AccessControl("here", self, lambda node, certificate: ())
         transports: Any = SimpleNamespace(clock=lambda: self.now, wall_ns=lambda: 0)
         loop = asyncio.get_running_loop()
-        self.runtime = NodeRuntime(
+        self.runtime = NodeContext(
             loop, transports, "here", 1, 4000, 4000, IncidentLog(lambda incident: None), self.access
         )
         mailboxes = Mailboxes(self.runtime)
         mailboxes.open(1, lambda message: self.heard.append(message.payload), 1, 9, Overflow.BLOCK)
         self.starter = mailboxes.handlers.starter
-        requests = Requests(loop, self.runtime.statistics, self.runtime.clock)
+        requests = OpenRequests(loop, self.runtime.statistics, self.runtime.clock)
         self.dispatcher = RecordDispatcher(self.runtime, mailboxes, requests)
-        self.outbox: Any = SimpleNamespace(origin=Origin("hub", "hub:1:here:"), tell=self.told.append)
+        self.outbox: Any = SimpleNamespace(origin=Origin("hub", "hub:1:here:"), send_control=self.told.append)
         self.outbox.append_reply = lambda route, number, payload: self.told.append((number, decode_failure(payload)))
 
     def home_of(self, agent_id: int) -> str | None:
@@ -81,7 +81,7 @@ class Bench:
 
     async def receive(self, number: int, *payloads: bytes, from_agent: int = 5, kind: Kind = Kind.MESSAGE) -> int:
         """Returns how many records hold credit. Frames come in loop callbacks, where handlers can be started."""
-        run = Run(kind, 1, from_agent, 1, 1, 0, list(payloads))
+        run = RecordGroup(kind, 1, from_agent, 1, 1, 0, list(payloads))
         held: asyncio.Future[int] = self.runtime.loop.create_future()
         self.runtime.loop.call_soon(
             lambda: held.set_result(self.dispatcher.deliver(self.outbox, run, number, 0, SHARE, self))
@@ -151,7 +151,7 @@ def test_what_no_record_explains_in_time_is_refused_and_its_sender_told() -> Non
         bench.now = UNKNOWN_S
         await bench.reviewed()
         assert (bench.heard, bench.credit) == ([], SHARE)
-        assert isinstance(bench.told[0], RefusalNote)
+        assert isinstance(bench.told[0], RefusalReport)
         assert (bench.told[0].number, bench.told[0].outcome) == (1, "refused")
         assert bench.runtime.statistics.lost_refused == 1
 
@@ -172,11 +172,11 @@ def test_a_message_that_waits_is_not_called_handled() -> None:
         ask(1)
         ask(2)
         assert told == []
-        assert "held until this node knows the agent" in status.place_of(bench.outbox.origin, 1)
+        assert "held until this node knows the agent" in status.location_of(bench.outbox.origin, 1)
         bench.tell("hub", AgentRecord(5, ("plan",)), AgentRecord(6))
         await bench.reviewed()
         assert sorted(told) == [(1, "handled"), (2, "refused")]
-        assert status.place_of(bench.outbox.origin, 1) == ""
+        assert status.location_of(bench.outbox.origin, 1) == ""
 
     run(steps)
 
@@ -274,9 +274,9 @@ def test_only_the_messages_of_a_waiting_run_are_said_to_wait():
     async def steps(bench):
         bench.access.install(POLICY)
         await bench.receive(2, b"2", b"3")
-        place_of = bench.dispatcher.delivery_status.place_of
-        assert [number for number in range(1, 5) if place_of(bench.outbox.origin, number)] == [2, 3]
-        assert place_of(Origin("phone", "phone:1:here:"), 2) == ""
+        location_of = bench.dispatcher.delivery_status.location_of
+        assert [number for number in range(1, 5) if location_of(bench.outbox.origin, number)] == [2, 3]
+        assert location_of(Origin("phone", "phone:1:here:"), 2) == ""
 
     run(steps)
 

@@ -15,7 +15,7 @@ from zmesh.errors import PeerLost
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import Link
 from zmesh.messaging.outbox import Route
-from zmesh.messaging.protocol.frames import Frame, Kind, OutcomeNote, Run, decode_frame, encode
+from zmesh.messaging.protocol.frames import Frame, Kind, OutcomeReport, RecordGroup, decode_frame, encode
 from zmesh.transport.interfaces import PeerAddress
 
 
@@ -44,7 +44,7 @@ class Cable:
         """The frames with records that leave at once."""
         self.is_connected, self.sent = True, []
         self._connected()
-        return [frame for frame in self.sent if frame.runs]
+        return [frame for frame in self.sent if frame.record_groups]
 
     def pull_out(self) -> None:
         self.is_connected = False
@@ -80,7 +80,7 @@ class Bench:
 
     def receive(self, number: int, payload: bytes) -> None:
         """A message of the session that node "b" has begun with the first link."""
-        run = Run(Kind.MESSAGE, 9, 7, 1, 1, 0, [payload])
+        run = RecordGroup(Kind.MESSAGE, 9, 7, 1, 1, 0, [payload])
         self.plane.links.receive_frame("b", encode(Frame(WIRE_VERSION, 5, 1, number, 1, 1 << 20, 0, 0, [run])), None)
 
     def send(self, payload: bytes, ttl_ms: int = 0) -> Link:
@@ -161,7 +161,7 @@ def test_who_asks_after_a_message_as_another_is_told_gets_an_answer_too() -> Non
         await asyncio.sleep(0)
         second = asyncio.ensure_future(link.handled(1))  # it begins before the first goes on
         for _ in range(2):  # node "b" answers each question
-            bench.plane.dispatcher.deliver_note(link, OutcomeNote(1, "handled", ""))
+            bench.plane.dispatcher.deliver_control(link, OutcomeReport(1, "handled", ""))
             await asyncio.sleep(0)
             await asyncio.sleep(0)
         await asyncio.gather(first, second)

@@ -82,9 +82,9 @@ async def test_what_nodes_say_for_their_own_purposes_is_no_loss(home: Path) -> N
         seven, _ = await agents(a, b)
         await (await seven.send(9, b"x")).delivered(PATIENCE_S)
         link = link_of(a, "b")
-        link.tell(AskOutcome(1))
+        link.send_control(AskOutcome(1))
         receipts = [await seven.send(9, payload) for payload in (b"1", b"2")]
-        link.tell(AskOutcome(2))
+        link.send_control(AskOutcome(2))
         large = await seven.send(9, bytes(ATTACHMENT_BYTES + LAST_CHUNK_BYTES + 1))
         assert link.unacknowledged >= 7, "three messages, one of them in three chunks, and two notes"
         give_up_peer(a, "b")

@@ -13,8 +13,8 @@ import zmesh
 from tests.support.real_meshes import PATIENCE_S, Mesh, agents, give_up_peer, in_loop, read, until
 from zmesh import LossCause, MessageState, Overflow
 from zmesh.messaging.mailboxes.handlers import Handler
-from zmesh.messaging.mailboxes.mailbox import ParkedBytes
-from zmesh.messaging.protocol.backpressure import MailboxPressure
+from zmesh.messaging.mailboxes.mailbox import BufferedBytes
+from zmesh.messaging.protocol.backpressure import MailboxBackpressure
 from zmesh.testing import inspect_node
 
 KIB, MIB = 1024, 1024 * 1024
@@ -180,15 +180,15 @@ async def test_neither_many_slow_agents_nor_large_messages_use_up_the_credit_of_
 @pytest.mark.slow
 @in_loop
 async def test_without_holds_it_would(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    arrived = MailboxPressure.arrived
-    monkeypatch.setattr(MailboxPressure, "arrived", lambda self, source, *what, **more: arrived(self, None, *what))
+    arrived = MailboxBackpressure.arrived
+    monkeypatch.setattr(MailboxBackpressure, "arrived", lambda self, source, *what, **more: arrived(self, None, *what))
     assert not await others_are_served(home)
 
 
 @pytest.mark.slow
 @in_loop
 async def test_without_the_parking_what_was_under_way_would(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ParkedBytes, "park", lambda *arguments: False)
+    monkeypatch.setattr(BufferedBytes, "park", lambda *arguments: False)
     assert not await others_are_served(home)
 
 

@@ -12,8 +12,8 @@ import pytest
 import zmesh
 from tests.support.real_meshes import PATIENCE_S, Mesh, agents, in_loop, link_of, until
 from zmesh.messaging import outbox
-from zmesh.messaging.mailboxes.mailbox import ParkedBytes
-from zmesh.messaging.protocol.backpressure import MailboxPressure
+from zmesh.messaging.mailboxes.mailbox import BufferedBytes
+from zmesh.messaging.protocol.backpressure import MailboxBackpressure
 from zmesh.testing import inspect_node
 
 KIB, MIB = 1024, 1024 * 1024
@@ -55,8 +55,10 @@ async def full(mesh: Mesh, waiting: int = 2000) -> AsyncIterator[Full]:
     a, b = await mesh.pair(window_bytes=64 * KIB)
     with pytest.MonkeyPatch.context() as patch:
         # The mailbox has no limit, and its messages use credit: it is the link's window that is full.
-        patch.setattr("zmesh.messaging.mailboxes.mailbox.MailboxPressure", lambda *_: MailboxPressure(1 << 40, 1 << 40))
-        patch.setattr(ParkedBytes, "park", lambda *_: False)
+        patch.setattr(
+            "zmesh.messaging.mailboxes.mailbox.MailboxBackpressure", lambda *_: MailboxBackpressure(1 << 40, 1 << 40)
+        )
+        patch.setattr(BufferedBytes, "park", lambda *_: False)
         seven, nine = await agents(a, b)
         await (await seven.send(9, b"first")).delivered(PATIENCE_S)
         link = Full(a, seven, nine)

@@ -22,7 +22,7 @@ from tests.support.real_meshes import (
 )
 from zmesh import LossCause, MessageState
 from zmesh.messaging import losses
-from zmesh.messaging.protocol.loss_log import LossLedger
+from zmesh.messaging.protocol.loss_log import LossLog
 from zmesh.testing import inspect_node
 
 QUEUED, SENT, DELIVERED, HANDLED, FAILED = MessageState
@@ -202,7 +202,7 @@ async def test_what_is_asked_after_survives_a_connection_that_breaks(home: Path)
 async def test_a_loss_that_was_driven_out_of_the_ledger_is_not_taken_for_handled(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zmesh.messaging.losses.LossLedger", lambda: LossLedger(2))
+    monkeypatch.setattr("zmesh.messaging.losses.LossLog", lambda: LossLog(2))
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
 
@@ -224,7 +224,7 @@ async def test_a_loss_that_was_driven_out_of_the_ledger_is_not_taken_for_handled
 async def test_without_looking_for_where_a_message_is_it_would_be_taken_for_handled(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zmesh.messaging.links.receipts.DeliveryStatus.place_of", lambda *arguments: "")
+    monkeypatch.setattr("zmesh.messaging.links.receipts.DeliveryStatus.location_of", lambda *arguments: "")
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         gate = Gate()

@@ -9,7 +9,7 @@ import pytest
 import zmesh
 from tests.messaging.real.test_receipts import Gate
 from tests.support.real_meshes import PATIENCE_S, Mesh, agents, give_up_peer, in_loop, node_of, until
-from zmesh.messaging.protocol.loss_log import LossLedger
+from zmesh.messaging.protocol.loss_log import LossLog
 
 
 @in_loop
@@ -179,7 +179,7 @@ async def test_a_durable_message_that_was_handled_is_called_so_by_the_process_th
 async def test_nothing_durable_is_called_handled_once_losses_have_been_forgotten(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zmesh.messaging.losses.LossLedger", lambda: LossLedger(1))
+    monkeypatch.setattr("zmesh.messaging.losses.LossLog", lambda: LossLog(1))
     async with Mesh(home) as mesh:
         a, b = await mesh.pair(durable_attempts=1)
         seven, gate = await a.register_agent(7), Gate()

@@ -14,13 +14,13 @@ from hypothesis import strategies as st
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.model import AgentMessage
 from zmesh.errors import PeerLost, RequestTimeout
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.loopback import LocalOutbox
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
 from zmesh.messaging.outbox import Route
-from zmesh.messaging.pending_requests import Requests
-from zmesh.messaging.protocol.frames import Kind, Run
+from zmesh.messaging.pending_requests import OpenRequests
+from zmesh.messaging.protocol.frames import Kind, RecordGroup
 
 
 class Bench:
@@ -29,9 +29,9 @@ class Bench:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.now = 0.0
         transports: Any = SimpleNamespace(clock=lambda: self.now, wall_ns=lambda: 0)
-        runtime = NodeRuntime(loop, transports, "a", 1, 1 << 20, 1 << 20, IncidentLog(lambda incident: None))
+        runtime = NodeContext(loop, transports, "a", 1, 1 << 20, 1 << 20, IncidentLog(lambda incident: None))
         self.statistics = runtime.statistics
-        self.requests = Requests(loop, runtime.statistics, runtime.clock)
+        self.requests = OpenRequests(loop, runtime.statistics, runtime.clock)
         dispatcher = RecordDispatcher(runtime, Mailboxes(runtime), self.requests)
         self.routes = [Route(LocalOutbox(runtime, dispatcher), Kind.REQUEST, 9, 7, 2, 1, 0) for _ in range(2)]
         self.open: list[tuple[float, int, int, asyncio.Future[AgentMessage]]] = []
@@ -47,7 +47,7 @@ class Bench:
     def answer(self, index: int) -> None:
         if self.open:
             _, which, number, future = self.open.pop(index % len(self.open))
-            run = Run(Kind.REPLY, 7, 9, 3, 1, 0, [b"yes"], [number])
+            run = RecordGroup(Kind.REPLY, 7, 9, 3, 1, 0, [b"yes"], [number])
             self.requests.deliver(self.routes[which].outbox, run, 1, 0)
             assert future.result().payload == b"yes"
 

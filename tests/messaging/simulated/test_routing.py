@@ -10,7 +10,7 @@ import pytest
 
 from zmesh import AgentMessage, AgentNetwork, Capability, Choice, MessageFailed, NetworkError, PeerLost
 from zmesh.messaging.groups.queue_groups import Queues
-from zmesh.messaging.rpc.requester import Requester, Terms
+from zmesh.messaging.rpc.requester import Requester, RequestSettings
 from zmesh.testing import Draw, Place, Simulation, direct
 from zmesh.testing.scenario import draw_faults
 
@@ -131,8 +131,10 @@ def test_what_may_run_once_is_given_to_one_and_the_rest_goes_on_elsewhere() -> N
 def test_the_storm_finds_it_where_every_request_is_given_to_another(monkeypatch: pytest.MonkeyPatch) -> None:
     ask_any = Requester.ask_any
 
-    def forgetful(self: Requester, to: Capability, data: bytes, _: Terms, *rest: Any) -> Awaitable[AgentMessage]:
-        return ask_any(self, to, data, Terms(idempotent=True), *rest)
+    def forgetful(
+        self: Requester, to: Capability, data: bytes, _: RequestSettings, *rest: Any
+    ) -> Awaitable[AgentMessage]:
+        return ask_any(self, to, data, RequestSettings(idempotent=True), *rest)
 
     monkeypatch.setattr(Requester, "ask_any", forgetful)
     assert any("may run once" in wrong for world in storms(4) for wrong in world.wrongs())

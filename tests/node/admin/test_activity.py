@@ -57,9 +57,9 @@ async def test_no_node_can_answer_in_the_place_of_another(tmp_path: Path) -> Non
         c = await mesh.node("c")
 
         def lie(_outbox: Outbox, question: AskActivity) -> None:
-            link_of(c, "a").append_note(ActivityReport(question.ticket, {"messages_sent": 666}, {}, {}))
+            link_of(c, "a").append_control(ActivityReport(question.ticket, {"messages_sent": 666}, {}, {}))
 
-        node_of(b).plane.dispatcher.register_note(AskActivity, lie)
+        node_of(b).plane.dispatcher.register_control(AskActivity, lie)
         with pytest.raises(zmesh.RequestTimeout):
             await a.activity("b", timeout_s=0.5)
         assert (await a.activity("c")).statistics.messages_sent < 666  # what c says of itself is heard

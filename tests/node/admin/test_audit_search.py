@@ -62,7 +62,7 @@ async def test_of_a_long_log_the_newest_entries_come(tmp_path: Path) -> None:
 @in_loop
 async def test_a_machine_that_does_not_answer_is_named(tmp_path: Path) -> None:
     async with machines(tmp_path, "desk", "lamp") as mesh:
-        node_of(mesh["lamp"]).plane.dispatcher.register_note(AskAudit, lambda outbox, note: None)
+        node_of(mesh["lamp"]).plane.dispatcher.register_control(AskAudit, lambda outbox, note: None)
         _, lamp = await mesh["desk"].search_audit_logs(AuditQuery(), timeout_s=0.1)
         assert (lamp.entries, lamp.trouble) == ((), "it did not answer within 0.1 s")
 

@@ -14,7 +14,7 @@ from tests.support.real_meshes import agents, link_of, node_of, until
 from zmesh import IncidentKind
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.gateway.services.mesh_view import MeshSampler
-from zmesh.messaging.protocol.frames import ActivityReport, AskActivity, decode_node_note, encode_node_note
+from zmesh.messaging.protocol.frames import ActivityReport, AskActivity, decode_control, encode_control
 from zmesh.testing.environment import DataFrame, PublishedFrame, Subscribe
 from zmesh.tools.commands.doctor import latest_incidents, problems
 
@@ -272,9 +272,9 @@ async def test_a_node_of_an_earlier_version_is_not_called_well(mesh: SimulatedMe
     a, b = await mesh.pair()
 
     def as_before(_: object, question: AskActivity) -> None:
-        elements = msgspec.msgpack.decode(encode_node_note(ActivityReport(question.ticket, {}, {}, {})))
-        link_of(b, "a").append_note(decode_node_note(msgspec.msgpack.encode(elements[:6])))
+        elements = msgspec.msgpack.decode(encode_control(ActivityReport(question.ticket, {}, {}, {})))
+        link_of(b, "a").append_control(decode_control(msgspec.msgpack.encode(elements[:6])))
 
-    node_of(b).plane.dispatcher.register_note(AskActivity, as_before)
+    node_of(b).plane.dispatcher.register_control(AskActivity, as_before)
     found = [(each.is_well, each.text.partition(":")[0]) for each in await problems(a)]
     assert found == [(True, "no lasting problem on a"), (None, "b was not checked")]

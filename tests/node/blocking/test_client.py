@@ -18,7 +18,7 @@ import pytest
 
 import zmesh
 from tests.support.real_meshes import LOOPBACK, PATIENCE_S, config
-from zmesh.messaging.rpc.slot_requests import IS_PATIENT
+from zmesh.messaging.rpc.slot_requests import RESTARTS_TIMEOUT
 
 
 @zmesh.function(raises=ArithmeticError)
@@ -36,7 +36,7 @@ class Patience:
     """Notes, when it is decoded, how its call has waited."""
 
     def __post_init__(self) -> None:
-        self.is_patient = IS_PATIENT.get()
+        self.is_patient = RESTARTS_TIMEOUT.get()
 
 
 class Hanging:

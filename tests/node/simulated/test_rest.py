@@ -11,7 +11,7 @@ import zmesh
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import link_of
 from zmesh.base.process.timers import IDLE_INTERVAL_S, TICK_S
-from zmesh.messaging.protocol.frames import TopicNote, TopicNoteKind
+from zmesh.messaging.protocol.frames import TopicControl, TopicControlKind
 from zmesh.transport.interfaces import PeerAddress
 
 pytestmark = pytest.mark.computes
@@ -87,6 +87,6 @@ async def test_a_link_that_cannot_send_a_note_after_a_rest_is_given_up(mesh: Sim
     link.set_address(PeerAddress("tcp://192.0.2.1:1", b""))
     link.open()
     await asyncio.sleep(SETTLE_S)
-    link.add_note(TopicNote(TopicNoteKind.TAIL, b"gnews\0", 1, 1))
+    link.add_topic_control(TopicControl(TopicControlKind.TAIL, b"gnews\0", 1, 1))
     await asyncio.sleep(5.0)
     assert link.closed is not None

@@ -275,19 +275,19 @@ async def test_a_publisher_is_told_not_to_wait_after_the_groups_are_confirmed(
     async with wide_mesh(home, 3) as mesh:
         await mesh.agents[1].join_group("lab")
         publisher = node_of(mesh.nodes[2]).agent_manager.groups.publisher
-        answer, asked = PublishedTopic.tell_subscribers, []
+        answer, asked = PublishedTopic.notify_subscribers, []
 
         def silently(topic: PublishedTopic, effects: tuple[PublisherEffect, ...]) -> None:
             asked.extend([topic] * len(effects))  # none, where it is the tick that calls
 
-        monkeypatch.setattr(PublishedTopic, "tell_subscribers", silently)
+        monkeypatch.setattr(PublishedTopic, "notify_subscribers", silently)
         sending = asyncio.create_task(mesh.agents[2].publish("lab", b"hello"))
         lab = publisher.topic("lab")
         await until(lambda: asked.count(lab) >= 2, "n1 asks for the group, again and again")
         await until(lambda: "n0" not in publisher.awaited, "n0, which is in no group, has declined")
         assert list(publisher.awaited) == ["n1"]
         assert not sending.done()
-        monkeypatch.setattr(PublishedTopic, "tell_subscribers", answer)
+        monkeypatch.setattr(PublishedTopic, "notify_subscribers", answer)
         await sending
         await until(lambda: mesh.ears[1].heard == [b"hello"], "once the group is confirmed all goes on")
         assert node_of(mesh.nodes[1]).agent_manager.groups.subscriptions.feed("n2", topic_of("lab"))

@@ -294,8 +294,8 @@ async def test_refusals_are_inherited_only_under_the_policy_that_has_caused_them
     async with Mesh(home) as mesh:
         hub, phone = await hub_and_phone(mesh)
         number = (await hub.apply_policy(HUB, timeout_s=PATIENCE_S)).number
-        link_of(phone, "hub").append_note(RefusalsLeft(number - 1, [("read diary", 1)]))
-        link_of(phone, "hub").append_note(RefusalsLeft(number, [("read wallet", 2 * MAX_INHERITED)]))
+        link_of(phone, "hub").append_control(RefusalsLeft(number - 1, [("read diary", 1)]))
+        link_of(phone, "hub").append_control(RefusalsLeft(number, [("read wallet", 2 * MAX_INHERITED)]))
         await phone.activity("hub", PATIENCE_S)  # whose question comes after them
         assert (await hub.policy_status()).refusals == [Refusal("phone", "read wallet", MAX_INHERITED)]
 

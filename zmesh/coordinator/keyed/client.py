@@ -38,7 +38,7 @@ from zmesh.errors import (
     UsageError,
 )
 from zmesh.messaging.agent import Agent
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import DEADLINE
 from zmesh.messaging.validation import check_seconds
 from zmesh.state.strong.store import ANSWER_S, StrongStore, checked_lock_name, checked_lock_ttl
@@ -84,7 +84,7 @@ class KeyedAgents:
         trust_s: float,
         is_gone: Callable[[str], bool],
         has_ended: Callable[[str], bool],
-        runtime: NodeRuntime,
+        runtime: NodeContext,
     ) -> None:
         """``process`` is this node's name and incarnation. Raises ``UsageError``.
 

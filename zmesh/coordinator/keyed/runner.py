@@ -27,7 +27,7 @@ from zmesh.coordinator.keyed.table import SLOTS, slot_of
 from zmesh.coordinator.keyed.turns import TURN, AgentKey, DeadlockProbe, Turn, TurnAbandoned
 from zmesh.coordinator.singletons import LOOK_S, LeasedWork
 from zmesh.errors import MinorityPartition, UsageError
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import DEADLINE
 from zmesh.state.strong.store import TIMEOUT_S, Fence, Lock, StrongStore, StrongValue
 
@@ -108,9 +108,9 @@ async def _stopped(agent: Any) -> None:
 class KeyedRunner:
     """Runs the agents of the slots that this node serves."""
 
-    def __init__(self, name: str, factory: Factory, store: StrongStore, runtime: NodeRuntime, idle_s: float) -> None:
+    def __init__(self, name: str, factory: Factory, store: StrongStore, runtime: NodeContext, idle_s: float) -> None:
         self._name, self._factory, self._store, self._incidents = name, factory, store, runtime.incidents
-        self._idle_s, self._stop_s = idle_s, runtime.patient(STOP_S)
+        self._idle_s, self._stop_s = idle_s, runtime.with_min_wait(STOP_S)
         self._clock, self._request_clock = store.clock, runtime.clock
         self._slots = [ServedSlot() for _ in range(SLOTS)]
         self._busy: dict[RunningKey, Turn] = {}

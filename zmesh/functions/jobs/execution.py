@@ -31,7 +31,7 @@ from zmesh.functions.server import FunctionServer
 from zmesh.functions.steps import Step
 from zmesh.messaging.mailboxes.handlers import describe_error
 from zmesh.messaging.protocol.frames import encodable
-from zmesh.messaging.rpc.slots import Places
+from zmesh.messaging.rpc.slots import Slots
 from zmesh.state.protocol.kv_store import KIB, Delete, Get, KeyValue, Operation, Put, Txn, TxnDone
 from zmesh.state.strong.access_check import JOB_ANSWER, JOB_ARGUMENTS, JOB_STEP, caller_of
 
@@ -97,7 +97,7 @@ class WorkerContext(NamedTuple):
 
     ledger: JobStore
     server: FunctionServer
-    places: Places
+    places: Slots
     tasks: Tasks
     stalls: StalledWrites
     attempts: int  # losses of its node, after which a job fails

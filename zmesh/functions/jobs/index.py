@@ -89,7 +89,7 @@ class JobIndex:
                 with without_deadline():
                     self._keeping = self._tasks.spawn(self._keep(), "list of jobs")
             with suppress(TimeoutError):
-                async with asyncio.timeout(self._ledger.runtime.patient(LAG_S)):
+                async with asyncio.timeout(self._ledger.runtime.with_min_wait(LAG_S)):
                     while self._revision < needed:
                         self._changed.clear()
                         await self._changed.wait()

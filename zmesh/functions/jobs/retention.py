@@ -12,7 +12,7 @@ import msgspec
 from zmesh.errors import NetworkError
 from zmesh.functions.jobs.records import EndedJob, JobKeys, at
 from zmesh.functions.jobs.retry import OPERATIONS, delete_all, patiently
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.state.protocol.kv_store import Delete, KeyValue, Operation, Put, Txn, TxnDone
 from zmesh.state.strong.store import StrongStore
@@ -29,7 +29,7 @@ _read_note: Final = msgspec.msgpack.Decoder(EndedJob).decode
 class JobRetention:
     """Any node that has ended a job may trim, and several may do it at once."""
 
-    def __init__(self, store: StrongStore, keys: JobKeys, runtime: NodeRuntime, limit_bytes: int) -> None:
+    def __init__(self, store: StrongStore, keys: JobKeys, runtime: NodeContext, limit_bytes: int) -> None:
         self._store, self._keys, self._runtime, self._tasks = store, keys, runtime, runtime.tasks
         self._limit_bytes = limit_bytes
         self._added_bytes = 0

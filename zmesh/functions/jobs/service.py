@@ -166,7 +166,7 @@ class Jobs:
         await self._node.initial_sync.wait_until_complete()
         if not (self._store.exists or self._store.absence):
             return []
-        items, _ = await self._store.items(DIRECTORY, self._runtime.patient(5.0))
+        items, _ = await self._store.items(DIRECTORY, self._runtime.with_min_wait(5.0))
         names = (each.key.removeprefix(DIRECTORY) for each in items)
         return [name for name in names if name and "/" not in name and self._is_visible(name)]
 

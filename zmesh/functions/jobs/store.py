@@ -38,7 +38,7 @@ from zmesh.functions.jobs.records import (
 )
 from zmesh.functions.jobs.retention import KEPT_JOBS, JobRetention
 from zmesh.functions.jobs.retry import ANSWER_S, follow, item, page, patiently
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.state.protocol.kv_store import (
     Compare,
@@ -84,11 +84,11 @@ class _Waiter:
 class JobStore:
     """The jobs of one function. Methods raise ``MinorityPartition`` and ``Refused``, as the store does."""
 
-    def __init__(self, function: str, processes: ProcessDirectory, runtime: NodeRuntime, limit_bytes: int) -> None:
+    def __init__(self, function: str, processes: ProcessDirectory, runtime: NodeContext, limit_bytes: int) -> None:
         store, self._has_ended = processes.store, processes.has_ended
         self.function, self.store, self.keys, self.runtime = function, store, JobKeys(function), runtime
         self.archive = JobRetention(store, self.keys, runtime, limit_bytes // BACKLOG_SHARE)
-        self.timeout_s = runtime.patient(ANSWER_S)
+        self.timeout_s = runtime.with_min_wait(ANSWER_S)
         self.latest = 0  # the revision of the last change of a status that this node has made or seen
         self._tasks, self._limit_bytes = runtime.tasks, limit_bytes // BACKLOG_SHARE
         self._room_bytes = self._limit_bytes  # of the backlog, when it was last counted
@@ -360,7 +360,7 @@ class JobStore:
             record, found = self.checked(job_id, item(done, 0))
         with suppress(TimeoutError, UnknownJob):
             async with (
-                asyncio.timeout(self.runtime.patient(VERDICT_S) if has_workers else 0.0),
+                asyncio.timeout(self.runtime.with_min_wait(VERDICT_S) if has_workers else 0.0),
                 aclosing(self.changes(job_id)) as changes,
             ):
                 async for record, found in changes:

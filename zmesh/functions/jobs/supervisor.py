@@ -18,7 +18,7 @@ from zmesh.functions.jobs.worker import Worker, source_of
 from zmesh.functions.node_interface import NodeParts
 from zmesh.functions.server import DEFAULT_THREADS, FunctionServer
 from zmesh.messaging.pending_requests import without_deadline
-from zmesh.messaging.rpc.slots import Places
+from zmesh.messaging.rpc.slots import Slots
 
 logger = logging.getLogger("zmesh.jobs")
 CANCELLED_S: Final = 1.0  # for cancelled jobs to clean up, before their node leaves
@@ -44,7 +44,7 @@ class WorkerSupervisor:
 
     def add(self, server: FunctionServer, agent_id: int, ledger: JobStore) -> None:
         """Take jobs until the function's agent is closed."""
-        places = server.places or Places(DEFAULT_THREADS, self._runtime.clock)
+        places = server.places or Slots(DEFAULT_THREADS, self._runtime.clock)
         attempts = self._node.config.durable_attempts
         self._benches[agent_id] = WorkerContext(ledger, server, places, self._tasks, self._stalls, attempts)
         with without_deadline():
@@ -144,6 +144,6 @@ class WorkerSupervisor:
                 worker.close()
             closing = Tasks(self._runtime.incidents).spawn(self._tasks.close())
         for _ in range(CANCELLED_WAITS):
-            await asyncio.wait([closing], timeout=self._runtime.patient(CANCELLED_S) / CANCELLED_WAITS)
+            await asyncio.wait([closing], timeout=self._runtime.with_min_wait(CANCELLED_S) / CANCELLED_WAITS)
         if not closing.done():
             logger.warning("this node leaves although a job ignores its cancellation: it records nothing any more")

@@ -153,7 +153,7 @@ class Worker:
     def review(self) -> None:
         """End the leases of workers that are gone. Call this when nodes, the policy or ``is_well`` have changed."""
         self._news.set()
-        now, patience_s = self._loop.time(), self._ledger.runtime.patient(UNHEARD_S)
+        now, patience_s = self._loop.time(), self._ledger.runtime.with_min_wait(UNHEARD_S)
         if self._review_timer is not None:
             self._review_timer.cancel()
         unheard = []

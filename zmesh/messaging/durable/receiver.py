@@ -19,7 +19,7 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.base.process.timers import earliest
 from zmesh.errors import JournalError, ProtocolViolation, Refused
-from zmesh.messaging.context import NodeRuntime, unsealed
+from zmesh.messaging.context import NodeContext, unsealed
 from zmesh.messaging.durable.sender import CACHED_BYTES, GATHER_S, RETRY_S, AgentLocator, on_clock, read_payloads
 from zmesh.messaging.durable.sender_epochs import UNKNOWN
 from zmesh.messaging.durable.shipping import DurableBatchAcks
@@ -33,7 +33,7 @@ from zmesh.messaging.durable.tables import (
     part_of,
 )
 from zmesh.messaging.mailboxes.batches import Batch, NoCredit
-from zmesh.messaging.mailboxes.handlers import CANCEL_PATIENCE_S
+from zmesh.messaging.mailboxes.handlers import CANCEL_GRACE_S
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
 from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, ReceivedMessage, Route
 from zmesh.messaging.protocol.durable import (
@@ -55,14 +55,14 @@ from zmesh.messaging.protocol.durable import (
     parts_in,
 )
 from zmesh.messaging.protocol.frames import (
-    MAX_POSTED,
+    MAX_DURABLE_BATCH,
     SEALED,
+    AssignmentUpdate,
+    DurableBatch,
+    DurableBatchAck,
+    DurableBatchOptions,
     Kind,
-    Post,
-    PostNote,
-    PostTerms,
-    SharesNote,
-    StreamNote,
+    SequencePosition,
     decode_failure,
     trace_of,
 )
@@ -82,19 +82,19 @@ ASK_S: Final = 0.5  # between two questions to a sender about what is still to b
 MOST_OUTCOMES: Final = 10_000  # messages that were moved or replayed, and whose outcome is remembered
 SUSPENSION_S: Final = 10.0  # then they are handled without an answer: the sender may be gone for good
 STALLED_S: Final = 1.0  # a job that takes longer holds up those behind it, so other agents may have them
-NO_TERMS: Final = PostTerms(0, UNKNOWN, 0)
+NO_TERMS: Final = DurableBatchOptions(0, UNKNOWN, 0)
 _PAYLOAD: Final = attrgetter("payload")
 
 MaySend = Callable[[str, int, int, str, bool], bool | None]  # as ``AgentLocator.may_reach``
 
 
-def size_of(post: Post) -> int:
+def size_of(post: DurableBatch) -> int:
     """How much of the inbox's limit a Post takes, if all of its messages are new."""
     return sum(map(len, map(_PAYLOAD, post.messages))) + MESSAGE_BYTES * len(post.messages)
 
 
 def runs_of(
-    post: Post, node_id: str, wall_ms: int, may_send: MaySend, *, is_own: bool = False
+    post: DurableBatch, node_id: str, wall_ms: int, may_send: MaySend, *, is_own: bool = False
 ) -> Iterator[tuple[StoredSpan, int]]:
     """Divide a Post into runs as they are stored, each with the number before it that the sender still has.
 
@@ -105,7 +105,7 @@ def runs_of(
     before = room = ttl_ms = sender = 0
     is_refused = False
     ids: list[str] = []
-    terms, changes = NO_TERMS, {terms.at: terms for terms in post.terms}
+    terms, changes = NO_TERMS, {terms.at: terms for terms in post.options}
     for at, message in enumerate(post.messages):
         number, after, payload = message.number, message.after, message.payload
         if (
@@ -121,7 +121,7 @@ def runs_of(
             and trace_of(message) is None
             and run.trace is None
             and message.group == run.group
-            and message.is_shared == run.is_shared
+            and message.is_reassignable == run.is_shared
             and (
                 message.from_agent == sender
                 or (
@@ -160,12 +160,12 @@ def runs_of(
                 journal_id=post.journal_id,
                 trace=trace_of(message),
                 group=message.group,
-                is_shared=message.is_shared,
-                epoch=terms.epoch,
+                is_shared=message.is_reassignable,
+                epoch=terms.producer_id,
                 oldest=terms.oldest,
-                wanted=terms.wanted,
+                wanted=terms.target,
                 earlier_attempts=terms.attempts,
-                is_suspect=terms.is_suspect,
+                is_suspect=terms.is_poison_candidate,
                 origin=origin,
             )
         sender = message.from_agent
@@ -196,7 +196,7 @@ class DurableInbox:
 
     def __init__(
         self,
-        runtime: NodeRuntime,
+        runtime: NodeContext,
         mailboxes: Mailboxes,
         journal: MessageJournal,
         notes: DurableBatchAcks,
@@ -283,7 +283,7 @@ class DurableInbox:
 
     # -- storing Posts -------------------------------------------------------------------------------------------------
 
-    def receive(self, node_id: str, post: Post, release: Callable[[], None]) -> None:
+    def receive(self, node_id: str, post: DurableBatch, release: Callable[[], None]) -> None:
         """Store a Post, then answer it. ``release`` is called when it is stored, or will not be."""
         self._notes.senders[post.journal_id] = node_id
         judged, fresh = self._judge(node_id, post)
@@ -316,7 +316,7 @@ class DurableInbox:
         except JournalError as error:  # it is closed, or has had too many streams
             done(None, error)
 
-    def _judge(self, node_id: str, post: Post) -> tuple[list[tuple[SequenceKey, int | None]], list[StoredSpan]]:
+    def _judge(self, node_id: str, post: DurableBatch) -> tuple[list[tuple[SequenceKey, int | None]], list[StoredSpan]]:
         """The results of ``first_new`` that are to be answered, and the messages that are new."""
         judged: list[tuple[SequenceKey, int | None]] = []
         fresh: list[StoredSpan] = []
@@ -354,9 +354,9 @@ class DurableInbox:
         self._notes.taken(stream, stored.epoch, stored.first, last)
         return True
 
-    def _is_of_earlier_epoch(self, stream: SequenceKey, stored: StoredSpan, post: Post) -> bool:
+    def _is_of_earlier_epoch(self, stream: SequenceKey, stored: StoredSpan, post: DurableBatch) -> bool:
         """Whether a duplicate is from an earlier process of its sender, who may have forgotten what came after it."""
-        return post.epoch not in (UNKNOWN, stored.epoch) and stored.epoch in (
+        return post.producer_id not in (UNKNOWN, stored.epoch) and stored.epoch in (
             UNKNOWN,
             self.table.epochs_of(*stream).at(stored.last),
         )
@@ -416,24 +416,24 @@ class DurableInbox:
 
     def _ask(self, now: float) -> None:
         self._ask_at = now + ASK_S
-        asked: dict[bytes, list[StreamNote]] = {}
+        asked: dict[bytes, list[SequencePosition]] = {}
         for stream, until in list(self._suspended.items()):
             if until <= now:
                 del self._suspended[stream]
             elif self._mesh.is_there(self._notes.senders[stream.journal_id]):
                 last = self.machine.accepted(stream)
-                asked.setdefault(stream.journal_id, []).append(StreamNote(stream.to_agent, stream.priority, last))
+                asked.setdefault(stream.journal_id, []).append(SequencePosition(stream.to_agent, stream.priority, last))
         for journal_id, streams in asked.items():
-            for at in range(0, len(streams), MAX_POSTED):
-                note = PostNote(journal_id, asked=streams[at : at + MAX_POSTED])
+            for at in range(0, len(streams), MAX_DURABLE_BATCH):
+                note = DurableBatchAck(journal_id, asked=streams[at : at + MAX_DURABLE_BATCH])
                 self._notes.send(self._notes.senders[journal_id], note)
 
-    def receive_note(self, node_id: str, note: PostNote) -> None:
+    def receive_note(self, node_id: str, note: DurableBatchAck) -> None:
         """Process a sender's note: what is still to be done here, or a question about progress."""
         if self._notes.senders.setdefault(note.journal_id, node_id) != node_id:
             return
         now = self._runtime.clock()
-        for share in note.shares:
+        for share in note.assignments:
             stream = SequenceKey(note.journal_id, share.to_agent, share.priority)
             self._suspended.pop(stream, None)
             self._do(self.machine.share(now, stream, share.last, share.left, partial(self._is_known, share)))
@@ -442,10 +442,10 @@ class DurableInbox:
             if (last := self.machine.last(stream)) < each.last:  # this journal is older than the one that had them
                 self._notes.kept(AckStored(stream, last))
             self._tell_ended(stream)
-        for each in note.recalled:
+        for each in note.reclaimed:
             self._answer_recall(now, SequenceKey(note.journal_id, each.to_agent, each.priority))
 
-    def _is_known(self, share: SharesNote, run: ReceivedSpan) -> bool:
+    def _is_known(self, share: AssignmentUpdate, run: ReceivedSpan) -> bool:
         """Whether the sender speaks of a run. If its disk was set back, it has not moved the run, but forgotten it."""
         epoch = self._runs[run.row].epoch
         return run.is_shared and (
@@ -655,7 +655,7 @@ class DurableInbox:
     async def withhold(self, message: StoredSpan, text: str) -> None:
         """Keep a message of this node as a dead letter, since its agent may not get it. Raises ``JournalError``."""
         await wait_for_callback(partial(self.table.withhold, message, FailedAttempts(text, message.timestamp_ms, 0)))
-        self._runtime.losses.note_durable(
+        self._runtime.losses.record_durable(
             LossCause.REFUSED, message.message_id, from_agent=message.senders[0], to_agent=message.to_agent, detail=text
         )
         self._report_dead_letter(message.message_id, message.to_agent, text)
@@ -764,7 +764,7 @@ class DurableInbox:
         stored = self._runs[run.row]
         senders = stored.senders[run.first - stored.first :]
         for message_id, from_agent in zip(self._ids_of(run), senders, strict=False):
-            self._runtime.losses.note_durable(
+            self._runtime.losses.record_durable(
                 cause,
                 message_id,
                 from_agent=from_agent,
@@ -1106,7 +1106,7 @@ class InboxDispatcher:
     """Gives messages to mailboxes in the way of requests, so that each has an outcome."""
 
     def __init__(
-        self, runtime: NodeRuntime, mailboxes: Mailboxes, go_on: Callable[[DispatchedSpan], None], silence_s: float
+        self, runtime: NodeContext, mailboxes: Mailboxes, go_on: Callable[[DispatchedSpan], None], silence_s: float
     ) -> None:
         """``go_on`` gets the runs that were given to a mailbox, and those of which messages have ended.
 
@@ -1212,7 +1212,7 @@ class InboxDispatcher:
                 continue
             text = f"its handler showed no sign of work for {self._silence_s:g} s: let it await message.progress()"
             self._mailboxes.handlers.stop(dispatched.origin, token, text)
-            if silent_s > self._silence_s + CANCEL_PATIENCE_S:
+            if silent_s > self._silence_s + CANCEL_GRACE_S:
                 dispatched.error, dispatched.is_busy = text, False
                 self._moved[token] = dispatched
                 self._schedule()

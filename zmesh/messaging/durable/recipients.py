@@ -26,7 +26,7 @@ from zmesh.messaging.groups.publisher import GROUP_TIMEOUT_S, Groups, check_seal
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.frames import MAX_TOLD, AskMembers, MembersNote, ReportedMember
+from zmesh.messaging.protocol.frames import MAX_REPORTED_MEMBERS, AskMembers, MembersReport, ReportedMember
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.work_queue import Reachability
 from zmesh.messaging.routes.router import Router
@@ -82,8 +82,8 @@ class Recipients:
         self._askers: dict[Outbox, None] = {}  # nodes that are notified of the members here
         self._outdated: dict[str, None] = {}  # those of ``_asked`` whose members were judged by an earlier policy
         self._runtime.access.on_policy.append(lambda: self._outdated.update(dict.fromkeys(self._asked)))
-        plane.dispatcher.register_note(AskMembers, self._receive_question)
-        plane.dispatcher.register_note(MembersNote, self._receive_members)
+        plane.dispatcher.register_control(AskMembers, self._receive_question)
+        plane.dispatcher.register_control(MembersReport, self._receive_members)
 
     # -- the mesh, for durable messages --------------------------------------------------------------------------------
 
@@ -211,7 +211,7 @@ class Recipients:
                     raise UsageError(f"nothing can be sealed for agent {to_agent}: its node is no longer known")
                 sealed = sealer.seal(data, [node_id], purpose_of_message(from_agent, to_agent))
             except UsageError as error:
-                lose = self._runtime.losses.note_durable
+                lose = self._runtime.losses.record_durable
                 lose(LossCause.UNKNOWN_AGENT, group, from_agent=from_agent, to_agent=to_agent, detail=str(error))
             else:
                 yield copy, checked_payload(sealed, ATTACHMENT_BYTES, "the limit of a durable message")
@@ -314,11 +314,11 @@ class Recipients:
         now_ms = self._runtime.wall_ms()
         for one in told:
             key = one.group, one.queue
-            if not one.is_there or key not in self._members or one.agent_id not in self._members[key]:
+            if not one.is_present or key not in self._members or one.agent_id not in self._members[key]:
                 for other in [other for other in self._members if other[0] == one.group]:
                     self._remove(other, one.agent_id)  # an agent is in a group once: plainly, or in one queue
-                if one.is_there and len(self._members.get(key, ())) < MAX_MEMBERS:
-                    self._put(key, StoredGroupMember(one.agent_id, now_ms, one.is_lasting))
+                if one.is_present and len(self._members.get(key, ())) < MAX_MEMBERS:
+                    self._put(key, StoredGroupMember(one.agent_id, now_ms, one.has_fixed_id))
 
     def _put(self, key: tuple[str, str], member: StoredGroupMember) -> None:
         if key not in self._members:
@@ -344,7 +344,7 @@ class Recipients:
         if not waits:
             return
         with suppress(TimeoutError):
-            async with asyncio.timeout(self._runtime.patient(GROUP_TIMEOUT_S)):
+            async with asyncio.timeout(self._runtime.with_min_wait(GROUP_TIMEOUT_S)):
                 for told in waits:
                     await told.wait()
         for told in waits:
@@ -359,23 +359,23 @@ class Recipients:
         if asked is None or asked[0] is not link or node_id in self._outdated:
             self._outdated.pop(node_id, None)
             asked = self._asked[node_id] = link, asyncio.Event()
-            link.append_note(AskMembers())
+            link.append_control(AskMembers())
         return asked[1]
 
-    def _receive_members(self, outbox: Outbox, note: MembersNote) -> None:
+    def _receive_members(self, outbox: Outbox, note: MembersReport) -> None:
         node_id = outbox.origin.node_id
         if node_id not in self._asked:
             return
         now, may = self._runtime.clock(), self._runtime.access.may
         self._unlisted = {agent_id: told for agent_id, told in self._unlisted.items() if now < told[1]}
         for one in note.members:
-            if one.is_there and len(self._unlisted) < MAX_MEMBERS and self._registry.home_of(one.agent_id) is None:
+            if one.is_present and len(self._unlisted) < MAX_MEMBERS and self._registry.home_of(one.agent_id) is None:
                 self._unlisted.setdefault(one.agent_id, (node_id, now + ANNOUNCING_S))
         self._update_members(
             one
             for one in note.members
             if self._registry.home_of(one.agent_id) in (node_id, None)
-            and not (one.is_there and may(node_id, Act.SUBSCRIBE, one.group) is False)
+            and not (one.is_present and may(node_id, Act.SUBSCRIBE, one.group) is False)
         )
         if note.is_last:
             self._asked[node_id][1].set()
@@ -385,8 +385,10 @@ class Recipients:
     def _receive_question(self, outbox: Outbox, _: AskMembers) -> None:
         self._askers = {asker: None for asker in self._askers if asker.closed is None} | {outbox: None}
         members = list(self._own_members())
-        for at in range(0, max(1, len(members)), MAX_TOLD):
-            outbox.tell(MembersNote(members[at : at + MAX_TOLD], at + MAX_TOLD >= len(members)))
+        for at in range(0, max(1, len(members)), MAX_REPORTED_MEMBERS):
+            outbox.send_control(
+                MembersReport(members[at : at + MAX_REPORTED_MEMBERS], at + MAX_REPORTED_MEMBERS >= len(members))
+            )
 
     async def announce_membership(self, agent: LocalMember, group: str, queue: str | None, *, is_present: bool) -> None:
         """Announce that an agent here has joined or left a group. Returns when the nodes that publish durably know."""
@@ -395,10 +397,10 @@ class Recipients:
             self._update_members([one])
         askers = [asker for asker in self._askers if asker.closed is None]
         for asker in askers:
-            asker.tell(MembersNote([one], is_last=False))
-        taken = [self._links.link_to_node(asker.origin.node_id).notes_taken() for asker in askers]
+            asker.tell(MembersReport([one], is_last=False))
+        taken = [self._links.link_to_node(asker.origin.node_id).flush_control_messages() for asker in askers]
         with suppress(TimeoutError):
-            async with asyncio.timeout(self._runtime.patient(GROUP_TIMEOUT_S)):
+            async with asyncio.timeout(self._runtime.with_min_wait(GROUP_TIMEOUT_S)):
                 await asyncio.gather(*taken, return_exceptions=True)
 
     def groups_of(self, agent: LocalMember) -> list[tuple[str, str]]:

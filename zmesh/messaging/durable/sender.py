@@ -25,7 +25,7 @@ from zmesh.base.process.loop import wait_for_callback
 from zmesh.base.process.timers import earliest
 from zmesh.base.sqlite.journal import Done
 from zmesh.errors import JournalError, NetworkError, ProtocolViolation, UsageError
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.durable.receipts import SPARE, DurableReceipts
 from zmesh.messaging.durable.sender_epochs import UNKNOWN
 from zmesh.messaging.durable.shipping import DurableBatchQueues, Payloads
@@ -44,18 +44,18 @@ from zmesh.messaging.protocol.durable import (
     SentSpan,
 )
 from zmesh.messaging.protocol.frames import (
-    MAX_POSTED,
-    MAX_WANTED_CHARS,
+    MAX_DURABLE_BATCH,
+    MAX_TARGET_CHARS,
     SEALED,
-    HandledNote,
-    Post,
-    PostedMessage,
-    PostNote,
-    PostTerms,
-    SharesNote,
-    SpanNote,
-    StreamNote,
-    TracedMessage,
+    AssignmentUpdate,
+    DurableBatch,
+    DurableBatchAck,
+    DurableBatchOptions,
+    DurableOutcome,
+    DurableRecord,
+    SequencePosition,
+    SequenceSpan,
+    TracedDurableRecord,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.work_queue import AbsenceTracker, AssignedWork, Reachability, ranges_of
@@ -170,15 +170,15 @@ class DurableOutbox:
 
     def __init__(
         self,
-        runtime: NodeRuntime,
+        runtime: NodeContext,
         journal: MessageJournal,
         limit_bytes: int,
         *,
         mesh: AgentLocator,
         takeover_s: float,
         link_to: Callable[[str], Outbox],
-        deliver_here: Callable[[Post], None],
-        tell: Callable[[str, PostNote], None],
+        deliver_here: Callable[[DurableBatch], None],
+        tell: Callable[[str, DurableBatchAck], None],
     ) -> None:
         """Reads the journal, which blocks.
 
@@ -599,8 +599,8 @@ class DurableOutbox:
         self._busy = {stream: number for stream, number in self._busy.items() if stream[0] in self.backlog}
         for node_id, streams in asked.items():
             if self._mesh.is_there(node_id):
-                recalled = [StreamNote(*stream, last) for stream, last in streams.items()]
-                self._tell(node_id, PostNote(self._journal_id, recalled=recalled))
+                recalled = [SequencePosition(*stream, last) for stream, last in streams.items()]
+                self._tell(node_id, DurableBatchAck(self._journal_id, reclaimed=recalled))
 
     def _to_recall(self, agent_id: int, runs: dict[SentSpan, None]) -> Iterable[SentSpan]:
         reachability = self._mesh.reachability(agent_id)
@@ -618,7 +618,7 @@ class DurableOutbox:
             return []
         return [one for one in self._workers_for(stored) if not self.work_of(one)]
 
-    def _receive_released(self, released: StreamNote) -> None:
+    def _receive_released(self, released: SequencePosition) -> None:
         """Move jobs that wait behind a long one to idle agents."""
         agent_id, priority, busy = msgspec.structs.astuple(released)
         self._busy[agent_id, priority] = busy
@@ -757,7 +757,7 @@ class DurableOutbox:
         """Whether a node can report on an agent's messages. One that the agent has left may have let some expire."""
         return self._mesh.home_of(agent_id) in (node_id, None)
 
-    def _receive_ended(self, node_id: str, note: PostNote) -> None:
+    def _receive_ended(self, node_id: str, note: DurableBatchAck) -> None:
         for stream in note.ended:
             if not self._can_report_on(node_id, stream.to_agent):
                 continue
@@ -768,19 +768,19 @@ class DurableOutbox:
             if over:
                 self._limit(stream.to_agent)
 
-    def _receive_tried(self, span: SpanNote) -> None:
+    def _receive_tried(self, span: SequenceSpan) -> None:
         stream = span.to_agent, span.priority
         for run in list(self._shared.within(*stream, span.first, span.last)) or self._movable_of(*stream):
             stored = self._runs[run]
-            if stored.epoch == span.epoch:
+            if stored.epoch == span.producer_id:
                 for number in range(max(span.first, run.first), min(span.last, run.last) + 1):
                     if stored.attempts.get(number) != ENDED:
                         stored.attempts[number] = span.attempts
 
-    def _receive_gone(self, spans: Iterable[SpanNote]) -> None:
+    def _receive_gone(self, spans: Iterable[SequenceSpan]) -> None:
         gone: dict[tuple[int, int], dict[int, list[tuple[int, int]]]] = {}  # by stream and epoch
         for span in spans:
-            gone.setdefault((span.to_agent, span.priority), {}).setdefault(span.epoch, []).append(
+            gone.setdefault((span.to_agent, span.priority), {}).setdefault(span.producer_id, []).append(
                 (span.first, span.last)
             )
         for stream, by_epoch in gone.items():
@@ -817,7 +817,7 @@ class DurableOutbox:
             self._limit(agent_id)
         self._done.clear()
 
-    def _send_again(self, node_id: str, stream: StreamNote) -> bool:
+    def _send_again(self, node_id: str, stream: SequencePosition) -> bool:
         """If a node has less of a stream than before, its disk was set back or replaced: post the rest again."""
         if self._shared.last_stored(stream.to_agent, stream.priority) <= stream.last:
             return False
@@ -843,16 +843,16 @@ class DurableOutbox:
         """
         if not self._moved_away:
             return
-        told: dict[str, list[StreamNote]] = {}
+        told: dict[str, list[SequencePosition]] = {}
         moving = self._moving_streams()
         for stream, (last, node_id) in list(self._moved_away.items()):
             if stream not in moving and self._mesh.is_there(node_id):
                 del self._moved_away[stream]
-                told.setdefault(node_id, []).append(StreamNote(*stream, last))
+                told.setdefault(node_id, []).append(SequencePosition(*stream, last))
         for node_id, streams in told.items():
             self._answer(node_id, streams)
 
-    def _answer(self, node_id: str, asked: Iterable[StreamNote]) -> None:
+    def _answer(self, node_id: str, asked: Iterable[SequencePosition]) -> None:
         """Answer a node that is back, and asks which of its stored messages it must still do.
 
         A stream gets no answer while some of it is being moved, and the node asks again. It would otherwise drop
@@ -863,24 +863,24 @@ class DurableOutbox:
             if (to_agent, priority) in moving:
                 continue
             left = ranges_of(part for run in self._movable_of(to_agent, priority) for part in self._unfinished(run))
-            known = self.table.remembered(to_agent, priority)[-MAX_POSTED:]
+            known = self.table.remembered(to_agent, priority)[-MAX_DURABLE_BATCH:]
             last = min(last, known[-1][1] if known else 0)  # for earlier versions, which ignore ``known``
-            if len(left) > MAX_POSTED:
-                left, last = left[:MAX_POSTED], min(last, left[MAX_POSTED - 1][1])
-            shares.append(SharesNote(to_agent, priority, last, left, known))
+            if len(left) > MAX_DURABLE_BATCH:
+                left, last = left[:MAX_DURABLE_BATCH], min(last, left[MAX_DURABLE_BATCH - 1][1])
+            shares.append(AssignmentUpdate(to_agent, priority, last, left, known))
         if shares:
-            self._tell(node_id, PostNote(self._journal_id, shares=shares))
+            self._tell(node_id, DurableBatchAck(self._journal_id, assignments=shares))
 
     def _ask_after_shared(self) -> None:
         """Ask other nodes for their progress, because their notes may be lost with a connection."""
-        asked: dict[str, list[StreamNote]] = {}
+        asked: dict[str, list[SequencePosition]] = {}
         for to_agent, priority, last in self._shared.streams():
             node_id = self._mesh.home_of(to_agent)
             if node_id not in (None, self._runtime.node_id) and self._mesh.is_there(node_id):
-                asked.setdefault(node_id, []).append(StreamNote(to_agent, priority, last))
+                asked.setdefault(node_id, []).append(SequencePosition(to_agent, priority, last))
         for node_id, streams in asked.items():
-            for at in range(0, len(streams), MAX_POSTED):
-                self._tell(node_id, PostNote(self._journal_id, asked=streams[at : at + MAX_POSTED]))
+            for at in range(0, len(streams), MAX_DURABLE_BATCH):
+                self._tell(node_id, DurableBatchAck(self._journal_id, asked=streams[at : at + MAX_DURABLE_BATCH]))
 
     # -- effects -------------------------------------------------------------------------------------------------------
 
@@ -970,7 +970,7 @@ class DurableOutbox:
     def _lose(self, run: SentSpan, stored: StoredSpan, cause: LossCause, outcome: str, detail: str) -> None:
         """Record that the messages of a run will not be handled."""
         for message_id, from_agent in zip(stored.ids(), stored.senders, strict=True):
-            self._runtime.losses.note_durable(
+            self._runtime.losses.record_durable(
                 cause, message_id, from_agent=from_agent, to_agent=stored.to_agent, detail=detail
             )
         self._receipts.ended(run, outcome, detail)
@@ -987,11 +987,11 @@ class DurableOutbox:
                 found[run] = stored.payloads
         return found
 
-    def _make_post(self, wanted: SendDurableBatch, payloads: Payloads) -> Post | None:
+    def _make_post(self, wanted: SendDurableBatch, payloads: Payloads) -> DurableBatch | None:
         """Returns None if all messages of the Post are kept by now, or have expired."""
         wall_ms = self._runtime.wall_ms()
-        posted: list[PostedMessage] = []
-        terms: list[PostTerms] = []
+        posted: list[DurableRecord] = []
+        terms: list[DurableBatchOptions] = []
         said = None
         for run, after in zip(wanted.runs, wanted.afters, strict=True):
             stored = self._runs.get(run)
@@ -1011,13 +1011,13 @@ class DurableOutbox:
                 stored = stored.part(first, run.last, its_payloads)
                 stored.earlier_attempts = max(0, stored.earlier_attempts)
                 its_payloads = its_payloads[first - run.first :]
-            to = stored.second_text if len(stored.second_text) <= MAX_WANTED_CHARS else ""
+            to = stored.second_text if len(stored.second_text) <= MAX_TARGET_CHARS else ""
             its_terms = to, stored.earlier_attempts, stored.is_suspect, stored.origin
             if said != (run[:2], stored.epoch, its_terms):
                 said = run[:2], stored.epoch, its_terms
-                terms.append(PostTerms(len(posted), stored.epoch, self._oldest(*run[:2]), *its_terms))
+                terms.append(DurableBatchOptions(len(posted), stored.epoch, self._oldest(*run[:2]), *its_terms))
             posted += map(
-                PostedMessage if stored.trace is None else partial(TracedMessage, trace=stored.trace),
+                DurableRecord if stored.trace is None else partial(TracedDurableRecord, trace=stored.trace),
                 repeat(run.to_agent),
                 repeat(run.priority),
                 range(first, run.last + 1),
@@ -1031,7 +1031,7 @@ class DurableOutbox:
                 repeat(stored.group),
                 repeat(bool(stored.second_text)),
             )
-        return Post(self._journal_id, posted, self._epoch, terms) if posted else None
+        return DurableBatch(self._journal_id, posted, self._epoch, terms) if posted else None
 
     async def _read(self, runs: Iterable[SentSpan], ahead: Iterable[SentSpan] = ()) -> Payloads:
         """The payloads of runs, from memory or the journal. Those of damaged runs are missing."""
@@ -1062,13 +1062,13 @@ class DurableOutbox:
 
     # -- answers of receiving nodes ------------------------------------------------------------------------------------
 
-    def receive_note(self, node_id: str, note: PostNote) -> None:
+    def receive_note(self, node_id: str, note: DurableBatchAck) -> None:
         """Process the answers and questions of a receiving node. Raises ``ProtocolViolation``."""
         self._receive_answers(node_id, note)
         # Only messages of this process have receipts. Others under the same numbers are from before a set-back.
         for run, outcome, error in _joined(note.handled, (self._epoch, UNKNOWN)):
             self._receipts.ended(run, outcome, error)
-        for span in note.tried:
+        for span in note.attempts:
             if self._can_report_on(node_id, span.to_agent):
                 self._receive_tried(span)
         self._receive_ended(node_id, note)
@@ -1083,20 +1083,20 @@ class DurableOutbox:
             self._answer(node_id, note.asked)
         self._has_news.set()
 
-    def _receive_answers(self, node_id: str, note: PostNote) -> None:
+    def _receive_answers(self, node_id: str, note: DurableBatchAck) -> None:
         """Process what a node says about Posts."""
         now = self._runtime.clock()
         kept_by = node_id if self._mesh.shares_work(node_id) else ""
-        for stream in note.kept:
+        for stream in note.acked:
             claimable = self.machine.claimable_by(node_id, stream.to_agent, stream.priority)
             if claimable is not None and stream.last > claimable:  # a node that knows no epochs, or a restored memory
                 self._numbers_taken(node_id, stream.to_agent, stream.priority, 0, stream.last)
-        if note.kept or note.had:
-            kept = [(stream.to_agent, stream.priority, stream.last) for stream in (*note.had, *note.kept)]
+        if note.acked or note.duplicates:
+            kept = [(stream.to_agent, stream.priority, stream.last) for stream in (*note.duplicates, *note.acked)]
             self._do(self.machine.kept(now, node_id, filter(partial(self._is_claimable, node_id), kept)), kept_by)
-            for stream in {(stream.to_agent, stream.priority): stream for stream in note.kept}.values():
+            for stream in {(stream.to_agent, stream.priority): stream for stream in note.acked}.values():
                 self._send_again(node_id, stream)  # the latest of each counts
-        for span in note.taken:
+        for span in note.conflicts:
             if self.machine.claimable_by(node_id, span.to_agent, span.priority) is not None:
                 self._numbers_taken(node_id, span.to_agent, span.priority, span.first, span.last)
         for stream in note.gaps:
@@ -1149,7 +1149,7 @@ class DurableOutbox:
         return earliest(self.machine.next_deadline(), self._look_at if self._movable or self._moved_away else None)
 
 
-def _joined(notes: Iterable[HandledNote], epochs: tuple[int, ...]) -> Iterator[tuple[SentSpan, str, str]]:
+def _joined(notes: Iterable[DurableOutcome], epochs: tuple[int, ...]) -> Iterator[tuple[SentSpan, str, str]]:
     """The outcomes of the messages of these epochs, with successive messages joined."""
     for (to_agent, priority, outcome, error, epoch), same in groupby(notes, _ALL_BUT_NUMBER):
         if epoch in epochs:
@@ -1159,7 +1159,7 @@ def _joined(notes: Iterable[HandledNote], epochs: tuple[int, ...]) -> Iterator[t
                 yield SentSpan(to_agent, priority, numbers[begin], numbers[end - 1]), outcome, error
 
 
-_ALL_BUT_NUMBER: Final = attrgetter("to_agent", "priority", "outcome", "error", "epoch")
+_ALL_BUT_NUMBER: Final = attrgetter("to_agent", "priority", "outcome", "error", "producer_id")
 _NUMBER: Final = attrgetter("number")
 
 

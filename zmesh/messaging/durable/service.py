@@ -40,21 +40,21 @@ from zmesh.messaging.durable.takeover import OrphanedWork, WaitingMessages
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.links.status_reports import is_durable_id, report_with
-from zmesh.messaging.mailboxes.batches import Creditor
+from zmesh.messaging.mailboxes.batches import CreditWindow
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.frames import (
     MAX_DETAIL_CHARS,
     SEALED,
+    DurableBatch,
+    DurableBatchAck,
     Kind,
     MessageReport,
-    Post,
-    PostNote,
-    Run,
-    decode_post,
-    decode_post_note,
+    RecordGroup,
+    decode_durable_ack,
+    decode_durable_batch,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.validation import check_agent_id, check_destination, check_terms, checked_letters
+from zmesh.messaging.validation import check_agent_id, check_destination, check_options, checked_letters
 from zmesh.security.auditing.log import AuditEvent, record_file_change
 from zmesh.security.policy.rules import Act
 
@@ -118,7 +118,7 @@ class DurableMessages:
         self._pending = PendingBatches()
         self._full_at = 0.0  # when a Post last found the inbox full
         self._is_taking_pending = False  # in the next turn of the loop
-        plane.dispatcher.register(self.receive, Kind.POST, Kind.POST_NOTE)
+        plane.dispatcher.register(self.receive, Kind.DURABLE_BATCH, Kind.DURABLE_ACK)
         plane.message_reports.sources.append(self.report_of)
         runtime.timers.add(self._tick)
 
@@ -217,7 +217,7 @@ class DurableMessages:
     def leave(self, error: NetworkError) -> None:
         """Receive, send and hand out nothing more, because the node leaves. What handlers have done still counts."""
         self._is_closed = True
-        self._dispatcher.unregister(Kind.POST, Kind.POST_NOTE)
+        self._dispatcher.unregister(Kind.DURABLE_BATCH, Kind.DURABLE_ACK)
         if self.outbox is not None and self.inbox is not None:
             self.outbox.close(error)
             self.inbox.leave()
@@ -261,7 +261,7 @@ class DurableMessages:
             and last[3] is priority
             and last[4] is ttl_ms
         ):
-            check_terms(from_agent, message_type, priority, ttl_ms)
+            check_options(from_agent, message_type, priority, ttl_ms)
             check_agent_id(to_agent)
             last = self._checked = (
                 from_agent,
@@ -354,19 +354,19 @@ class DurableMessages:
 
     # -- receiving -----------------------------------------------------------------------------------------------------
 
-    def receive(self, outbox: Outbox, run: Run, share: int, creditor: Creditor) -> int:
+    def receive(self, outbox: Outbox, run: RecordGroup, share: int, credit_window: CreditWindow) -> int:
         """Process Posts and notes of another node. Returns how many records are held. Raises ``ProtocolViolation``."""
         node_id = outbox.origin.node_id
-        if run.kind is Kind.POST_NOTE:
+        if run.kind is Kind.DURABLE_ACK:
             for payload in run.payloads:
-                self._receive_note(node_id, decode_post_note(payload))
+                self._receive_note(node_id, decode_durable_ack(payload))
             return 0
-        posts = [decode_post(payload) for payload in run.payloads]
+        posts = [decode_durable_batch(payload) for payload in run.payloads]
         for post in posts:
-            self._receive_post(PendingBatch(node_id, post, lambda: creditor.release(share), creditor))
+            self._receive_post(PendingBatch(node_id, post, lambda: credit_window.release(share), credit_window))
         return len(posts)
 
-    def _receive_note(self, node_id: str, note: PostNote) -> None:
+    def _receive_note(self, node_id: str, note: DurableBatchAck) -> None:
         """Process a note about messages of this node's journal, or from a node that has sent messages here."""
         if self._journal is None or self.outbox is None or self.inbox is None:
             if note.asked and self._storage is not None and not self._storage.exists():
@@ -377,18 +377,20 @@ class DurableMessages:
         else:
             self.inbox.receive_note(node_id, note)
 
-    async def _open_and_answer(self, node_id: str, note: PostNote) -> None:
+    async def _open_and_answer(self, node_id: str, note: DurableBatchAck) -> None:
         """Answer a question about messages in a journal that is gone. A new journal says that it has none."""
         with suppress(JournalError, NotJoined):
             await self._open()
             self._receive_note(node_id, note)
 
-    def _receive_own_note(self, note: PostNote) -> None:
+    def _receive_own_note(self, note: DurableBatchAck) -> None:
         """Pass a note between the outbox and the inbox of this node. The outbox sends ``shares`` and ``recalled``."""
         if self.outbox is not None and self.inbox is not None:
-            (self.inbox if note.shares or note.recalled else self.outbox).receive_note(self._runtime.node_id, note)
+            (self.inbox if note.assignments or note.reclaimed else self.outbox).receive_note(
+                self._runtime.node_id, note
+            )
 
-    def _receive_own_post(self, post: Post) -> None:
+    def _receive_own_post(self, post: DurableBatch) -> None:
         self._receive_post(PendingBatch(self._runtime.node_id, post, lambda: None, None))  # it holds no credit
 
     def _receive_post(self, arrived: PendingBatch) -> None:
@@ -407,7 +409,7 @@ class DurableMessages:
         elif len(self._pending) == 1:
             self._runtime.tasks.supervise("opening the journal", self._open_for_pending)
 
-    def has_room(self, post: Post) -> bool:
+    def has_room(self, post: DurableBatch) -> bool:
         """Whether the inbox has room for a Post. An empty one accepts any Post, whatever the limit is."""
         held = self.inbox.held_bytes if self.inbox is not None else 0
         return not held or held + size_of(post) <= self._inbox_limit_bytes
@@ -508,7 +510,7 @@ class DurableMessages:
         past = self._report_ended(inbox, message_id)  # before awaiting, because more messages may end meanwhile
         obstacle = INBOX_FULL if self._pending else inbox.obstacle
         # Only a message that has ended can be a dead letter that is not written yet. A full disk delays those for long.
-        has_ended = past is not None or self._runtime.losses.ledger.find("", 0, message_id) is not None
+        has_ended = past is not None or self._runtime.losses.log.find("", 0, message_id) is not None
         letters = await (inbox.dead_letters() if has_ended else inbox.written_dead_letters())
         return _dead_letter_of(letters, message_id) or past or self._report_obstacle(message_id, obstacle)
 
@@ -520,7 +522,7 @@ class DurableMessages:
 
     def _report_ended(self, inbox: DurableInbox, message_id: str) -> MessageReport | None:
         """Report on a message that is gone: handled, unless this process has lost it, or another agent has got it."""
-        ledger = self._runtime.losses.ledger
+        ledger = self._runtime.losses.log
         loss = ledger.find("", 0, message_id)
         if not is_durable_id(message_id) or (loss is not None and loss.cause != LossCause.DEAD_LETTER):
             return None
@@ -553,7 +555,7 @@ class PendingBatch(NamedTuple):
     """A Post that has arrived."""
 
     node_id: str
-    post: Post
+    post: DurableBatch
     release: Callable[[], None]  # gives its credit back
     session: object  # the one that it arrived over
 
@@ -586,7 +588,7 @@ class PendingBatches:
                     self._waiting.append(each)
         self._waiting.append(arrived)
 
-    def next(self, has_room: Callable[[Post], bool]) -> PendingBatch | None:
+    def next(self, has_room: Callable[[DurableBatch], bool]) -> PendingBatch | None:
         """Take the first Post, if there is room for it."""
         return self._waiting.popleft() if self._waiting and has_room(self._waiting[0].post) else None
 

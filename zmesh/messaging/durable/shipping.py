@@ -14,19 +14,19 @@ from msgspec.structs import astuple
 
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.errors import NetworkError, PeerLost
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.outbox import Outbox, Route
 from zmesh.messaging.protocol.durable import AckStored, Gap, ReceivedSpan, SendDurableBatch, SentSpan, SequenceKey
 from zmesh.messaging.protocol.frames import (
+    MAX_DURABLE_BATCH,
     MAX_ERROR_CHARS,
-    MAX_POSTED,
-    HandledNote,
+    DurableBatch,
+    DurableBatchAck,
+    DurableOutcome,
     Kind,
-    Post,
-    PostNote,
-    SpanNote,
-    StreamNote,
-    encode_post,
+    SequencePosition,
+    SequenceSpan,
+    encode_durable,
 )
 
 TELLING_S: Final = 1.0  # for a sender to hear of an attempt, before a handler begins that may kill this process
@@ -60,12 +60,12 @@ class DurableBatchQueues:
 
     def __init__(
         self,
-        runtime: NodeRuntime,
+        runtime: NodeContext,
         link_to: Callable[[str], Outbox],
-        deliver_here: Callable[[Post], None],
+        deliver_here: Callable[[DurableBatch], None],
         in_memory: Callable[[SendDurableBatch], Payloads | None],
         read: Callable[[Iterable[SentSpan], Iterable[SentSpan]], Awaitable[Payloads]],
-        make: Callable[[SendDurableBatch, Payloads], Post | None],
+        make: Callable[[SendDurableBatch, Payloads], DurableBatch | None],
         connection_lost: Callable[[str], None],
     ) -> None:
         """``read`` gets the runs of a Post whose payloads are not all ``in_memory``, and those of the next ones.
@@ -136,7 +136,7 @@ class DurableBatchQueues:
             self._lost(node_id, queue)  # all that left over the old link is sent again, this Post too
             return None
         queue.link, queue.times_forgotten = link, link.times_forgotten
-        route, payload = Route(link, Kind.POST, 0, 0, 0, 0, 0), encode_post(post)
+        route, payload = Route(link, Kind.DURABLE_BATCH, 0, 0, 0, 0, 0), encode_durable(post)
         if len(payload) > INLINE_BYTES or link.budget <= 0 or link.closed is not None:
             return route, payload
         link.append(route, payload)
@@ -167,24 +167,24 @@ class DurableBatchAcks:
     """
 
     def __init__(
-        self, runtime: NodeRuntime, link_to: Callable[[str], Outbox], note_here: Callable[[PostNote], None]
+        self, runtime: NodeContext, link_to: Callable[[str], Outbox], note_here: Callable[[DurableBatchAck], None]
     ) -> None:
         """``note_here`` gets the notes to this node itself."""
         self._runtime = runtime
         self._link_to = link_to
         self._note_here = note_here
         self.senders: dict[bytes, str] = {}  # by journal: the node that has used it last
-        self._open: dict[bytes, PostNote] = {}
+        self._open: dict[bytes, DurableBatchAck] = {}
         self._ended: dict[SequenceKey, int] = {}
         self._is_scheduled = False  # for the next turn of the loop
 
     def kept(self, effect: AckStored) -> None:
         key = effect.stream
-        self._note(key.journal_id).kept.append(StreamNote(key.to_agent, key.priority, effect.last))
+        self._note(key.journal_id).acked.append(SequencePosition(key.to_agent, key.priority, effect.last))
 
     def gap(self, effect: Gap) -> None:
         key = effect.stream
-        self._note(key.journal_id).gaps.append(StreamNote(key.to_agent, key.priority, effect.last))
+        self._note(key.journal_id).gaps.append(SequencePosition(key.to_agent, key.priority, effect.last))
 
     def ended(self, stream: SequenceKey, last: int) -> None:
         """Report that all messages of the stream up to ``last`` have ended."""
@@ -192,26 +192,28 @@ class DurableBatchAcks:
         self._ended[stream] = last
 
     def had(self, stream: SequenceKey, last: int) -> None:
-        self._note(stream.journal_id).had.append(StreamNote(stream.to_agent, stream.priority, last))
+        self._note(stream.journal_id).duplicates.append(SequencePosition(stream.to_agent, stream.priority, last))
 
     def released(self, stream: SequenceKey, last: int) -> None:
-        self._note(stream.journal_id).released.append(StreamNote(stream.to_agent, stream.priority, last))
+        self._note(stream.journal_id).released.append(SequencePosition(stream.to_agent, stream.priority, last))
 
     def taken(self, stream: SequenceKey, epoch: int, first: int, last: int) -> None:
-        self._note(stream.journal_id).taken.append(SpanNote(stream.to_agent, stream.priority, epoch, first, last))
+        self._note(stream.journal_id).conflicts.append(
+            SequenceSpan(stream.to_agent, stream.priority, epoch, first, last)
+        )
 
     def gone(self, stream: SequenceKey, epoch: int, first: int, last: int) -> None:
-        self._note(stream.journal_id).gone.append(SpanNote(stream.to_agent, stream.priority, epoch, first, last))
+        self._note(stream.journal_id).gone.append(SequenceSpan(stream.to_agent, stream.priority, epoch, first, last))
 
     def tried(self, stream: SequenceKey, epoch: int, first: int, last: int, attempts: int) -> None:
-        span = SpanNote(stream.to_agent, stream.priority, epoch, first, last, attempts)
-        self._note(stream.journal_id).tried.append(span)
+        span = SequenceSpan(stream.to_agent, stream.priority, epoch, first, last, attempts)
+        self._note(stream.journal_id).attempts.append(span)
 
     def handled(self, run: ReceivedSpan, outcome: str, error: str, epoch: int, *, may_wait: bool) -> None:
         """Report the outcome of messages."""
         key, handled = run.stream, self._note(run.stream.journal_id, may_wait=may_wait).handled
         numbers, rest = range(run.first, run.last + 1), map(repeat, (outcome, error[:MAX_ERROR_CHARS], epoch))
-        handled += map(HandledNote, repeat(key.to_agent), repeat(key.priority), numbers, *rest)
+        handled += map(DurableOutcome, repeat(key.to_agent), repeat(key.priority), numbers, *rest)
 
     async def heard_by(self, node_id: str) -> None:
         """Wait until a node has the notes of earlier turns of the loop, for at most ``TELLING_S``."""
@@ -221,7 +223,7 @@ class DurableBatchAcks:
                 async with asyncio.timeout(TELLING_S):
                     await link.acknowledged(link.next_record - 1)
 
-    def _note(self, journal_id: bytes, *, may_wait: bool = False) -> PostNote:
+    def _note(self, journal_id: bytes, *, may_wait: bool = False) -> DurableBatchAck:
         if may_wait and not self._open:
             self._runtime.loop.call_later(OUTCOMES_S, self._send_all)
         elif not may_wait and not self._is_scheduled:
@@ -229,7 +231,7 @@ class DurableBatchAcks:
             self._runtime.loop.call_soon(self._send_all)
         note = self._open.get(journal_id)
         if note is None:
-            note = self._open[journal_id] = PostNote(journal_id)
+            note = self._open[journal_id] = DurableBatchAck(journal_id)
         return note
 
     def hurry(self) -> None:
@@ -246,26 +248,26 @@ class DurableBatchAcks:
         notes, self._open, self._is_scheduled = self._open, {}, False
         ended, self._ended = self._ended, {}
         for stream, last in ended.items():
-            notes[stream.journal_id].ended.append(StreamNote(stream.to_agent, stream.priority, last))
+            notes[stream.journal_id].ended.append(SequencePosition(stream.to_agent, stream.priority, last))
         for note in notes.values():
             node_id = self.senders.get(note.journal_id)
             if node_id is not None:
                 self.send(node_id, note)
 
-    def send(self, node_id: str, note: PostNote) -> None:
+    def send(self, node_id: str, note: DurableBatchAck) -> None:
         """Send a note now."""
         if node_id == self._runtime.node_id:
             self._note_here(note)
             return
         link = self._link_to(node_id)
-        route = Route(link, Kind.POST_NOTE, 0, 0, 0, 0, 0)
+        route = Route(link, Kind.DURABLE_ACK, 0, 0, 0, 0, 0)
         for part in _parts(note):
-            payload = encode_post(part)
+            payload = encode_durable(part)
             if len(payload) > INLINE_BYTES:
                 self._runtime.tasks.spawn(_send_large(route, payload))
             elif link.closed is None:
                 link.append(route, payload)  # even without credit: it is small, and makes room at the sender
-        if note.kept:
+        if note.acked:
             link.flush_soonest()  # else it would wait for the handlers of its messages
 
 
@@ -276,10 +278,13 @@ async def _send_large(route: Route, payload: bytes) -> None:
         return  # the Post is sent again, and answered again
 
 
-def _parts(note: PostNote) -> list[PostNote]:
-    """The note, in several parts if it would exceed ``MAX_POSTED``."""
+def _parts(note: DurableBatchAck) -> list[DurableBatchAck]:
+    """The note, in several parts if it would exceed ``MAX_DURABLE_BATCH``."""
     journal_id, *lists = astuple(note)
     most = max(map(len, lists))
-    if most <= MAX_POSTED:
+    if most <= MAX_DURABLE_BATCH:
         return [note]
-    return [PostNote(journal_id, *(each[at : at + MAX_POSTED] for each in lists)) for at in range(0, most, MAX_POSTED)]
+    return [
+        DurableBatchAck(journal_id, *(each[at : at + MAX_DURABLE_BATCH] for each in lists))
+        for at in range(0, most, MAX_DURABLE_BATCH)
+    ]

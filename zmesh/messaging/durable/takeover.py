@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from zmesh.base.incidents import IncidentKind
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.durable.receiver import SUSPENSION_S, DurableInbox
 from zmesh.messaging.durable.sender import (
     LOOK_S,
@@ -43,7 +43,7 @@ NAMED: Final = 3  # messages in the text of a problem
 class OrphanedWork:
     """Sends the jobs in the inbox to other agents, if their own agent is gone or stuck and their sender does not."""
 
-    def __init__(self, runtime: NodeRuntime, mesh: AgentLocator, inbox: DurableInbox, outbox: DurableOutbox) -> None:
+    def __init__(self, runtime: NodeContext, mesh: AgentLocator, inbox: DurableInbox, outbox: DurableOutbox) -> None:
         self._runtime = runtime
         self._mesh = mesh
         self._inbox = inbox
@@ -149,7 +149,7 @@ class OrphanedWork:
 class WaitingMessages:
     """Keeps a problem for each absent or stuck agent that messages in the journal have been waiting for."""
 
-    def __init__(self, runtime: NodeRuntime, inbox: DurableInbox, outbox: DurableOutbox) -> None:
+    def __init__(self, runtime: NodeContext, inbox: DurableInbox, outbox: DurableOutbox) -> None:
         self._incidents = runtime.incidents
         self._access = runtime.access
         self._inbox = inbox

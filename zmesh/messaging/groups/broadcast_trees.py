@@ -17,14 +17,14 @@ from msgspec import Struct
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.process.timers import IDLE_INTERVAL_S, earliest
 from zmesh.errors import PeerLost, ProtocolViolation
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.groups.local_members import BROADCAST_TOPIC, LocalMembers, Newcomers, PublishedMessages
-from zmesh.messaging.groups.slow_consumers import Claim
+from zmesh.messaging.groups.slow_consumers import ConsumerCredit
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.link import Link, LinkTable
-from zmesh.messaging.mailboxes.batches import Creditor
+from zmesh.messaging.mailboxes.batches import CreditWindow
 from zmesh.messaging.outbox import Origin, Outbox, Route
-from zmesh.messaging.protocol.frames import Kind, Run, terms_of
+from zmesh.messaging.protocol.frames import Kind, RecordGroup, options_of
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.plumtree import (
     TRY_S,
@@ -48,7 +48,7 @@ logger = logging.getLogger("zmesh.publish")
 
 GREETINGS: Final = (PositionsKind.HELLO, PositionsKind.STRANGER)
 # A new node skips the broadcasts before the positions in a message of the first kinds, and not in one of the second.
-WITHOUT_SKIPPING: Final = {PositionsKind.HELLO: PositionsKind.STRANGER, PositionsKind.ANSWER: PositionsKind.NEWS}
+WITHOUT_SKIPPING: Final = {PositionsKind.HELLO: PositionsKind.STRANGER, PositionsKind.ANSWER: PositionsKind.UPDATE}
 FIRST_TRY_S: Final = 3.0  # for the first neighbours: all nodes of the mesh make their connections at that time
 GREETED_S: Final = 10.0  # by then a new member has been greeted, if the mesh has had a broadcast
 
@@ -64,11 +64,11 @@ class BroadcastTrees:
 
     def __init__(
         self,
-        runtime: NodeRuntime,
+        runtime: NodeContext,
         dispatcher: RecordDispatcher,
         links: LinkTable,
         members: LocalMembers,
-        seal: BroadcastSigning,
+        signer: BroadcastSigning,
         progressed: Callable[[], None],
     ) -> None:
         """``progressed`` is called when neighbours have accepted or acknowledged broadcasts of this node."""
@@ -76,7 +76,7 @@ class BroadcastTrees:
         self._runtime = runtime
         self._links = links
         self._local_members = members
-        self.seal = seal
+        self.signer = signer
         self._members: dict[str, _Member] = {}
         self._rings = Rings((runtime.node_id,))
         self._timeout_scale = runtime.timers.idle_interval_s / IDLE_INTERVAL_S  # see ``timeout_scale_of``
@@ -84,12 +84,12 @@ class BroadcastTrees:
             runtime.node_id,
             self._rings,
             self._may_be_neighbour,
-            first_try_s=runtime.patient(FIRST_TRY_S * self._timeout_scale),
-            least_try_s=runtime.patient(TRY_S * self._timeout_scale),
+            first_try_s=runtime.with_min_wait(FIRST_TRY_S * self._timeout_scale),
+            min_try_s=runtime.with_min_wait(TRY_S * self._timeout_scale),
         )
         self._is_dormant = True
         self._is_client = False
-        self._elders: dict[str, None] = {}  # the members at the time of the first broadcast: they all get it
+        self._first_receivers: dict[str, None] = {}  # the members at the time of the first broadcast: they all get it
         self._new_until = 0.0  # a node that was dormant for longer has joined before the first broadcast
         self._newcomers = Newcomers(runtime)
         self.machine = Plumtree(runtime.node_id, runtime.incarnation)
@@ -107,10 +107,10 @@ class BroadcastTrees:
         """Add a node, or its new incarnation."""
         before, now = self._members.get(node_id), self._runtime.clock()
         if before is not None and before.incarnation != incarnation:
-            self._elders.pop(node_id, None)
+            self._first_receivers.pop(node_id, None)
             if self._overlay.down(now, node_id):
                 self._remove(now, node_id)
-        if self._elders and node_id not in self._elders:
+        if self._first_receivers and node_id not in self._first_receivers:
             self.machine.settle()  # so that it tells the newcomer where to begin
         self._members[node_id] = _Member(incarnation, certificate, is_client)
         self._rings.add(node_id)
@@ -131,7 +131,7 @@ class BroadcastTrees:
         """Forget a node that is gone for good."""
         self.member_away(node_id)
         self._members.pop(node_id, None)
-        self._elders.pop(node_id, None)
+        self._first_receivers.pop(node_id, None)
         self._origins.pop(node_id, None)
         self._do(self.machine.forget(node_id))
 
@@ -147,7 +147,7 @@ class BroadcastTrees:
         for node_id, incarnation, position in positions:
             self.machine.adopt(node_id, incarnation, position)
         self._is_dormant = not self.machine.trees.positions()
-        self._new_until = self._runtime.clock() + self._runtime.patient(GREETED_S * self._timeout_scale)
+        self._new_until = self._runtime.clock() + self._runtime.with_min_wait(GREETED_S * self._timeout_scale)
         self._overlay.changed(self._runtime.clock())
 
     def act_as_client(self) -> None:
@@ -157,8 +157,8 @@ class BroadcastTrees:
     def _wake(self, now: float) -> None:
         """Connect to the neighbours for the first broadcast of the mesh, which none of its members may skip."""
         self._is_dormant = False
-        self._elders = dict.fromkeys(self._members)
-        self._review_neighbours(now)
+        self._first_receivers = dict.fromkeys(self._members)
+        self._reconcile_neighbours(now)
 
     def turn_off(self) -> None:
         """Stop using the trees: the mesh is near, and broadcasts of other nodes come by PUB/SUB from now on."""
@@ -184,7 +184,7 @@ class BroadcastTrees:
         """Push a frame of ``count`` messages, which was sent on the publish socket too."""
         machine = self.machine
         if machine.own.incarnation != self._runtime.incarnation:
-            machine.renumber(self._runtime.incarnation)
+            machine.set_incarnation(self._runtime.incarnation)
         if self.is_on:
             if self._is_dormant:
                 self._wake(self._runtime.clock())
@@ -214,16 +214,16 @@ class BroadcastTrees:
 
     # -- messages from neighbours --------------------------------------------------------------------------------------
 
-    def receive(self, outbox: Outbox, run: Run, share: int, creditor: Creditor) -> int:
-        """Process records of a neighbour, ``share`` bytes each. Returns how many of them are still held."""
+    def receive(self, outbox: Outbox, record_group: RecordGroup, credit_bytes: int, credit_window: CreditWindow) -> int:
+        """Process records of a neighbour, ``credit_bytes`` bytes each. Returns how many of them are still held."""
         sender, held = outbox.origin.node_id, 0
-        for payload in run.payloads:
+        for payload in record_group.payloads:
             try:
                 message = decode_tree(payload)
             except ProtocolViolation as violation:
                 self._runtime.refuse(sender, violation)
                 continue
-            credit = self._credit = SharedCredit(share, creditor.release)
+            credit = self._credit = SharedCredit(credit_bytes, credit_window.release)
             if self.is_on and sender in self._members:
                 self._receive(self._runtime.clock(), sender, message)
             self._credit = None
@@ -255,7 +255,7 @@ class BroadcastTrees:
         if isinstance(message, Positions) and message.kind in WITHOUT_SKIPPING and self.machine.is_new:
             if message.entries:  # this node has joined after the first broadcast
                 self._is_dormant = False
-                self._elders.clear()
+                self._first_receivers.clear()
         elif self._is_dormant and (not isinstance(message, Positions) or message.entries):
             self._wake(now)
 
@@ -271,10 +271,10 @@ class BroadcastTrees:
 
     def is_genuine(self, frame: BroadcastFrame, certificate: bytes, sender: str) -> bool:
         data: SignedFrame = frame.data
-        if self.seal.is_genuine(frame.origin, certificate, data.published, data.signature):
-            runs = data.topic_frame.runs if data.topic_frame is not None else ()
+        if self.signer.is_genuine(frame.origin, certificate, data.published, data.signature):
+            record_groups = data.topic_frame.record_groups if data.topic_frame is not None else ()
             origin = self._origin_of(frame.origin, frame.incarnation)
-            if self._newcomers.postpone(self._runtime.clock(), origin, runs):
+            if self._newcomers.postpone(self._runtime.clock(), origin, record_groups):
                 self._unverified[frame.origin] = sender
                 return False
             return True
@@ -309,8 +309,8 @@ class BroadcastTrees:
             neighbour.clear()
             self._own.lost(neighbour.link)
 
-    def _review_neighbours(self, now: float) -> None:
-        changes = self._overlay.review(now)
+    def _reconcile_neighbours(self, now: float) -> None:
+        changes = self._overlay.reconcile(now)
         for node_id in changes.leave:
             self._neighbours[node_id].push(encode_tree(LeaveTree()), None, None)
         for node_id in changes.drop:
@@ -330,8 +330,8 @@ class BroadcastTrees:
         for node_id, neighbour in list(self._neighbours.items()):
             self._check_neighbour(now, node_id, neighbour)
         if (due := self._neighbours_due()) is not None and due <= now:
-            self._review_neighbours(now)
-        self._own.review()
+            self._reconcile_neighbours(now)
+        self._own.remove_delivered()
         if any(neighbour.is_in_doubt for neighbour in self._neighbours.values()):
             return now
         return earliest(self.machine.next_deadline(), self._neighbours_due())
@@ -352,11 +352,11 @@ class BroadcastTrees:
             prefix = self._origin_of(self._runtime.node_id, self._runtime.incarnation).id_prefix
             detail = "the node accepted no broadcasts for 5 s: others do not wait for it, and it counts what it misses"
             position = self.machine.own.expected
-            self._runtime.losses.note(LossCause.LAGGING_SUBSCRIBER, prefix, position, detail=detail, to_node=node_id)
+            self._runtime.losses.record(LossCause.LAGGING_SUBSCRIBER, prefix, position, detail=detail, to_node=node_id)
             logger.warning("node %s accepts no broadcasts: sending continues without waiting for it", node_id)
         elif neighbour.is_held_back and neighbour.has_room:
             neighbour.is_held_back = False
-            self._do(self.machine.go_on(node_id))
+            self._do(self.machine.resume(node_id))
 
     # -- effects -------------------------------------------------------------------------------------------------------
 
@@ -373,7 +373,7 @@ class BroadcastTrees:
 
     def _send(self, node_id: str, message: TreeMessage) -> None:
         neighbour = self._neighbours[node_id]
-        if isinstance(message, Positions) and node_id in self._elders:
+        if isinstance(message, Positions) and node_id in self._first_receivers:
             message = Positions(WITHOUT_SKIPPING.get(message.kind, message.kind), message.entries)
         if not isinstance(message, Gossip):
             neighbour.push(encode_tree(message), None, None)
@@ -381,7 +381,7 @@ class BroadcastTrees:
         if self._encoded is None or self._encoded[0] is not message:
             data: SignedFrame = message.frame.data
             if not data.signature:
-                data.signature = self.seal.sign(data.published)
+                data.signature = self.signer.sign(data.published)
             self._encoded = message, encode_tree(message)
         is_own = message.frame.origin == self._runtime.node_id
         own = self._own.get(message.frame.first) if is_own else None
@@ -392,17 +392,19 @@ class BroadcastTrees:
         data: SignedFrame = frame.data
         if data.topic_frame is None:
             return  # this node's own, which its agents get directly
-        creditor = DeliveredFrame(credit, self._runtime.window_bytes // HELD_SHARE)
+        credit_window = DeliveredFrame(credit, self._runtime.window_bytes // HELD_WINDOW_DIVISOR)
         topic_frame = data.topic_frame
         published = PublishedMessages(
-            topic_frame.runs, frame.first, topic_frame.timestamp, frame.size, terms_of(topic_frame)
+            topic_frame.record_groups, frame.first, topic_frame.timestamp, frame.size, options_of(topic_frame)
         )
         origin = self._origin_of(frame.origin, frame.incarnation)
-        creditor.delivered(self._local_members.deliver(BROADCAST_TOPIC, origin, published, creditor))
+        credit_window.delivered(self._local_members.deliver(BROADCAST_TOPIC, origin, published, credit_window))
 
     def _report_lost(self, lost: LostBroadcasts) -> None:
         origin = self._origin_of(lost.origin, lost.incarnation)
-        self._runtime.losses.note(LossCause.TOPIC_GAP, origin.id_prefix, lost.first, lost.count, from_node=lost.origin)
+        self._runtime.losses.record(
+            LossCause.TOPIC_GAP, origin.id_prefix, lost.first, lost.count, from_node=lost.origin
+        )
         self._local_members.report_missed(BROADCAST_TOPIC, origin, lost.first, lost.count)
         logger.warning("lost %d broadcasts of node %s: no neighbour holds them any more", lost.count, lost.origin)
 
@@ -446,18 +448,18 @@ class SharedCredit:
         return self._holders > 0
 
 
-HELD_SHARE: Final = 8  # of a window: an agent that holds less leaves the neighbours enough credit
+HELD_WINDOW_DIVISOR: Final = 8  # of a window: an agent that holds less leaves the neighbours enough credit
 
 
 class DeliveredFrame:
     """Holds the credit of a frame until the mailboxes of all agents here have finished with it."""
 
-    __slots__ = ("_credit", "_held_bytes", "_is_held", "_most_bytes")
+    __slots__ = ("_credit", "_held_bytes", "_is_held", "_max_bytes")
     serves_other_nodes = True
 
-    def __init__(self, credit: SharedCredit, most_bytes: int) -> None:
-        """An agent may hold ``most_bytes`` for as long as it likes."""
-        self._most_bytes = most_bytes
+    def __init__(self, credit: SharedCredit, max_bytes: int) -> None:
+        """An agent may hold ``max_bytes`` for as long as it likes."""
+        self._max_bytes = max_bytes
         self._credit = credit
         self._held_bytes = 0
         self._is_held = False
@@ -476,9 +478,9 @@ class DeliveredFrame:
             self._is_held = False
             self._credit.release()
 
-    def is_held_up(self, claim: Claim, now: float, wait_s: float) -> bool:
+    def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
         """Whether the agent holds much, and has finished nothing for ``wait_s``."""
-        return claim.holder.held_bytes >= self._most_bytes and now - claim.holder.progress_at >= wait_s
+        return credit.consumer.held_bytes >= self._max_bytes and now - credit.consumer.progress_at >= wait_s
 
 
 # -- broadcasts of this node, until its neighbours have them: for receipts and for backpressure ------------------------
@@ -567,7 +569,7 @@ class OwnBroadcasts:
         for frame in self._frames.values():
             frame.lost(link)
 
-    def review(self) -> None:
+    def remove_delivered(self) -> None:
         """Remove the frames that have been acknowledged."""
         before = len(self._frames)
         while self._frames and next(iter(self._frames.values())).is_delivered():
@@ -595,7 +597,7 @@ class _Waiting(NamedTuple):
 class NeighbourLink:
     """Sends to one neighbour, over one session, in order. What the link has no room for waits here with its credit."""
 
-    def __init__(self, runtime: NodeRuntime, link: Link) -> None:
+    def __init__(self, runtime: NodeContext, link: Link) -> None:
         self.link = link
         self.is_held_back = False  # it accepts nothing, so nothing more is sent to it
         self._runtime = runtime
@@ -663,7 +665,7 @@ class NeighbourLink:
     def lags(self, now: float) -> bool:
         """Whether messages wait, and the neighbour has accepted none for too long."""
         is_waiting = self._is_busy and not self.is_held_back
-        return is_waiting and now - self._progress_at > self._runtime.patient(LAG_LIMIT_S)
+        return is_waiting and now - self._progress_at > self._runtime.with_min_wait(LAG_LIMIT_S)
 
     @property
     def has_room(self) -> bool:

@@ -1,6 +1,6 @@
 """The publisher's side for members that want only the newest message (docs/spec/05-broadcast.md, section 11).
 
-Such a subscription has a ``Lane`` for each priority. A lane keeps the newest message of each subject, and sends a
+Such a subscription has a ``ConflationBuffer`` for each priority. A lane keeps the newest message of each subject, and sends a
 *round* of them when the subscriber has asked for one. So nobody waits for the subscriber, and a message that a newer
 one replaces has never left this node. ``viewers.py`` is the other side.
 """
@@ -16,15 +16,15 @@ from msgspec.structs import replace
 from zmesh.base.limits import FRAME_BYTES, INLINE_BYTES
 from zmesh.base.wildcards import WildcardIndex
 from zmesh.errors import PeerLost
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.groups.local_members import HIGH, PublishedMessages, group_of, id_prefix_of, topic_of
-from zmesh.messaging.groups.unicast import NORMAL, Parcels
+from zmesh.messaging.groups.unicast import NORMAL, UnicastChannel
 from zmesh.messaging.links.link import LinkTable
 from zmesh.messaging.protocol.backpressure import PRIORITIES
 from zmesh.messaging.protocol.frames import encode, trace_of
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.protocol.topic_codec import MAX_IN_ROUND, NewestMessage, NewestRound, Subject, WantNewest
-from zmesh.messaging.protocol.topics import Record
+from zmesh.messaging.protocol.topic_codec import MAX_IN_ROUND, ConflatedRound, LatestMessage, RoundRequest, Subject
+from zmesh.messaging.protocol.topics import RetainedMessage
 from zmesh.transport.interfaces import PublishSocket
 
 MAX_SUBJECTS: Final = 10_000  # that wait in a lane, or for an agent: as many as a group retains by default
@@ -33,38 +33,42 @@ MAX_SUBSCRIPTIONS: Final = 10_000  # a peer chooses how many it has
 MESSAGE_BYTES: Final = 32  # in a round, beside payload, group and key
 
 
-def subject_of(message: NewestMessage) -> Subject:
+def subject_of(message: LatestMessage) -> Subject:
     return message.group, message.from_agent, message.key
 
 
-def newest_of(group: str, frame: PublishedMessages) -> tuple[list[NewestMessage], list[tuple[int, int, int]]]:
+def latest_of(group: str, frame: PublishedMessages) -> tuple[list[LatestMessage], list[tuple[int, int, int]]]:
     """The last message of each subject in a frame, and the others as ranges: their agent, first number and count."""
-    messages: list[NewestMessage] = []
+    messages: list[LatestMessage] = []
     replaced: list[tuple[int, int, int]] = []
     first = frame.first
-    for run in frame.runs:
-        last = {"": len(run.payloads) - 1} if run.keys is None else {key: at for at, key in enumerate(run.keys)}
+    for record_group in frame.record_groups:
+        last = (
+            {"": len(record_group.payloads) - 1}
+            if record_group.keys is None
+            else {key: at for at, key in enumerate(record_group.keys)}
+        )
         begin = 0
         for at in sorted(last.values()):
             if at > begin:
-                replaced.append((run.from_agent, first + begin, at - begin))
-            key, begin = "" if run.keys is None else run.keys[at], at + 1
-            terms = first + at, frame.timestamp, run.payloads[at], False, trace_of(run)
-            messages.append(NewestMessage(group, run.from_agent, key, *terms))
-        first += len(run.payloads)
+                replaced.append((record_group.from_agent, first + begin, at - begin))
+            key, begin = "" if record_group.keys is None else record_group.keys[at], at + 1
+            fields = first + at, frame.timestamp, record_group.payloads[at], False, trace_of(record_group)
+            messages.append(LatestMessage(group, record_group.from_agent, key, *fields))
+        first += len(record_group.payloads)
     return messages, replaced
 
 
-class NewestMessages:
+class LatestMessages:
     """The newest message of each subject. Subjects keep the place that their oldest replaced message had."""
 
     __slots__ = ("by_subject", "size")
 
     def __init__(self) -> None:
-        self.by_subject: dict[Subject, NewestMessage] = {}
+        self.by_subject: dict[Subject, LatestMessage] = {}
         self.size = 0
 
-    def put(self, message: NewestMessage) -> Iterator[tuple[NewestMessage, LossCause]]:
+    def put(self, message: LatestMessage) -> Iterator[tuple[LatestMessage, LossCause]]:
         """Add a message. Yields those that are lost by that; a retained one is no loss."""
         subject = subject_of(message)
         before, self.by_subject[subject] = self.by_subject.get(subject), message
@@ -76,7 +80,7 @@ class NewestMessages:
         while len(self.by_subject) > MAX_SUBJECTS or (self.size > MAX_WAITING_BYTES and len(self.by_subject) > 1):
             yield self.take(next(iter(self.by_subject))), LossCause.OVERFLOW
 
-    def take(self, subject: Subject) -> NewestMessage:
+    def take(self, subject: Subject) -> LatestMessage:
         message = self.by_subject.pop(subject)
         self.size -= len(message.payload)
         return message
@@ -88,7 +92,7 @@ def detail_of(cause: LossCause, whom: str) -> str:
     return f"the newest messages of too many groups and keys waited for {whom}"
 
 
-class Lane:
+class ConflationBuffer:
     """The messages of one priority that wait for one subscription of a node."""
 
     __slots__ = ("asked", "is_sending", "is_wanted", "node_id", "not_from", "priority", "topic", "waiting")
@@ -98,12 +102,12 @@ class Lane:
         self.topic = topic
         self.priority = priority
         self.not_from: int | None = None  # the only member, if it is on this node: it does not get its own messages
-        self.waiting = NewestMessages()
+        self.waiting = LatestMessages()
         self.is_wanted = True  # the subscriber allows a round
         self.asked: list[Subject] = []  # its question, which is not answered yet
         self.is_sending = False  # a large message waits for the link
 
-    def take_round(self) -> tuple[list[NewestMessage], int]:
+    def take_round(self) -> tuple[list[LatestMessage], int]:
         """Take a frame of small messages, or a large one. Also returns how many subjects of a question that covers."""
         asked, self.asked = self.asked, []
         waiting, size, covered = self.waiting, 0, 0
@@ -120,182 +124,199 @@ class Lane:
         return [waiting.take(subject) for subject in chosen], covered if asked else 0
 
 
-def _size_of(message: NewestMessage) -> int:
+def _size_of(message: LatestMessage) -> int:
     texts = message.group, message.key, *(message.trace or {}).values()
     return len(message.payload) + MESSAGE_BYTES + 4 * sum(map(len, texts))
 
 
-class NewestSubscribers:
+class ConflatingPublisher:
     """The subscriptions of all nodes, this one included, for the newest messages that this node publishes."""
 
-    def __init__(self, runtime: NodeRuntime, links: LinkTable, parcels: Parcels, publish_socket: PublishSocket) -> None:
+    def __init__(
+        self, runtime: NodeContext, links: LinkTable, unicast: UnicastChannel, publish_socket: PublishSocket
+    ) -> None:
         self._publish_socket = publish_socket
         self._runtime = runtime
         self._links = links
-        self._parcels = parcels
-        self.lanes: dict[tuple[str, bytes], list[Lane]] = {}  # by node and topic, then by priority
+        self._unicast = unicast
+        self.buffers: dict[tuple[str, bytes], list[ConflationBuffer]] = {}  # by node and topic, then by priority
         self._index: WildcardIndex[tuple[str, bytes]] = WildcardIndex()
-        self._matching: dict[str, list[list[Lane]]] = {}  # a cache, by group
-        self._due: dict[Lane, None] = {}
+        self._matching: dict[str, list[list[ConflationBuffer]]] = {}  # a cache, by group
+        self._due: dict[ConflationBuffer, None] = {}
         self._is_leaving = False
-        parcels.register(WantNewest, self._wanted)
+        unicast.register(RoundRequest, self._receive_request)
         links.on_renewed.append(self._allow_all)
 
     def subscribe(self, node_id: str, topic: bytes, not_from: int | None = None) -> bool:
         """Add a subscription, or let one that is repeated have a round. Returns False if there are too many."""
-        if (node_id, topic) not in self.lanes:
-            if len(self.lanes) >= MAX_SUBSCRIPTIONS and node_id != self._runtime.node_id:
+        if (node_id, topic) not in self.buffers:
+            if len(self.buffers) >= MAX_SUBSCRIPTIONS and node_id != self._runtime.node_id:
                 return False
-            self.lanes[node_id, topic] = [Lane(node_id, topic, priority) for priority in range(PRIORITIES)]
+            self.buffers[node_id, topic] = [
+                ConflationBuffer(node_id, topic, priority) for priority in range(PRIORITIES)
+            ]
             self._index.add(group_of(topic) or "", (node_id, topic))
             self._matching.clear()
-        for lane in self.lanes[node_id, topic]:
-            lane.is_wanted, lane.not_from = True, not_from
-            self._send_soon(lane)
+        for buffer in self.buffers[node_id, topic]:
+            buffer.is_wanted, buffer.not_from = True, not_from
+            self._send_soon(buffer)
         return True
 
     def unsubscribe(self, node_id: str, topic: bytes, cause: LossCause | None = None, detail: str = "") -> None:
         """End a subscription. With a ``cause``, the messages that have waited for it count as lost."""
-        for lane in self.lanes.pop((node_id, topic), ()):
-            self._due.pop(lane, None)
-            for message in map(lane.waiting.take, list(lane.waiting.by_subject)):
+        for buffer in self.buffers.pop((node_id, topic), ()):
+            self._due.pop(buffer, None)
+            for message in map(buffer.waiting.take, list(buffer.waiting.by_subject)):
                 if cause is not None and not message.is_retained:
-                    self._lose(lane, message, cause, detail)
+                    self._lose(buffer, message, cause, detail)
         self._index.discard(group_of(topic) or "", (node_id, topic))
         self._matching.clear()
 
     def topics_of(self, node_id: str) -> list[bytes]:
-        return [topic for its_node, topic in self.lanes if its_node == node_id]
+        return [topic for its_node, topic in self.buffers if its_node == node_id]
 
     def is_watched(self, group: str | None) -> bool:
-        return group is not None and bool(self._lanes_of(group))
+        return group is not None and bool(self._buffers_of(group))
 
     def nodes_of(self, group: str) -> list[str]:
-        return [lanes[0].node_id for lanes in self._lanes_of(group)]
+        return [buffers[0].node_id for buffers in self._buffers_of(group)]
 
     def waits_for(self, group: str, number: int) -> str | None:
         """A node that has not asked for this message yet, if there is one."""
-        lanes = (lane for lanes in self._lanes_of(group) for lane in lanes)
-        waiting = ((lane.node_id, one) for lane in lanes for one in lane.waiting.by_subject.values())
+        buffers = (buffer for buffers in self._buffers_of(group) for buffer in buffers)
+        waiting = ((buffer.node_id, one) for buffer in buffers for one in buffer.waiting.by_subject.values())
         return next((node_id for node_id, one in waiting if (one.group, one.number) == (group, number)), None)
 
-    def _lanes_of(self, group: str) -> list[list[Lane]]:
+    def _buffers_of(self, group: str) -> list[list[ConflationBuffer]]:
         found = self._matching.get(group)
         if found is None:
             if len(self._matching) >= MAX_SUBJECTS:
                 self._matching.clear()
-            found = self._matching[group] = [self.lanes[key] for key in self._index.match(group)]
+            found = self._matching[group] = [self.buffers[key] for key in self._index.match(group)]
         return found
 
     # -- messages ------------------------------------------------------------------------------------------------------
 
     def offer(self, group: str, prefix: str, frame: PublishedMessages) -> None:
         """Let the messages of a frame replace those that wait. ``prefix`` is that of their ids."""
-        if not (subscriptions := self._lanes_of(group)):
+        if not (subscriptions := self._buffers_of(group)):
             return
-        messages, replaced = newest_of(group, frame)
-        for lane in (lanes[frame.priority] for lanes in subscriptions):
-            self._put(lane, messages)
+        messages, replaced = latest_of(group, frame)
+        for buffer in (buffers[frame.priority] for buffers in subscriptions):
+            self._put(buffer, messages)
             for from_agent, first, count in replaced:
-                if from_agent != lane.not_from:
-                    detail = detail_of(LossCause.SUPERSEDED, f"node {lane.node_id}")
-                    lose = partial(self._runtime.losses.note, detail=detail, to_node=lane.node_id)
+                if from_agent != buffer.not_from:
+                    detail = detail_of(LossCause.SUPERSEDED, f"node {buffer.node_id}")
+                    lose = partial(self._runtime.losses.record, detail=detail, to_node=buffer.node_id)
                     lose(LossCause.SUPERSEDED, prefix, first, count, from_agent=from_agent)
 
-    def offer_retained(self, node_id: str, topic: bytes, group: str, records: Iterable[Record]) -> None:
+    def offer_retained(self, node_id: str, topic: bytes, group: str, records: Iterable[RetainedMessage]) -> None:
         """Add the retained messages of a group to a subscription, unless newer ones wait for it."""
-        lanes = self.lanes[node_id, topic]
-        messages = [NewestMessage(group, r.from_agent, r.key, r.number, r.timestamp, r.payload, True) for r in records]
-        live = {subject for lane in lanes for subject, one in lane.waiting.by_subject.items() if not one.is_retained}
-        self._put(lanes[NORMAL], [message for message in messages if subject_of(message) not in live])
+        buffers = self.buffers[node_id, topic]
+        messages = [LatestMessage(group, r.from_agent, r.key, r.number, r.timestamp, r.payload, True) for r in records]
+        live = {
+            subject for buffer in buffers for subject, one in buffer.waiting.by_subject.items() if not one.is_retained
+        }
+        self._put(buffers[NORMAL], [message for message in messages if subject_of(message) not in live])
 
-    def _put(self, lane: Lane, messages: Sequence[NewestMessage]) -> None:
+    def _put(self, buffer: ConflationBuffer, messages: Sequence[LatestMessage]) -> None:
         for message in messages:
             size = len(message.payload)
-            if size > INLINE_BYTES and self._parcels.limits.get(lane.node_id) and self._is_too_large(lane, message):
+            if size > INLINE_BYTES and self._unicast.limits.get(buffer.node_id) and self._is_too_large(buffer, message):
                 continue
-            if message.from_agent != lane.not_from:
-                for lost, cause in lane.waiting.put(message):
-                    self._lose(lane, lost, cause, detail_of(cause, f"node {lane.node_id}"))
-        self._send_soon(lane)
+            if message.from_agent != buffer.not_from:
+                for lost, cause in buffer.waiting.put(message):
+                    self._lose(buffer, lost, cause, detail_of(cause, f"node {buffer.node_id}"))
+        self._send_soon(buffer)
 
-    def _is_too_large(self, lane: Lane, message: NewestMessage) -> bool:
+    def _is_too_large(self, buffer: ConflationBuffer, message: LatestMessage) -> bool:
         size = len(message.payload)
-        if is_too_large := self._parcels.is_too_large(lane.node_id, size):
-            self._parcels.report_too_large(lane.node_id, self._prefix_of(message), message.number, size)
+        if is_too_large := self._unicast.is_too_large(buffer.node_id, size):
+            self._unicast.report_too_large(buffer.node_id, self._prefix_of(message), message.number, size)
         return is_too_large
 
-    def _prefix_of(self, message: NewestMessage) -> str:
+    def _prefix_of(self, message: LatestMessage) -> str:
         return id_prefix_of(self._runtime.node_id, self._runtime.incarnation, topic_of(message.group))
 
-    def _lose(self, lane: Lane, message: NewestMessage, cause: LossCause, detail: str) -> None:
+    def _lose(self, buffer: ConflationBuffer, message: LatestMessage, cause: LossCause, detail: str) -> None:
         prefix, sender = self._prefix_of(message), message.from_agent
-        self._runtime.losses.note(cause, prefix, message.number, detail=detail, to_node=lane.node_id, from_agent=sender)
+        self._runtime.losses.record(
+            cause, prefix, message.number, detail=detail, to_node=buffer.node_id, from_agent=sender
+        )
 
     # -- rounds --------------------------------------------------------------------------------------------------------
 
-    def _wanted(self, node_id: str, note: WantNewest, _body: bytes | None) -> None:
-        lanes = self.lanes.get((node_id, note.topic))
-        if lanes is not None:
-            lane = lanes[note.priority]
-            if note.subjects:
-                lane.asked = note.subjects
+    def _receive_request(self, node_id: str, request: RoundRequest, _body: bytes | None) -> None:
+        buffers = self.buffers.get((node_id, request.topic))
+        if buffers is not None:
+            buffer = buffers[request.priority]
+            if request.subjects:
+                buffer.asked = request.subjects
             else:
-                lane.is_wanted = True
-            self._send_soon(lane)
+                buffer.is_wanted = True
+            self._send_soon(buffer)
 
     def _allow_all(self, node_id: str) -> None:
         """A round, or the request for the next one, may be lost with a session."""
         for topic in self.topics_of(node_id):
             self.subscribe(node_id, topic)
 
-    def _send_soon(self, lane: Lane) -> None:
+    def _send_soon(self, buffer: ConflationBuffer) -> None:
         """Send after this turn of the loop, so that messages to many names share a round."""
-        if not lane.is_sending and (lane.asked or (lane.is_wanted and lane.waiting.by_subject)):
+        if not buffer.is_sending and (buffer.asked or (buffer.is_wanted and buffer.waiting.by_subject)):
             if not self._due:
                 self._runtime.loop.call_soon(self._send_due)
-            self._due[lane] = None
+            self._due[buffer] = None
 
     def _send_due(self) -> None:
         due, self._due = self._due, {}
         runtime, copies = self._runtime, dict[bytes, None]()
-        for lane in sorted(due, key=lambda lane: -lane.priority):
-            messages, covered = lane.take_round()
-            lane.is_wanted |= self._is_leaving
-            round_ = NewestRound(lane.topic, lane.priority, runtime.incarnation, runtime.wall_ms(), messages, covered)
-            if messages and len(messages[0].payload) > INLINE_BYTES and lane.node_id != runtime.node_id:
-                lane.is_sending = True
-                runtime.tasks.spawn(self._send_large(lane, round_))
+        for buffer in sorted(due, key=lambda buffer: -buffer.priority):
+            messages, covered = buffer.take_round()
+            buffer.is_wanted |= self._is_leaving
+            round_ = ConflatedRound(
+                buffer.topic, buffer.priority, runtime.incarnation, runtime.wall_ms(), messages, covered
+            )
+            if messages and len(messages[0].payload) > INLINE_BYTES and buffer.node_id != runtime.node_id:
+                buffer.is_sending = True
+                runtime.tasks.spawn(self._send_large(buffer, round_))
             else:
-                link = self._links.get(lane.node_id)
-                if lane.priority >= HIGH and messages and link is not None and link.unacknowledged:
-                    copies[lane.topic + encode(replace(round_, sent_ms=0))] = None  # the link may be full of pictures
-                self._parcels.tell(lane.node_id, round_)
-                self._send_soon(lane)
+                link = self._links.get(buffer.node_id)
+                if buffer.priority >= HIGH and messages and link is not None and link.unacknowledged:
+                    copies[buffer.topic + encode(replace(round_, sent_ms=0))] = None  # the link may be full of pictures
+                self._unicast.send_control(buffer.node_id, round_)
+                self._send_soon(buffer)
         for copy in copies:
             self._publish_socket.publish(copy)
 
-    async def _send_large(self, lane: Lane, round_: NewestRound) -> None:
+    async def _send_large(self, buffer: ConflationBuffer, round_: ConflatedRound) -> None:
         (message,) = round_.messages
-        note = replace(round_, messages=[replace(message, payload=b"")])
+        request = replace(round_, messages=[replace(message, payload=b"")])
         try:
-            await self._parcels.send(self._links.link_to_node(lane.node_id), note, message.payload, lane.priority)
+            await self._unicast.send(
+                self._links.link_to_node(buffer.node_id), request, message.payload, buffer.priority
+            )
         except PeerLost as error:
-            self._lose(lane, message, LossCause.PEER_LOST, str(error))
+            self._lose(buffer, message, LossCause.PEER_LOST, str(error))
         finally:
-            lane.is_sending = False
-        self._send_soon(lane)
+            buffer.is_sending = False
+        self._send_soon(buffer)
 
     def send_all(self) -> None:
         """Send what waits without being asked, because this node leaves."""
         self._is_leaving = True
-        for node_id, topic in self.lanes:
+        for node_id, topic in self.buffers:
             self.subscribe(node_id, topic)
 
     def busy_nodes(self) -> list[str]:
         """The nodes for which a round waits to be sent."""
-        return [lane.node_id for lanes in self.lanes.values() for lane in lanes if lane.is_sending or lane in self._due]
+        return [
+            buffer.node_id
+            for buffers in self.buffers.values()
+            for buffer in buffers
+            if buffer.is_sending or buffer in self._due
+        ]
 
     def close(self) -> None:
-        for node_id, topic in list(self.lanes):
+        for node_id, topic in list(self.buffers):
             self.unsubscribe(node_id, topic)

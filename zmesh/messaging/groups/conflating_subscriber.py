@@ -1,9 +1,9 @@
 """Members of groups that want only the newest message, here called *viewers*. ``newest.py`` is the publisher's side.
 
-A ``Viewer`` gives its agent one message of a priority at a time. Only when the agent is ready for another does it ask
+A ``ConflatingSubscriber`` gives its agent one message of a priority at a time. Only when the agent is ready for another does it ask
 the publisher for the next round, so that is the newest there is. A message may still grow old on this node: the process
 was frozen, or the agent was busy with the message of another publisher. Then the viewer first asks whether there is a
-newer one. The viewers of a node share their subscriptions, and a ``Source`` is one of these at one publisher.
+newer one. The viewers of a node share their subscriptions, and a ``ConflatedFeed`` is one of these at one publisher.
 """
 
 from __future__ import annotations
@@ -21,52 +21,52 @@ from msgspec.structs import replace
 from zmesh.base.limits import INLINE_BYTES, RECORD_OVERHEAD_BYTES
 from zmesh.base.wildcards import WildcardIndex, matches
 from zmesh.errors import ProtocolViolation
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.groups.conflating_publisher import (
     MAX_SUBJECTS,
-    NewestMessages,
-    NewestSubscribers,
+    ConflatingPublisher,
+    LatestMessages,
     detail_of,
-    newest_of,
+    latest_of,
     subject_of,
 )
 from zmesh.messaging.groups.local_members import (
     UNKNOWN_S,
     LocalMembers,
     PublishedMessages,
+    conflated_topic_of,
     group_of,
     id_prefix_of,
-    newest_topic_of,
     opened_record,
     topic_of,
     with_priority,
 )
-from zmesh.messaging.groups.unicast import Parcels
+from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.mailboxes.mailbox import Mailbox, Mailboxes
 from zmesh.messaging.outbox import HIGH, Origin, of_trace, retained_messages
-from zmesh.messaging.protocol.backpressure import PRIORITIES, SHARE
+from zmesh.messaging.protocol.backpressure import FAIRNESS_INTERVAL, PRIORITIES
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topic_codec import (
     MAX_ASKED,
-    NewestMessage,
-    NewestRound,
+    ConflatedRound,
+    LatestMessage,
+    RetainedRequest,
+    RoundRequest,
     Subject,
-    WantNewest,
-    WantRetained,
-    decode_parcel,
+    decode_unicast,
 )
-from zmesh.messaging.protocol.topics import Record
+from zmesh.messaging.protocol.topics import RetainedMessage
 from zmesh.messaging.tracing import NO_TRACE
 from zmesh.security.policy.rules import Act
 
 STALE_S: Final = 0.03  # a message that has waited longer may have a successor: about one picture of a camera
 ANSWER_S: Final = 0.25  # for the answer to that question. Then the agent gets what there is: the publisher may be gone
 ROUND_FADING: Final = 0.8  # with each round, of the time that the last answer took: it may have been an exception
-MAX_TURNS: Final = 2  # that other messages of the agent may take, before a message joins them in the mailbox
+MAX_PASSED_OVER: Final = 2  # that other messages of the agent may take, before a message joins them in the mailbox
 
 
-class Source:
+class ConflatedFeed:
     """The messages of one priority that one publisher sends for one subscription of this node."""
 
     __slots__ = ("asked", "asked_at", "delay_ms", "incarnation", "is_owed", "node_id", "priority", "round_s", "topic")
@@ -84,46 +84,48 @@ class Source:
         self.delay_ms = 0  # of a round that has not waited, by the wall clocks of both nodes, which may differ
 
 
-class Stock:
+class PendingLatest:
     """The messages of one source that wait for one agent."""
 
-    __slots__ = ("newest_at", "waiting")
+    __slots__ = ("fresh_at", "waiting")
 
     def __init__(self) -> None:
-        self.waiting = NewestMessages()
-        self.newest_at: dict[Subject, float] = {}  # when each was last known to be the newest
+        self.waiting = LatestMessages()
+        self.fresh_at: dict[Subject, float] = {}  # when each was last known to be the newest
 
 
-class Hand:
+class InFlightCredit:
     """The creditor of the message that an agent has not finished."""
 
-    __slots__ = ("_viewer", "held_bytes")
+    __slots__ = ("_subscriber", "held_bytes")
 
-    def __init__(self, viewer: Viewer) -> None:
-        self._viewer = viewer
+    def __init__(self, subscriber: ConflatingSubscriber) -> None:
+        self._subscriber = subscriber
         self.held_bytes = 0
 
     def release(self, size: int) -> None:
         self.held_bytes -= size
-        self._viewer.wake()
+        self._subscriber.wake()
 
 
-class Viewer:
+class ConflatingSubscriber:
     """An agent, and the newest messages that wait for it."""
 
-    def __init__(self, runtime: NodeRuntime, parcels: Parcels, mailbox: Mailbox, due: DueViewers) -> None:
+    def __init__(self, runtime: NodeContext, unicast: UnicastChannel, mailbox: Mailbox, due: DueSubscribers) -> None:
         self.agent_id = mailbox.agent_id
         self.topics: dict[bytes, int] = {}  # its subscriptions, and how many retained messages it wants of each
         self.served_at = -inf
         self._runtime = runtime
-        self._parcels = parcels
+        self._unicast = unicast
         self._mailbox = mailbox
         self._due = due
-        self._stocks: list[dict[Source, Stock]] = [{} for _ in range(PRIORITIES)]  # each source in its turn
-        self._hands = [Hand(self) for _ in range(PRIORITIES)]
+        self._pending: list[dict[ConflatedFeed, PendingLatest]] = [
+            {} for _ in range(PRIORITIES)
+        ]  # each source in its turn
+        self._in_flight = [InFlightCredit(self) for _ in range(PRIORITIES)]
         # The number of the last message of each subject: retained messages and copies may repeat it.
         self._seen: OrderedDict[tuple[str, int, int, Subject], int] = OrderedDict()
-        self._turns = 0  # that other messages of the agent have had, while one waited here
+        self._passed_over = 0  # that other messages of the agent have had, while one waited here
         self._overtaken = 0  # how often in a row a lower priority had to wait: then it has a turn
         self._is_asking = False  # the message whose turn it is waits for the answer to a question
         self._timer: asyncio.TimerHandle | None = None
@@ -136,111 +138,111 @@ class Viewer:
         if last:
             self._seen.clear()
 
-    def put(self, source: Source, messages: Iterable[NewestMessage], newest_at: float) -> None:
+    def put(self, feed: ConflatedFeed, messages: Iterable[LatestMessage], fresh_at: float) -> None:
         """Let messages replace those that wait. Even without any, the viewer asks for more when it is ready."""
-        stock = self._stocks[source.priority].get(source)
-        if stock is None:
-            stock = self._stocks[source.priority][source] = Stock()
+        pending = self._pending[feed.priority].get(feed)
+        if pending is None:
+            pending = self._pending[feed.priority][feed] = PendingLatest()
         for message in messages:
             subject = subject_of(message)
-            key = source.node_id, source.incarnation, source.priority, subject
+            key = feed.node_id, feed.incarnation, feed.priority, subject
             if message.number <= self._seen.get(key, 0):
                 continue
-            if not self._may_publish(source, message):
-                self._lose(source, message, LossCause.REFUSED, "its agent may not publish there")
+            if not self._may_publish(feed, message):
+                self._lose(feed, message, LossCause.REFUSED, "its agent may not publish there")
                 continue
             self._seen[key] = message.number
             if len(self._seen) > 2 * MAX_SUBJECTS:
                 self._seen.popitem(last=False)
-            for lost, cause in stock.waiting.put(message):
-                stock.newest_at.pop(subject_of(lost), None)
-                self._lose(source, lost, cause, detail_of(cause, f"agent {self.agent_id}"))
-            stock.newest_at[subject] = newest_at
+            for lost, cause in pending.waiting.put(message):
+                pending.fresh_at.pop(subject_of(lost), None)
+                self._lose(feed, lost, cause, detail_of(cause, f"agent {self.agent_id}"))
+            pending.fresh_at[subject] = fresh_at
         self.wake()
 
-    def _may_publish(self, source: Source, message: NewestMessage) -> bool | None:
-        is_own = source.node_id == self._runtime.node_id
-        return is_own or self._runtime.access.may_publish(source.node_id, message.group, message.from_agent)
+    def _may_publish(self, feed: ConflatedFeed, message: LatestMessage) -> bool | None:
+        is_own = feed.node_id == self._runtime.node_id
+        return is_own or self._runtime.access.may_publish(feed.node_id, message.group, message.from_agent)
 
-    def confirm(self, source: Source, subjects: Iterable[Subject], now: float) -> None:
+    def confirm(self, feed: ConflatedFeed, subjects: Iterable[Subject], now: float) -> None:
         """Note that the publisher has no newer messages of these subjects."""
-        stock = self._stocks[source.priority].get(source)
-        if stock is not None:
-            stock.newest_at.update((subject, now) for subject in subjects if subject in stock.newest_at)
+        pending = self._pending[feed.priority].get(feed)
+        if pending is not None:
+            pending.fresh_at.update((subject, now) for subject in subjects if subject in pending.fresh_at)
 
     def drop(self, topic: bytes, cause: LossCause | None = None) -> None:
         """End a subscription. With a ``cause``, the messages that wait count as lost."""
         del self.topics[topic]
-        for stocks in self._stocks:
-            for source in [source for source in stocks if source.topic == topic or not self.topics]:
-                for message in stocks.pop(source).waiting.by_subject.values():
+        for by_feed in self._pending:
+            for feed in [feed for feed in by_feed if feed.topic == topic or not self.topics]:
+                for message in by_feed.pop(feed).waiting.by_subject.values():
                     if cause is not None:
-                        self._lose(source, message, cause, "it waited for its agent, which was closed")
+                        self._lose(feed, message, cause, "it waited for its agent, which was closed")
         if self._timer is not None and not self.topics:
             self._timer.cancel()
 
-    def _lose(self, source: Source, message: NewestMessage, cause: LossCause, detail: str) -> None:
-        prefix = id_prefix_of(source.node_id, source.incarnation, topic_of(message.group))
-        note = partial(self._runtime.losses.note, from_agent=message.from_agent, to_agent=self.agent_id)
-        note(cause, prefix, message.number, detail=detail, from_node=source.node_id)
+    def _lose(self, feed: ConflatedFeed, message: LatestMessage, cause: LossCause, detail: str) -> None:
+        prefix = id_prefix_of(feed.node_id, feed.incarnation, topic_of(message.group))
+        record_loss = partial(self._runtime.losses.record, from_agent=message.from_agent, to_agent=self.agent_id)
+        record_loss(cause, prefix, message.number, detail=detail, from_node=feed.node_id)
 
     # -- to the agent --------------------------------------------------------------------------------------------------
 
     def advance(self) -> None:
         """Give the agent what it is ready for, by priority. Called from the loop, never from a task."""
         self._is_asking = False
-        for priority in sorted(range(PRIORITIES), reverse=self._overtaken < SHARE):
-            stocks, hand = self._stocks[priority], self._hands[priority]
-            while stocks and not hand.held_bytes and self._step(stocks, hand):
+        for priority in sorted(range(PRIORITIES), reverse=self._overtaken < FAIRNESS_INTERVAL):
+            by_feed, in_flight = self._pending[priority], self._in_flight[priority]
+            while by_feed and not in_flight.held_bytes and self._step(by_feed, in_flight):
                 pass
 
-    def _step(self, stocks: dict[Source, Stock], hand: Hand) -> bool:
+    def _step(self, by_feed: dict[ConflatedFeed, PendingLatest], in_flight: InFlightCredit) -> bool:
         """Ask for rounds, and hand over the next message. Returns whether one was handed over."""
         is_ready = not self._is_asking and self._is_ready()
-        for source in [source for source, stock in stocks.items() if not stock.newest_at]:
-            if is_ready or source.priority >= HIGH:
-                del stocks[source]
-                self._want(source)
-        for source, stock in stocks.items():
-            if not stock.newest_at:
+        for feed in [feed for feed, pending in by_feed.items() if not pending.fresh_at]:
+            if is_ready or feed.priority >= HIGH:
+                del by_feed[feed]
+                self._want(feed)
+        for feed, pending in by_feed.items():
+            if not pending.fresh_at:
                 continue
-            subject, message = next(iter(stock.waiting.by_subject.items()))
-            is_urgent = source.priority >= HIGH and len(message.payload) <= INLINE_BYTES
-            if not is_urgent and not (is_ready and self._is_settled(source, stock, subject)):
+            subject, message = next(iter(pending.waiting.by_subject.items()))
+            is_urgent = feed.priority >= HIGH and len(message.payload) <= INLINE_BYTES
+            if not is_urgent and not (is_ready and self._is_settled(feed, pending, subject)):
                 return False
-            del stock.newest_at[subject]
-            stocks[source] = stocks.pop(source)
-            self._hand_over(source, stock.waiting.take(subject), hand)
+            del pending.fresh_at[subject]
+            by_feed[feed] = by_feed.pop(feed)
+            self._deliver(feed, pending.waiting.take(subject), in_flight)
             return True
         return False
 
     def _is_ready(self) -> bool:
         """Whether the agent would take a message now, or has preferred others often enough."""
         if not self._mailbox.is_occupied:
-            self._turns = 0
+            self._passed_over = 0
             return True
-        if self._turns < MAX_TURNS:
-            self._mailbox.call_at_next_turn(self._turn)
-        return self._turns >= MAX_TURNS
+        if self._passed_over < MAX_PASSED_OVER:
+            self._mailbox.call_when_ready(self._on_mailbox_ready)
+        return self._passed_over >= MAX_PASSED_OVER
 
-    def _turn(self) -> None:
-        self._turns += 1
+    def _on_mailbox_ready(self) -> None:
+        self._passed_over += 1
         self.wake()
 
-    def _want(self, source: Source) -> None:
-        if source.is_owed and not source.asked:  # else the round would grow old behind the answer
-            source.is_owed = False
-            self._parcels.tell(source.node_id, WantNewest(source.topic, source.priority))
+    def _want(self, feed: ConflatedFeed) -> None:
+        if feed.is_owed and not feed.asked:  # else the round would grow old behind the answer
+            feed.is_owed = False
+            self._unicast.send_control(feed.node_id, RoundRequest(feed.topic, feed.priority))
 
-    def _is_settled(self, source: Source, stock: Stock, subject: Subject) -> bool:
+    def _is_settled(self, feed: ConflatedFeed, pending: PendingLatest, subject: Subject) -> bool:
         """Whether a message is as new as any that can be had. If that is not known, ask its publisher."""
         now = self._runtime.clock()
-        if now - stock.newest_at[subject] <= max(STALE_S, source.round_s) or not source.topic:
+        if now - pending.fresh_at[subject] <= max(STALE_S, feed.round_s) or not feed.topic:
             return True
-        if not source.asked:
-            source.asked, source.asked_at = list(islice(stock.waiting.by_subject, MAX_ASKED)), now
-            self._parcels.tell(source.node_id, WantNewest(source.topic, source.priority, source.asked))
-        wait_s = source.asked_at + ANSWER_S - now
+        if not feed.asked:
+            feed.asked, feed.asked_at = list(islice(pending.waiting.by_subject, MAX_ASKED)), now
+            self._unicast.send_control(feed.node_id, RoundRequest(feed.topic, feed.priority, feed.asked))
+        wait_s = feed.asked_at + ANSWER_S - now
         if wait_s <= 0.001:  # a timer may be a millisecond early
             return True
         if self._timer is not None:
@@ -248,85 +250,87 @@ class Viewer:
         self._timer, self._is_asking = self._runtime.loop.call_later(wait_s, self.wake), True
         return False
 
-    def _hand_over(self, source: Source, message: NewestMessage, hand: Hand) -> None:
-        runtime, node_id, group = self._runtime, source.node_id, message.group
-        if source.topic == b"" and not any(matches(group_of(topic) or "", group) for topic in self.topics):
+    def _deliver(self, feed: ConflatedFeed, message: LatestMessage, in_flight: InFlightCredit) -> None:
+        runtime, node_id, group = self._runtime, feed.node_id, message.group
+        if feed.topic == b"" and not any(matches(group_of(topic) or "", group) for topic in self.topics):
             return  # the agent has left the group
         access = runtime.access
-        if self._may_publish(source, message) is False:  # by a new policy. None: the publisher has gone
-            self._lose(source, message, LossCause.REFUSED, "its agent may not publish there")
+        if self._may_publish(feed, message) is False:  # by a new policy. None: the publisher has gone
+            self._lose(feed, message, LossCause.REFUSED, "its agent may not publish there")
             return
         if not access.may_here(Act.SUBSCRIBE, group):
-            self._lose(source, message, LossCause.REFUSED, "the policy forbids this node to hear the group")
+            self._lose(feed, message, LossCause.REFUSED, "the policy forbids this node to hear the group")
             return
-        prefix = id_prefix_of(node_id, source.incarnation, topic_of(group))
+        prefix = id_prefix_of(node_id, feed.incarnation, topic_of(group))
         origin = Origin(node_id, prefix, group, is_retained=message.is_retained)
-        record = Record(message.number, message.timestamp, message.from_agent, message.key, message.payload)
+        record = RetainedMessage(message.number, message.timestamp, message.from_agent, message.key, message.payload)
         if (opened := opened_record(runtime, origin, record)) is None:
             return
-        messages = with_priority(retained_messages([opened], origin), source.priority)
+        messages = with_priority(retained_messages([opened], origin), feed.priority)
         if message.trace is not None:
             runtime.tracing.follow()
             messages = of_trace(messages, message.trace)
-        share = len(opened.payload) + RECORD_OVERHEAD_BYTES
-        self._turns, self.served_at = 0, runtime.clock()
-        self._overtaken = self._overtaken + 1 if any(self._stocks[: source.priority]) else 0
-        batch = Batch(messages, 1, hand, None, share, None, priority=source.priority, trace=message.trace or NO_TRACE)
+        credit_bytes = len(opened.payload) + RECORD_OVERHEAD_BYTES
+        self._passed_over, self.served_at = 0, runtime.clock()
+        self._overtaken = self._overtaken + 1 if any(self._pending[: feed.priority]) else 0
+        batch = Batch(
+            messages, 1, in_flight, None, credit_bytes, None, priority=feed.priority, trace=message.trace or NO_TRACE
+        )
         held = self._mailbox.deliver(batch)
-        hand.held_bytes += held * share
+        in_flight.held_bytes += held * credit_bytes
 
 
-class DueViewers:
+class DueSubscribers:
     """The viewers that may be able to go on. They do in the next turn of the loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._viewers: dict[Viewer, None] = {}
+        self._subscribers: dict[ConflatingSubscriber, None] = {}
 
-    def add(self, viewer: Viewer) -> None:
-        if not self._viewers:
+    def add(self, subscriber: ConflatingSubscriber) -> None:
+        if not self._subscribers:
             self._loop.call_soon(self._advance)
-        self._viewers[viewer] = None
+        self._subscribers[subscriber] = None
 
     def _advance(self) -> None:
         """The one that has waited longest goes first: a handler that blocks the loop makes the others' messages old."""
-        viewers, self._viewers = self._viewers, {}
-        for viewer in sorted(viewers, key=lambda viewer: viewer.served_at):
-            viewer.advance()
+        subscribers, self._subscribers = self._subscribers, {}
+        for subscriber in sorted(subscribers, key=lambda subscriber: subscriber.served_at):
+            subscriber.advance()
 
 
-class Viewers:
+class ConflatingSubscribers:
     """The agents of this node that have joined groups for the newest message only."""
 
     def __init__(
         self,
-        runtime: NodeRuntime,
+        runtime: NodeContext,
         mailboxes: Mailboxes,
         members: LocalMembers,
-        parcels: Parcels,
-        own: NewestSubscribers,
+        unicast: UnicastChannel,
+        own: ConflatingPublisher,
     ) -> None:
         """``own`` has the subscriptions to what this node publishes."""
         self._runtime = runtime
         self._mailboxes = mailboxes
         self._members = members
-        self._parcels = parcels
+        self._unicast = unicast
         self._own = own
-        self._due = DueViewers(runtime.loop)
-        self._by_agent: dict[int, Viewer] = {}
-        self.by_topic: dict[bytes, dict[Viewer, None]] = {}
+        self._due = DueSubscribers(runtime.loop)
+        self._by_agent: dict[int, ConflatingSubscriber] = {}
+        self.by_topic: dict[bytes, dict[ConflatingSubscriber, None]] = {}
         self._index: WildcardIndex[bytes] = WildcardIndex()
-        self._sources: dict[str, dict[tuple[bytes, int], Source]] = {}  # by node, then by topic and priority
-        parcels.register(NewestRound, self._receive)
+        self._feeds: dict[str, dict[tuple[bytes, int], ConflatedFeed]] = {}  # by node, then by topic and priority
+        unicast.register(ConflatedRound, self._receive)
 
     def join(self, agent_id: int, group: str, last: int) -> bytes:
         """Add an agent, which wants ``last`` retained messages first. Returns the topic of its subscription."""
-        topic, viewer = newest_topic_of(group), self._by_agent.get(agent_id)
-        if viewer is None:
-            viewer = Viewer(self._runtime, self._parcels, self._mailboxes[agent_id], self._due)
-            self._by_agent[agent_id] = viewer
-        viewer.join(topic, last)
-        self.by_topic.setdefault(topic, {})[viewer] = None
+        topic, subscriber = conflated_topic_of(group), self._by_agent.get(agent_id)
+        if subscriber is None:
+            subscriber = ConflatingSubscriber(self._runtime, self._unicast, self._mailboxes[agent_id], self._due)
+            self._by_agent[agent_id] = subscriber
+        subscriber.join(topic, last)
+        self.by_topic.setdefault(topic, {})[subscriber] = None
         self._index.add(group, topic)
         self._changed(topic)
         self.ask_retained(self._runtime.node_id, topic)
@@ -334,32 +338,34 @@ class Viewers:
 
     def leave(self, agent_id: int, topic: bytes, *, is_closed: bool = False) -> bool:
         """Remove an agent from a group. Returns whether it was the last one there."""
-        viewer = self._by_agent.get(agent_id)
-        if viewer is None or topic not in viewer.topics:
+        subscriber = self._by_agent.get(agent_id)
+        if subscriber is None or topic not in subscriber.topics:
             return False
-        viewer.drop(topic, LossCause.AGENT_CLOSED if is_closed else None)
-        if not viewer.topics:
+        subscriber.drop(topic, LossCause.AGENT_CLOSED if is_closed else None)
+        if not subscriber.topics:
             del self._by_agent[agent_id]
-        del self.by_topic[topic][viewer]
+        del self.by_topic[topic][subscriber]
         if self.by_topic[topic]:
             self._changed(topic)
             return False
         del self.by_topic[topic]
         self._index.discard(group_of(topic) or "", topic)
         self._own.unsubscribe(self._runtime.node_id, topic)
-        for sources in self._sources.values():
+        for feeds in self._feeds.values():
             for priority in range(PRIORITIES):
-                sources.pop((topic, priority), None)
+                feeds.pop((topic, priority), None)
         return True
 
     def _changed(self, topic: bytes) -> None:
         """Let the present members of a subscription ask for its next rounds."""
-        viewers = self.by_topic[topic]
-        self._own.subscribe(self._runtime.node_id, topic, next(iter(viewers)).agent_id if len(viewers) == 1 else None)
-        for sources in self._sources.values():
-            for source in sources.values():
-                for viewer in viewers if source.topic == topic and source.is_owed else ():
-                    viewer.put(source, (), 0.0)
+        subscribers = self.by_topic[topic]
+        self._own.subscribe(
+            self._runtime.node_id, topic, next(iter(subscribers)).agent_id if len(subscribers) == 1 else None
+        )
+        for feeds in self._feeds.values():
+            for feed in feeds.values():
+                for subscriber in subscribers if feed.topic == topic and feed.is_owed else ():
+                    subscriber.put(feed, (), 0.0)
 
     def close(self) -> None:
         for agent_id in list(self._by_agent):
@@ -371,62 +377,64 @@ class Viewers:
 
     def all(self) -> list[tuple[str, int]]:
         """Each group or pattern, with each agent that has joined it."""
-        return [(group_of(topic) or "", one.agent_id) for topic, viewers in self.by_topic.items() for one in viewers]
+        return [
+            (group_of(topic) or "", one.agent_id) for topic, subscribers in self.by_topic.items() for one in subscribers
+        ]
 
-    def of(self, group: str) -> list[Viewer]:
+    def of(self, group: str) -> list[ConflatingSubscriber]:
         """The viewers that receive a group, by its name or by a pattern."""
         topics = self._index.match(group) if self._index else ()
-        return list({viewer: None for topic in topics for viewer in self.by_topic[topic]})
+        return list({subscriber: None for topic in topics for subscriber in self.by_topic[topic]})
 
     # -- publishers ----------------------------------------------------------------------------------------------------
 
     def ask_retained(self, node_id: str, topic: bytes) -> None:
         """Ask a publisher that has confirmed a subscription for retained messages, if an agent wants them."""
-        if last := max((viewer.topics[topic] for viewer in self.by_topic.get(topic, ())), default=0):
-            self._parcels.tell(node_id, WantRetained(topic, last))
+        if last := max((subscriber.topics[topic] for subscriber in self.by_topic.get(topic, ())), default=0):
+            self._unicast.send_control(node_id, RetainedRequest(topic, last))
 
     def renew(self, node_id: str) -> None:
         """Forget the questions to a node, which may be lost with a session."""
-        for source in self._sources.get(node_id, {}).values():
-            source.asked = []
+        for feed in self._feeds.get(node_id, {}).values():
+            feed.asked = []
 
     def forget_peer(self, node_id: str) -> None:
         """The messages of a publisher that is gone are still handed over, without questions to it."""
-        for source in self._sources.pop(node_id, {}).values():
-            source.is_owed, source.asked, source.asked_at = False, [("", 0, "")], -inf
+        for feed in self._feeds.pop(node_id, {}).values():
+            feed.is_owed, feed.asked, feed.asked_at = False, [("", 0, "")], -inf
 
-    def _source(self, node_id: str, incarnation: int, topic: bytes, priority: int) -> Source:
-        source = self._sources.get(node_id, {}).get((topic, priority))
-        if source is not None and source.incarnation != incarnation:
+    def _feed(self, node_id: str, incarnation: int, topic: bytes, priority: int) -> ConflatedFeed:
+        feed = self._feeds.get(node_id, {}).get((topic, priority))
+        if feed is not None and feed.incarnation != incarnation:
             self.forget_peer(node_id)
-            source = None
-        if source is None:
-            source = Source(node_id, incarnation, topic, priority)
-            self._sources.setdefault(node_id, {})[topic, priority] = source
-        return source
+            feed = None
+        if feed is None:
+            feed = ConflatedFeed(node_id, incarnation, topic, priority)
+            self._feeds.setdefault(node_id, {})[topic, priority] = feed
+        return feed
 
-    def _receive(self, node_id: str, round_: NewestRound, body: bytes | None) -> None:
+    def _receive(self, node_id: str, round_: ConflatedRound, body: bytes | None) -> None:
         """Raises ``ProtocolViolation``."""
         messages = round_.messages
         if not _fits_topic(round_) or (body is not None and len(messages) != 1):
             raise ProtocolViolation("malformed_note", "a round with messages that were not asked for")
         if body is not None:
             round_ = replace(round_, messages=[replace(messages[0], payload=body)])
-        self._take(node_id, round_, self._runtime.clock() + self._runtime.patient(UNKNOWN_S))
+        self._take(node_id, round_, self._runtime.clock() + self._runtime.with_min_wait(UNKNOWN_S))
 
     def receive_copy(self, node_id: str, incarnation: int, data: bytes) -> None:
         """Take the copy of an urgent round from the publish socket. Raises ``ProtocolViolation``."""
-        round_, may_publish = decode_parcel(data), self._runtime.access.may_publish
-        if not isinstance(round_, NewestRound) or not _fits_topic(round_):
+        round_, may_publish = decode_unicast(data), self._runtime.access.may_publish
+        if not isinstance(round_, ConflatedRound) or not _fits_topic(round_):
             raise ProtocolViolation("malformed_frame", "a frame for viewers that is no round of theirs")
         if round_.incarnation == incarnation and round_.topic in self.by_topic:
-            source = self._source(node_id, incarnation, round_.topic, round_.priority)
+            feed = self._feed(node_id, incarnation, round_.topic, round_.priority)
             known = [one for one in round_.messages if may_publish(node_id, one.group, one.from_agent) is not None]
-            for viewer in self.by_topic[round_.topic]:
-                wanted = [one for one in known if self._is_wanted(viewer, round_.topic, one)]
-                viewer.put(source, self._for(viewer, node_id, wanted), self._runtime.clock())
+            for subscriber in self.by_topic[round_.topic]:
+                wanted = [one for one in known if self._is_wanted(subscriber, round_.topic, one)]
+                subscriber.put(feed, self._for(subscriber, node_id, wanted), self._runtime.clock())
 
-    def _take(self, node_id: str, round_: NewestRound, known_by: float) -> None:
+    def _take(self, node_id: str, round_: ConflatedRound, known_by: float) -> None:
         runtime, topic, now = self._runtime, round_.topic, self._runtime.clock()
         if topic not in self.by_topic:
             return  # left a moment ago
@@ -434,48 +442,52 @@ class Viewers:
         if now < known_by and any(may_publish(node_id, m.group, m.from_agent) is None for m in round_.messages):
             runtime.loop.call_later(ANSWER_S, self._take, node_id, round_, known_by)  # its record has not arrived
             return
-        source = self._source(node_id, round_.incarnation, topic, round_.priority)
-        delay_ms, confirmed = runtime.wall_ms() - round_.sent_ms, source.asked[: round_.covered]
+        feed = self._feed(node_id, round_.incarnation, topic, round_.priority)
+        delay_ms, confirmed = runtime.wall_ms() - round_.sent_ms, feed.asked[: round_.covered]
         if round_.covered:  # it was asked for just now: this shows how long a round takes
-            source.asked, source.delay_ms, source.round_s = [], delay_ms, min(now - source.asked_at, 2 * ANSWER_S)
+            feed.asked, feed.delay_ms, feed.round_s = [], delay_ms, min(now - feed.asked_at, 2 * ANSWER_S)
         else:
-            source.is_owed, source.delay_ms = True, min(source.delay_ms, delay_ms)
-            source.round_s *= ROUND_FADING
-        for viewer in self.by_topic[topic]:
-            wanted = [one for one in round_.messages if self._is_wanted(viewer, topic, one)]
-            viewer.put(source, self._for(viewer, node_id, wanted), now - (delay_ms - source.delay_ms) / 1000)
-            viewer.confirm(source, confirmed, now)
+            feed.is_owed, feed.delay_ms = True, min(feed.delay_ms, delay_ms)
+            feed.round_s *= ROUND_FADING
+        for subscriber in self.by_topic[topic]:
+            wanted = [one for one in round_.messages if self._is_wanted(subscriber, topic, one)]
+            subscriber.put(feed, self._for(subscriber, node_id, wanted), now - (delay_ms - feed.delay_ms) / 1000)
+            subscriber.confirm(feed, confirmed, now)
 
-    def _is_wanted(self, viewer: Viewer, topic: bytes, message: NewestMessage) -> bool:
+    def _is_wanted(self, subscriber: ConflatingSubscriber, topic: bytes, message: LatestMessage) -> bool:
         """Of an agent's subscriptions that match a group, the oldest brings it: only one can know what is newest."""
         if message.is_retained:
-            return viewer.topics[topic] > 0
-        if len(viewer.topics) == 1 or len(matching := self._index.match(message.group)) == 1:
+            return subscriber.topics[topic] > 0
+        if len(subscriber.topics) == 1 or len(matching := self._index.match(message.group)) == 1:
             return True
-        return topic == next(one for one in viewer.topics if one in matching)
+        return topic == next(one for one in subscriber.topics if one in matching)
 
     def take_frame(self, origin: Origin, incarnation: int, frame: PublishedMessages) -> None:
         """Take the messages that a publisher of an earlier version sends to all its subscribers."""
         group, node_id = origin.group or "", origin.node_id
-        if not (viewers := self.of(group)) or frame.is_durable:
+        if not (subscribers := self.of(group)) or frame.is_durable:
             return
-        messages, replaced = newest_of(group, frame)
-        source = self._source(node_id, incarnation, b"", frame.priority)
-        for viewer in viewers:
-            if wanted := self._for(viewer, node_id, messages):
-                detail = detail_of(LossCause.SUPERSEDED, f"agent {viewer.agent_id}")
-                note = partial(self._runtime.losses.note, detail=detail, from_node=node_id, to_agent=viewer.agent_id)
+        messages, replaced = latest_of(group, frame)
+        feed = self._feed(node_id, incarnation, b"", frame.priority)
+        for subscriber in subscribers:
+            if wanted := self._for(subscriber, node_id, messages):
+                detail = detail_of(LossCause.SUPERSEDED, f"agent {subscriber.agent_id}")
+                record_loss = partial(
+                    self._runtime.losses.record, detail=detail, from_node=node_id, to_agent=subscriber.agent_id
+                )
                 for from_agent, first, count in replaced:
-                    note(LossCause.SUPERSEDED, origin.id_prefix, first, count, from_agent=from_agent)
-                viewer.put(source, wanted, self._runtime.clock())
+                    record_loss(LossCause.SUPERSEDED, origin.id_prefix, first, count, from_agent=from_agent)
+                subscriber.put(feed, wanted, self._runtime.clock())
 
-    def _for(self, viewer: Viewer, node_id: str, messages: Iterable[NewestMessage]) -> list[NewestMessage]:
+    def _for(
+        self, subscriber: ConflatingSubscriber, node_id: str, messages: Iterable[LatestMessage]
+    ) -> list[LatestMessage]:
         """Leave out the agent's own messages, and those of groups of which it gets every message anyway."""
-        agent_id, is_received_by = viewer.agent_id, self._members.is_received_by
+        agent_id, is_received_by = subscriber.agent_id, self._members.is_received_by
         own = agent_id if node_id == self._runtime.node_id else None
         return [one for one in messages if one.from_agent != own and not is_received_by(agent_id, topic_of(one.group))]
 
 
-def _fits_topic(round_: NewestRound) -> bool:
+def _fits_topic(round_: ConflatedRound) -> bool:
     pattern = round_.topic[1:-1].decode(errors="replace")
     return all(matches(pattern, one.group) for one in round_.messages)

@@ -19,22 +19,29 @@ from msgspec.structs import replace
 from zmesh.base.model import MessagePriority, MessageType, MissedMessages
 from zmesh.base.wildcards import WildcardIndex, is_pattern, matches
 from zmesh.errors import Refused
-from zmesh.messaging.context import NodeRuntime, unsealed
-from zmesh.messaging.groups.slow_consumers import GroupSource, Laggards
-from zmesh.messaging.mailboxes.batches import FREE, Batch, Creditor
+from zmesh.messaging.context import NodeContext, unsealed
+from zmesh.messaging.groups.slow_consumers import GroupSource, SlowConsumers
+from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, CreditWindow
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import (
     PRIORITIES,
     Origin,
     ReceivedMessage,
     message_ids,
-    messages_with_terms,
+    messages_with_options,
     of_trace,
     retained_messages,
 )
-from zmesh.messaging.protocol.frames import SEALED, BroadcastTerms, TopicRun, TracedTopicRun, TraceHeaders, trace_of
+from zmesh.messaging.protocol.frames import (
+    SEALED,
+    BroadcastOptions,
+    TopicRecordGroup,
+    TracedTopicRecordGroup,
+    TraceHeaders,
+    trace_of,
+)
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.protocol.topics import Record
+from zmesh.messaging.protocol.topics import RetainedMessage
 from zmesh.messaging.tracing import NO_TRACE
 from zmesh.security.crypto.sealing import purpose_of_publication, sealed_purpose
 
@@ -49,7 +56,7 @@ _TYPE, _RANK = MessageType.BROADCAST, MessagePriority.NORMAL  # looked up once
 BROADCAST_TOPIC: Final = b"*\0"
 GROUP: Final = b"g"[0]  # the first byte of a group's topic
 PATTERN: Final = b"p"[0]  # the first byte of a pattern's topic, on which nothing is published
-NEWEST: Final = b"n"[0]  # the same for the newest messages of a group or a pattern, which come over the link
+CONFLATED: Final = b"n"[0]  # the same for the newest messages of a group or a pattern, which come over the link
 
 
 def topic_of(group: str | None) -> bytes:
@@ -62,7 +69,7 @@ def topic_of(group: str | None) -> bytes:
     return (b"p" if is_pattern(group) else b"g") + group.encode() + b"\0"
 
 
-def newest_topic_of(group: str) -> bytes:
+def conflated_topic_of(group: str) -> bytes:
     return b"n" + group.encode() + b"\0"
 
 
@@ -82,24 +89,24 @@ MAX_FOUND: Final = 20_000  # topics whose receivers are remembered: as many as a
 class PublishedMessages(Struct, gc=False):
     """Messages that were published together. ``first`` is the number of the first one, ``size`` is in bytes."""
 
-    runs: Sequence[TopicRun]
+    record_groups: Sequence[TopicRecordGroup]
     first: int
     timestamp: int
     size: int
-    terms: BroadcastTerms | None = None  # only for a single message
+    options: BroadcastOptions | None = None  # only for a single message
     priority: int = NORMAL
 
     @property
     def is_durable(self) -> bool:
         """For a frame of a group: whether it is the copy for earlier versions of what comes from a journal."""
-        return self.terms is not None and self.terms.message_type < SEALED
+        return self.options is not None and self.options.message_type < SEALED
 
 
-def opened_records(runtime: NodeRuntime, origin: Origin, records: Iterable[Record]) -> list[Record]:
+def opened_records(runtime: NodeContext, origin: Origin, records: Iterable[RetainedMessage]) -> list[RetainedMessage]:
     return [opened for record in records if (opened := opened_record(runtime, origin, record)) is not None]
 
 
-def opened_record(runtime: NodeRuntime, origin: Origin, record: Record) -> Record | None:
+def opened_record(runtime: NodeContext, origin: Origin, record: RetainedMessage) -> RetainedMessage | None:
     """Decrypt a sealed record. None, and a loss, if it cannot be opened, or had to be sealed and is not."""
     purpose = purpose_of_publication(record.from_agent, origin.group)
     if sealed_purpose(record.payload) == purpose:
@@ -112,16 +119,16 @@ def opened_record(runtime: NodeRuntime, origin: Origin, record: Record) -> Recor
         return record
     else:
         detail = "the policy requires it to be sealed"
-    note = partial(runtime.losses.note, from_node=origin.node_id, from_agent=record.from_agent)
-    note(LossCause.REFUSED, origin.id_prefix, record.number, detail=detail)
+    record_loss = partial(runtime.losses.record, from_node=origin.node_id, from_agent=record.from_agent)
+    record_loss(LossCause.REFUSED, origin.id_prefix, record.number, detail=detail)
     return None
 
 
 def published_messages(
-    run: TopicRun, first: int, timestamp: int, origin: Origin, trace: TraceHeaders | None
+    record_group: TopicRecordGroup, first: int, timestamp: int, origin: Origin, trace: TraceHeaders | None
 ) -> Iterator[ReceivedMessage]:
     """The messages of a run published to a topic, made one by one when they are needed."""
-    payloads, sender, keys = run.payloads, run.from_agent, run.keys
+    payloads, sender, keys = record_group.payloads, record_group.from_agent, record_group.keys
     messages: Iterator[ReceivedMessage]
     if len(payloads) == 1 and keys is None:
         name = f"{origin.id_prefix}{first:x}"
@@ -150,9 +157,9 @@ def with_priority(messages: Iterable[ReceivedMessage], priority: int) -> Iterato
         yield message
 
 
-def retained_batch(records: Sequence[Record], origin: Origin, creditor: Creditor) -> Batch:
-    share = sum(record.size for record in records) // len(records)
-    return Batch(retained_messages(records, origin), len(records), creditor, None, share, None)
+def retained_batch(records: Sequence[RetainedMessage], origin: Origin, credit_window: CreditWindow) -> Batch:
+    credit_bytes = sum(record.size for record in records) // len(records)
+    return Batch(retained_messages(records, origin), len(records), credit_window, None, credit_bytes, None)
 
 
 UNKNOWN_S: Final = 5.0  # for the record of a publisher's node: heartbeats bring it within three seconds
@@ -161,15 +168,15 @@ UNKNOWN_S: Final = 5.0  # for the record of a publisher's node: heartbeats bring
 class Newcomers:
     """Publishers that are not known yet. Their frames count as lost, and are sent again once the record is here."""
 
-    def __init__(self, runtime: NodeRuntime) -> None:
-        self._access, self._wait_s = runtime.access, runtime.patient(UNKNOWN_S)
+    def __init__(self, runtime: NodeContext) -> None:
+        self._access, self._wait_s = runtime.access, runtime.with_min_wait(UNKNOWN_S)
         self._until: dict[str, float] = {}  # by node
 
-    def postpone(self, now: float, origin: Origin, runs: Iterable[TopicRun]) -> bool:
+    def postpone(self, now: float, origin: Origin, record_groups: Iterable[TopicRecordGroup]) -> bool:
         """Whether to postpone messages, because it is not known yet whether their agents may publish."""
         node_id, group, may_publish = origin.node_id, origin.group, self._access.may_publish
-        for run in runs:
-            if may_publish(node_id, group, run.from_agent) is None:
+        for record_group in record_groups:
+            if may_publish(node_id, group, record_group.from_agent) is None:
                 return now < self._until.setdefault(node_id, now + self._wait_s)
         if self._until:
             self._until.pop(node_id, None)
@@ -185,13 +192,13 @@ class LateJoiner(Protocol):
     def take_live(self, batch: Batch, first: int) -> int: ...
 
 
-NO_RECALLS: Final[Mapping[int, LateJoiner]] = MappingProxyType({})
+NO_REPLAYS: Final[Mapping[int, LateJoiner]] = MappingProxyType({})
 
 
 class LocalMembers:
     """Which agents of this node are in which groups. All of them receive broadcasts."""
 
-    def __init__(self, runtime: NodeRuntime, mailboxes: dict[int, Mailbox]) -> None:
+    def __init__(self, runtime: NodeContext, mailboxes: dict[int, Mailbox]) -> None:
         self._runtime = runtime
         self._mailboxes = mailboxes
         self._clock = runtime.clock
@@ -200,7 +207,7 @@ class LocalMembers:
         self._patterns: WildcardIndex[int] = WildcardIndex()
         self._found: dict[bytes, tuple[int, ...]] = {}  # a cache: the agents that receive a topic
         self._on_missed: dict[int, Callable[[MissedMessages], object]] = {}
-        self.laggards = Laggards(runtime, self.count, self._tell_missed)
+        self.slow_consumers = SlowConsumers(runtime, self.count, self._notify_missed)
 
     @property
     def topics(self) -> Sequence[bytes]:
@@ -270,90 +277,105 @@ class LocalMembers:
         origin: Origin,
         frame: PublishedMessages,
         source: GroupSource,
-        recalls: Mapping[int, LateJoiner] = NO_RECALLS,
+        replays: Mapping[int, LateJoiner] = NO_REPLAYS,
         *,
         is_own: bool = False,
     ) -> int:
         """Hand a frame to every agent that receives its topic. Returns the bytes that they still hold, in total.
 
-        ``source`` gets those bytes back when the messages have been handled. ``recalls`` hold the frame back for some
+        ``source`` gets those bytes back when the messages have been handled. ``replays`` hold the frame back for some
         agents. ``is_own`` says that this node has published it: an agent does not receive its own messages.
         """
-        if frame.terms is not None or self._runtime.access.policy is not None:
+        if frame.options is not None or self._runtime.access.policy is not None:
             opened = self._open(origin, frame)
             if opened is None or (origin.group and frame.is_durable):
                 return 0
             frame = opened
-        mailboxes, first, runs = self._mailboxes, frame.first, frame.runs
-        members, laggards = self._found.get(topic) or self._receivers_of(topic), self.laggards
-        is_plain = frame.terms is None and frame.priority == NORMAL
-        share = frame.size // (len(runs[0].payloads) if len(runs) == 1 else sum(len(run.payloads) for run in runs))
+        mailboxes, first, record_groups = self._mailboxes, frame.first, frame.record_groups
+        members, slow_consumers = self._found.get(topic) or self._receivers_of(topic), self.slow_consumers
+        is_plain = frame.options is None and frame.priority == NORMAL
+        credit_bytes = frame.size // (
+            len(record_groups[0].payloads)
+            if len(record_groups) == 1
+            else sum(len(record_group.payloads) for record_group in record_groups)
+        )
         held = 0
-        for run in runs:
-            length = len(run.payloads)
-            if not is_own and not self._runtime.access.may_publish(origin.node_id, origin.group, run.from_agent):
-                self._refuse(origin, run, first)
+        for record_group in record_groups:
+            length = len(record_group.payloads)
+            if not is_own and not self._runtime.access.may_publish(
+                origin.node_id, origin.group, record_group.from_agent
+            ):
+                self._refuse(origin, record_group, first)
                 first += length
                 continue
-            if (trace := run.trace if isinstance(run, TracedTopicRun) else None) is not None:
+            if (trace := record_group.trace if isinstance(record_group, TracedTopicRecordGroup) else None) is not None:
                 self._runtime.tracing.follow()
             for agent_id in members:
                 mailbox = mailboxes.get(agent_id)
-                if mailbox is None or (is_own and agent_id == run.from_agent):
+                if mailbox is None or (is_own and agent_id == record_group.from_agent):
                     continue
-                claim = laggards.claim(agent_id, source, topic, share * length if frame.priority >= HIGH else 0)
-                if claim is None:
-                    laggards.skip(agent_id, origin, first, length)
+                credit = slow_consumers.credit_for(
+                    agent_id, source, topic, credit_bytes * length if frame.priority >= HIGH else 0
+                )
+                if credit is None:
+                    slow_consumers.skip(agent_id, origin, first, length)
                     continue
-                is_recalling = agent_id in recalls
-                creditor = FREE if mailbox.drops and not is_recalling else claim
-                messages = published_messages(run, first, frame.timestamp, origin, trace)
-                batch = Batch(messages, length, creditor, None, share, None)
+                is_replaying = agent_id in replays
+                credit_window = UNMETERED if mailbox.drops and not is_replaying else credit
+                messages = published_messages(record_group, first, frame.timestamp, origin, trace)
+                batch = Batch(messages, length, credit_window, None, credit_bytes, None)
                 batch.trace = trace or NO_TRACE
                 if not is_plain:
-                    self._apply_terms(batch, frame)
-                if left := recalls[agent_id].take_live(batch, first) if is_recalling else mailbox.deliver(batch):
-                    held += laggards.hold(claim, share * left)
+                    self._apply_options(batch, frame)
+                if left := replays[agent_id].take_live(batch, first) if is_replaying else mailbox.deliver(batch):
+                    held += slow_consumers.hold(credit, credit_bytes * left)
             first += length
         return held
 
     def _open(self, origin: Origin, frame: PublishedMessages) -> PublishedMessages | None:
         """The frame, with a sealed message decrypted; None if it cannot be opened, or had to be sealed and is not."""
-        if frame.terms is None or frame.terms.message_type < SEALED:
+        if frame.options is None or frame.options.message_type < SEALED:
             if self._runtime.access.may_publish_unsealed(origin.node_id, origin.group):
                 return frame
             first = frame.first
-            for run in frame.runs:
-                self._refuse(origin, run, first, "the policy requires it to be sealed")
-                first += len(run.payloads)
+            for record_group in frame.record_groups:
+                self._refuse(origin, record_group, first, "the policy requires it to be sealed")
+                first += len(record_group.payloads)
             return None
-        (run,) = frame.runs
-        purpose = purpose_of_publication(run.from_agent, origin.group)
+        (record_group,) = frame.record_groups
+        purpose = purpose_of_publication(record_group.from_agent, origin.group)
         try:
-            payloads = unsealed(self._runtime, origin.node_id, run.payloads, purpose)
+            payloads = unsealed(self._runtime, origin.node_id, record_group.payloads, purpose)
         except Refused as error:
-            self._refuse(origin, run, frame.first, f"a sealed message cannot be opened: {error}")
+            self._refuse(origin, record_group, frame.first, f"a sealed message cannot be opened: {error}")
             return None
-        return replace(frame, runs=[TracedTopicRun(run.from_agent, payloads, trace=trace_of(run))])
+        return replace(
+            frame,
+            record_groups=[TracedTopicRecordGroup(record_group.from_agent, payloads, trace=trace_of(record_group))],
+        )
 
     def _refuse(
-        self, origin: Origin, run: TopicRun, first: int, detail: str = "its agent may not publish there"
+        self,
+        origin: Origin,
+        record_group: TopicRecordGroup,
+        first: int,
+        detail: str = "its agent may not publish there",
     ) -> None:
-        self._runtime.losses.note(
+        self._runtime.losses.record(
             LossCause.REFUSED,
             origin.id_prefix,
             first,
-            len(run.payloads),
+            len(record_group.payloads),
             detail=detail,
             from_node=origin.node_id,
-            from_agent=run.from_agent,
+            from_agent=record_group.from_agent,
         )
 
-    def _apply_terms(self, batch: Batch, frame: PublishedMessages) -> None:
-        if (terms := frame.terms) is not None:
-            batch.messages, batch.priority = messages_with_terms(batch.messages, terms), terms.priority
-            if terms.ttl_ms:
-                batch.deadline = self._clock() + terms.ttl_ms / 1000
+    def _apply_options(self, batch: Batch, frame: PublishedMessages) -> None:
+        if (options := frame.options) is not None:
+            batch.messages, batch.priority = messages_with_options(batch.messages, options), options.priority
+            if options.ttl_ms:
+                batch.deadline = self._clock() + options.ttl_ms / 1000
         if frame.priority != NORMAL:
             batch.messages, batch.priority = with_priority(batch.messages, frame.priority), frame.priority
 
@@ -367,9 +389,11 @@ class LocalMembers:
     def report_missed(self, topic: bytes, origin: Origin, first: int, count: int, was_forbidden: bool = False) -> None:
         """Call the ``on_missed`` callbacks of the agents that receive the topic, for messages that will not arrive."""
         for agent_id in self._receivers_of(topic):
-            self._tell_missed(agent_id, origin, first, count, was_forbidden)
+            self._notify_missed(agent_id, origin, first, count, was_forbidden)
 
-    def _tell_missed(self, agent_id: int, origin: Origin, first: int, count: int, was_forbidden: bool = False) -> None:
+    def _notify_missed(
+        self, agent_id: int, origin: Origin, first: int, count: int, was_forbidden: bool = False
+    ) -> None:
         callback = self._on_missed.get(agent_id)
         try:
             if callback is not None:

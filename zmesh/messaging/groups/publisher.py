@@ -31,33 +31,33 @@ from zmesh.base.version import __version__
 from zmesh.base.wildcards import is_pattern, name_error
 from zmesh.errors import MessageTooLarge, NetworkError, UsageError
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
-from zmesh.messaging.groups.conflating_publisher import NewestSubscribers
-from zmesh.messaging.groups.conflating_subscriber import Viewers
+from zmesh.messaging.groups.conflating_publisher import ConflatingPublisher
+from zmesh.messaging.groups.conflating_subscriber import ConflatingSubscribers
 from zmesh.messaging.groups.local_members import (
     BROADCAST_TOPIC,
+    CONFLATED,
     GROUP,
-    NEWEST,
     PATTERN,
     LocalMembers,
+    conflated_topic_of,
     group_of,
-    newest_topic_of,
     topic_of,
 )
 from zmesh.messaging.groups.queue_groups import QueuedDelivery, Queues
-from zmesh.messaging.groups.retention import Declarations, Retention
+from zmesh.messaging.groups.retention import Retention, RetentionRules
 from zmesh.messaging.groups.subscriber import Subscriptions, TopicFeed
 from zmesh.messaging.groups.topics import BroadcastTopic, PatternSubscribers, PublishedTopic, TopicFlusher, TopicParts
-from zmesh.messaging.groups.unicast import LargeMessages, Parcels
+from zmesh.messaging.groups.unicast import LargeMessages, UnicastChannel
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.links.status_reports import UNKNOWN, MessageIdParts, report_with
-from zmesh.messaging.protocol.frames import BroadcastTerms, MessageReport, TopicNote, TopicNoteKind
+from zmesh.messaging.protocol.frames import BroadcastOptions, MessageReport, TopicControl, TopicControlKind
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.protocol.topic_codec import WantRetained
+from zmesh.messaging.protocol.topic_codec import RetainedRequest
 from zmesh.messaging.protocol.topics import TAIL_WAIT, PastTopic
 from zmesh.messaging.validation import (
     check_callback,
-    check_terms,
+    check_options,
     checked_group,
     checked_group_name,
     checked_key,
@@ -79,9 +79,9 @@ ROOM_INTERVAL_S: Final = 0.1  # between two searches for unused groups, when the
 SUBSCRIBE_TIMEOUT_S: Final = 2.0  # many round trips and handshakes
 FIRST_TIMEOUT_S: Final = 10.0  # with more than a few members, all must first get the announcement and connect
 FEW_MEMBERS: Final = 8  # so many subscribe to each other at once, which spares their first publication that wait
-LOOK_S: Final = 0.05  # between two looks at reminders and repeated requests, which wait 0.2 s or more
+CHECK_INTERVAL_S: Final = 0.05  # between two looks at reminders and repeated requests, which wait 0.2 s or more
 PAUSE_S: Final = 0.002  # a publisher that never has to wait lets the loop run this often, if viewers depend on that
-PAUSE_TURNS: Final = 4  # to read their requests, choose a round, start its task, and send it
+PAUSE_TICKS: Final = 4  # to read their requests, choose a round, start its task, and send it
 QUEUED_BYTES: Final = 512  # of a message to a queue, beside its payload: the group's name and the key
 
 
@@ -112,7 +112,7 @@ class Groups:
     def __init__(
         self,
         plane: DataPlane,
-        seal: BroadcastSigning,
+        signer: BroadcastSigning,
         queues: Queues,
         announce_agent: Callable[[int], None],
         announce_publisher: Callable[[], None],
@@ -127,19 +127,29 @@ class Groups:
         self._announce_publisher = announce_publisher
         self._startup_peers = peers
         self._members = LocalMembers(runtime, plane.mailboxes)
-        self.trees = BroadcastTrees(runtime, plane.dispatcher, links, self._members, seal, self._broadcasts_progressed)
+        self.trees = BroadcastTrees(
+            runtime, plane.dispatcher, links, self._members, signer, self._broadcasts_progressed
+        )
         self._away: dict[str, None] = {}  # peers that are dead or have left
-        self._parcels = parcels = Parcels(runtime, links)
-        self.publisher = Publisher(plane, self._members, parcels, self.trees, self._away)
-        self._newest = self.publisher.newest
-        self._viewers = Viewers(runtime, plane.mailboxes, self._members, parcels, self._newest)
+        self._unicast = unicast = UnicastChannel(runtime, links)
+        self.publisher = Publisher(plane, self._members, unicast, self.trees, self._away)
+        self._conflating_publisher = self.publisher.conflating_publisher
+        self._conflating_subscribers = ConflatingSubscribers(
+            runtime, plane.mailboxes, self._members, unicast, self._conflating_publisher
+        )
         self.subscriptions = Subscriptions(
-            runtime, links, plane.mailboxes, self._members, self._viewers, parcels, self.trees.position_of
+            runtime,
+            links,
+            plane.mailboxes,
+            self._members,
+            self._conflating_subscribers,
+            unicast,
+            self.trees.position_of,
         )
         self._pause_at = 0.0
         self._plain_bytes = min(INLINE_BYTES, runtime.max_message_bytes - QUEUED_BYTES)
         self._published = self.publisher.published
-        self._retentions: Declarations[Retention] = Declarations()
+        self._retentions: RetentionRules[Retention] = RetentionRules()
         self._peers: dict[
             str, tuple[NodeRecord, PeerAddress | None]
         ] = {}  # by name, with the address of the publish socket
@@ -149,9 +159,9 @@ class Groups:
         self._has_few_members = True
         self._is_announced = False
         self._has_begun = False  # whether this node has published to a group before
-        plane.dispatcher.register_topic_notes(self._receive_notes)
-        runtime.timers.add(self.publisher.tick, LOOK_S)
-        runtime.timers.add(self.subscriptions.tick, LOOK_S)
+        plane.dispatcher.register_topic_controls(self._receive_controls)
+        runtime.timers.add(self.publisher.tick, CHECK_INTERVAL_S)
+        runtime.timers.add(self.subscriptions.tick, CHECK_INTERVAL_S)
         runtime.timers.add(self.trees.tick)
         plane.message_reports.topics.append(self._report_of)
         links.on_connected.append(self.subscriptions.reconnected)
@@ -165,7 +175,7 @@ class Groups:
         self.trees.leave()
         for topic in self._published.values():
             topic.flush()
-        self._newest.send_all()
+        self._conflating_publisher.send_all()
         until = self._runtime.clock() + timeout_s
         while self.publisher.is_sending and self._runtime.clock() < until:  # noqa: ASYNC110  # once, and briefly
             await asyncio.sleep(PAUSE_S)
@@ -173,7 +183,7 @@ class Groups:
     def close(self, error: NetworkError) -> None:
         """Stop. Tasks that wait for a receipt get ``error``."""
         self.subscriptions.close()
-        self._viewers.close()
+        self._conflating_subscribers.close()
         self.publisher.close(error)
 
     # -- publishing ----------------------------------------------------------------------------------------------------
@@ -188,10 +198,14 @@ class Groups:
             return None
         if topic.sender != from_agent and (
             self._runtime.access.policy is not None
-            or (self.publisher.awaited or not self._has_begun if group is None else self._queues.are_there(group))
+            or (self.publisher.awaited or not self._has_begun if group is None else self._queues.exist_for(group))
         ):
             return None
-        if self._newest.lanes and self._runtime.clock() >= self._pause_at and self._newest.is_watched(group):
+        if (
+            self._conflating_publisher.buffers
+            and self._runtime.clock() >= self._pause_at
+            and self._conflating_publisher.is_watched(group)
+        ):
             return None
         return topic.append_plain(from_agent, payload)
 
@@ -201,10 +215,10 @@ class Groups:
         group: str | None,
         payload: bytes,
         key: str = "",
-        terms: BroadcastTerms | None = None,
+        options: BroadcastOptions | None = None,
         priority: MessagePriority = MessagePriority.NORMAL,
     ) -> Receipt:
-        """Send to every other agent in a group, or in the mesh if ``group`` is None. ``terms`` are for broadcasts."""
+        """Send to every other agent in a group, or in the mesh if ``group`` is None. ``options`` are for broadcasts."""
         runtime = self._runtime
         if type(payload) is not bytes or len(payload) > self._plain_bytes:
             payload = self._checked(group, payload)
@@ -219,36 +233,38 @@ class Groups:
             await topic.wait_for_room(len(payload), priority)
             topic = self._published.get(group) or await self._open_topic(group)  # it may have been forgotten meanwhile
         trace = runtime.tracing.headers() if runtime.tracing.is_on else None
-        if terms is None:
+        if options is None:
             number = topic.append(from_agent, payload, key, priority, trace)
         else:
-            number = topic.send_alone(from_agent, payload, key, terms, trace, priority)
+            number = topic.send_alone(from_agent, payload, key, options, trace, priority)
         receipt = Receipt(topic, number)
-        if group is not None and self._queues.are_there(group):
+        if group is not None and self._queues.exist_for(group):
             topic.end_plain()
             if queued := await self._queues.publish(from_agent, group, payload, key, priority):
                 receipt = Receipt(QueuedDelivery(topic, queued), number)
-        if (self._newest.lanes and self._newest.is_watched(group)) or len(payload) > ATTACHMENT_BYTES:
+        if (self._conflating_publisher.buffers and self._conflating_publisher.is_watched(group)) or len(
+            payload
+        ) > ATTACHMENT_BYTES:
             await self._pause()
         return receipt
 
     def _checked(self, group: str | None, payload: bytes) -> bytes:
         """Raises ``UsageError``, ``MessageTooLarge``."""
-        most_bytes = self._runtime.max_message_bytes
-        payload = checked_payload(payload, max(most_bytes, ATTACHMENT_BYTES))
+        max_bytes = self._runtime.max_message_bytes
+        payload = checked_payload(payload, max(max_bytes, ATTACHMENT_BYTES))
         if group is None and len(payload) > ATTACHMENT_BYTES:
             raise MessageTooLarge(
                 f"{len(payload)} bytes: a broadcast holds at most {ATTACHMENT_BYTES}; publish larger ones to a group"
             )
-        if group is not None and len(payload) > most_bytes - QUEUED_BYTES and self._queues.are_there(group):
-            room = most_bytes - len(group.encode()) - GROUP_NAME_BYTES - 2
+        if group is not None and len(payload) > max_bytes - QUEUED_BYTES and self._queues.exist_for(group):
+            room = max_bytes - len(group.encode()) - GROUP_NAME_BYTES - 2
             checked_payload(payload, room, "max_message_bytes, less the group's name and the key for its queues,")
         return payload
 
     async def _pause(self) -> None:
         """Let the loop run: a camera that blocks between its pictures would otherwise never send one."""
         if self._runtime.clock() >= self._pause_at:
-            for _ in range(PAUSE_TURNS):
+            for _ in range(PAUSE_TICKS):
                 await asyncio.sleep(0)
             self._pause_at = self._runtime.clock() + PAUSE_S
 
@@ -268,21 +284,21 @@ class Groups:
         topic = await self._topic_to_read(from_agent, group)
         await topic.wait_for_room(len(payload))
         kind, priority = MessageType.BROADCAST, MessagePriority.NORMAL
-        terms = BroadcastTerms(message_id, self._runtime.wall_ms(), kind, priority, 0)
-        topic.send_alone(from_agent, payload, terms=terms)
+        options = BroadcastOptions(message_id, self._runtime.wall_ms(), kind, priority, 0)
+        topic.send_alone(from_agent, payload, options=options)
 
     def memberships(self) -> list[tuple[str, int]]:
         """The groups and patterns that agents here have joined, each with an agent, but not those joined in a queue."""
-        return self._members.all() + self._viewers.all()
+        return self._members.all() + self._conflating_subscribers.all()
 
     def is_member(self, agent_id: int, group: str) -> bool:
         """Whether an agent here has joined a group, by its name or by a pattern, but not in a queue."""
-        is_viewer = any(viewer.agent_id == agent_id for viewer in self._viewers.of(group))
-        return is_viewer or self._members.is_received_by(agent_id, topic_of(group))
+        is_conflating = any(subscriber.agent_id == agent_id for subscriber in self._conflating_subscribers.of(group))
+        return is_conflating or self._members.is_received_by(agent_id, topic_of(group))
 
     @property
     def _is_in_groups(self) -> bool:
-        return self._members.is_in_groups or bool(self._viewers.by_topic)
+        return self._members.is_in_groups or bool(self._conflating_subscribers.by_topic)
 
     async def publish_sealed(
         self, from_agent: int, group: str, payload: bytes, priority: MessagePriority = MessagePriority.NORMAL
@@ -290,18 +306,18 @@ class Groups:
         """Send a message that only the nodes with agents in the group now can read."""
         if self._runtime.sealer is None:
             raise UsageError("this node has no keys to seal with")
-        most_bytes = max(self._runtime.max_message_bytes, ATTACHMENT_BYTES)
-        payload = checked_payload(payload, most_bytes)
+        max_bytes = max(self._runtime.max_message_bytes, ATTACHMENT_BYTES)
+        payload = checked_payload(payload, max_bytes)
         topic = await self._topic_to_read(from_agent, group)
         await topic.wait_for_room(len(payload), priority)
         readers = [name for name in topic.readers() if not self._runtime.sealer.revocation_of(name)]
         older = [name for name in readers if name in self._peers and not self._peers[name][0].has_policies]
-        check_sealable(group, has_queues=self._queues.are_there(group), older=older)
+        check_sealable(group, has_queues=self._queues.exist_for(group), older=older)
         purpose = purpose_of_publication(from_agent, group)
         data = self._runtime.sealer.seal(payload, readers, purpose)
-        checked_payload(data, max(most_bytes, LAST_CHUNK_BYTES), "with its seal, max_message_bytes")
+        checked_payload(data, max(max_bytes, LAST_CHUNK_BYTES), "with its seal, max_message_bytes")
         receipt = Receipt(topic, topic.send_sealed(from_agent, data, self._runtime.tracing.headers(), priority))
-        if self._newest.is_watched(group) or len(data) > ATTACHMENT_BYTES:
+        if self._conflating_publisher.is_watched(group) or len(data) > ATTACHMENT_BYTES:
             await self._pause()
         return receipt
 
@@ -314,9 +330,9 @@ class Groups:
         """End the subscriptions that the new policy forbids, and renew those that it allows again."""
         self.publisher.policy_changed()
         self.subscriptions.policy_changed()
-        self._review_pauses()
+        self._reconcile_pauses()
 
-    def _review_pauses(self) -> None:
+    def _reconcile_pauses(self) -> None:
         """Report the groups that agents here have joined, and that the policy does not let this node hear."""
         access, own = self._runtime.access, self._runtime.node_id
         joined = [group for group, _ in self.memberships()]
@@ -326,21 +342,21 @@ class Groups:
         for group in forbidden:
             self._pauses.begin(group, f"membership in the group {group}", access.explain(own, Act.SUBSCRIBE, group))
 
-    def _note_queues(self, agent_id: int, queues: dict[str, str]) -> None:
+    def _record_queues(self, agent_id: int, queues: dict[str, str]) -> None:
         self._in_queues[agent_id] = queues
         if not queues:
             del self._in_queues[agent_id]
         if self._pauses:
-            self._review_pauses()
+            self._reconcile_pauses()
 
     async def broadcast_message(self, message: AgentMessage, payload: bytes) -> Receipt:
         """Broadcast a message that the caller has made, with its own id, timestamp and type. Raises ``UsageError``."""
         message_id, timestamp = checked_label(message)
-        check_terms(message.from_agent, message.message_type, message.priority, message.ttl)
+        check_options(message.from_agent, message.message_type, message.priority, message.ttl)
         is_default = message.message_type is MessageType.COMMAND
         message_type = MessageType.BROADCAST if is_default else message.message_type
-        terms = BroadcastTerms(message_id, timestamp, message_type, message.priority, message.ttl)
-        receipt = await self.publish(message.from_agent, None, payload, terms=terms)
+        options = BroadcastOptions(message_id, timestamp, message_type, message.priority, message.ttl)
+        receipt = await self.publish(message.from_agent, None, payload, options=options)
         return replace(receipt, _given_id=message_id)
 
     async def _wait_for_subscribers(self, *, is_broadcast: bool) -> None:
@@ -357,7 +373,7 @@ class Groups:
             self._announce_publisher()
         is_first = (self._is_wide or not self._has_few_members) and not self._has_begun
         await self.publisher.wait_for_subscribers(
-            self._runtime.patient(FIRST_TIMEOUT_S if is_first else SUBSCRIBE_TIMEOUT_S)
+            self._runtime.with_min_wait(FIRST_TIMEOUT_S if is_first else SUBSCRIBE_TIMEOUT_S)
         )
         self._has_begun = True
 
@@ -407,12 +423,12 @@ class Groups:
     # -- joining and leaving -------------------------------------------------------------------------------------------
 
     async def join(
-        self, agent: GroupMember, group: str, last: int, queue: str | None, *, is_newest: bool = False
+        self, agent: GroupMember, group: str, last: int, queue: str | None, *, is_conflated: bool = False
     ) -> None:
         """See ``Agent.join_group``."""
-        if type(is_newest) is not bool:
-            raise UsageError(f"newest={is_newest!r:.60} must be True or False")
-        if is_newest and queue is not None:
+        if type(is_conflated) is not bool:
+            raise UsageError(f"newest={is_conflated!r:.60} must be True or False")
+        if is_conflated and queue is not None:
             raise UsageError("a queue gets every message: join without queue=, or without newest=True")
         self._runtime.access.check(Act.SUBSCRIBE, checked_group(group), agent.agent_id)
         if queue is not None:
@@ -420,25 +436,25 @@ class Groups:
             return
         self._leave_queue(agent, group)
         agent_id = agent.agent_id
-        feeds = await self._subscribe(agent_id, checked_group(group), last, is_newest)
-        if is_newest and last and (older := [feed.node_id for feed in feeds if not feed.keeps_newest]):
+        feeds = await self._subscribe(agent_id, checked_group(group), last, is_conflated)
+        if is_conflated and last and (older := [feed.node_id for feed in feeds if not feed.supports_conflation]):
             text = "group %r: %s runs an earlier version of zmesh, whose retained messages newest=True does not bring"
             logger.warning(text, group, older[0])
-        recalls = self.subscriptions.recalls
-        wait_s = self._runtime.patient(GROUP_TIMEOUT_S)
+        replays = self.subscriptions.replays
+        wait_s = self._runtime.with_min_wait(GROUP_TIMEOUT_S)
         try:
             async with asyncio.timeout(wait_s):
                 for feed in feeds:
                     await feed.answered.wait()
-                for recall in recalls.of(agent_id):
-                    await recall.done.wait()
+                for replay in replays.of(agent_id):
+                    await replay.done.wait()
         except TimeoutError:
             waited_for = [feed.node_id for feed in feeds if not feed.answered.is_set()]
-            waited_for += [recall.node_id for recall in recalls.of(agent_id)]
+            waited_for += [replay.node_id for replay in replays.of(agent_id)]
             if late := ", ".join(dict.fromkeys(waited_for)):  # after a blocked loop, answers come with the timeout
                 logger.warning("group %r: %s did not confirm within %g s; it is still being asked", group, late, wait_s)
 
-    async def _subscribe(self, agent_id: int, group: str, last: int, is_newest: bool) -> list[TopicFeed]:
+    async def _subscribe(self, agent_id: int, group: str, last: int, is_conflated: bool) -> list[TopicFeed]:
         """Subscribe to a group at all peers. Returns their feeds.
 
         Runs as a loop callback because it may start handlers. Each handler is a task, and cannot be started from inside
@@ -451,18 +467,18 @@ class Groups:
                 return
             if self._is_wide and not self._is_in_groups:
                 self._connect_all(is_in_groups=True)
-            if not is_newest:
-                self.subscriptions.recall(topic_of(group), agent_id, last)
-                topic, other = self._members.join(agent_id, group, last), newest_topic_of(group)
+            if not is_conflated:
+                self.subscriptions.replay(topic_of(group), agent_id, last)
+                topic, other = self._members.join(agent_id, group, last), conflated_topic_of(group)
                 self.publisher.deliver_retained(group, agent_id, last)
             elif agent_id in self._mailboxes:
-                topic, other = self._viewers.join(agent_id, group, last), topic_of(group)
+                topic, other = self._conflating_subscribers.join(agent_id, group, last), topic_of(group)
             else:  # closed a moment ago
                 subscribed.set_result([])
                 return
             subscribed.set_result(self.subscriptions.subscribe(topic))
             self._remove_member(agent_id, other)  # an agent is in a group in one way
-            self.subscriptions.stop_recalls(agent_id)
+            self.subscriptions.stop_replays(agent_id)
 
         self._runtime.loop.call_soon(subscribe)
         return await subscribed
@@ -482,43 +498,50 @@ class Groups:
     def _set_queues(self, agent: GroupMember, queues: dict[str, str]) -> None:
         if agent.queues != queues:
             agent.queues = queues
-            self._note_queues(agent.agent_id, queues)
+            self._record_queues(agent.agent_id, queues)
             self._announce_agent(agent.agent_id)
 
     async def leave(self, agent: GroupMember, group: str) -> None:
         """See ``Agent.leave_group``."""
         self._leave_queue(agent, group)
-        told = self._unsubscribe(agent.agent_id, checked_group(group))
+        to_notify = self._unsubscribe(agent.agent_id, checked_group(group))
         links = self._links
         with suppress(TimeoutError):  # a peer that does not answer now gets the note later
-            async with asyncio.timeout(self._runtime.patient(GROUP_TIMEOUT_S)):
-                await asyncio.gather(*(links.link_to_node(node).notes_taken() for node in told), return_exceptions=True)
+            async with asyncio.timeout(self._runtime.with_min_wait(GROUP_TIMEOUT_S)):
+                await asyncio.gather(
+                    *(links.link_to_node(node).flush_control_messages() for node in to_notify), return_exceptions=True
+                )
 
     def _unsubscribe(self, agent_id: int, group: str) -> list[str]:
         """Leave a group. Returns the peers that must learn of it."""
-        told = self._remove_member(agent_id, topic_of(group)) or self._remove_member(agent_id, newest_topic_of(group))
-        self.subscriptions.stop_recalls(agent_id)
-        return told
+        to_notify = self._remove_member(agent_id, topic_of(group)) or self._remove_member(
+            agent_id, conflated_topic_of(group)
+        )
+        self.subscriptions.stop_replays(agent_id)
+        return to_notify
 
     def _remove_member(self, agent_id: int, topic: bytes, *, is_closed: bool = False) -> list[str]:
-        if not (self._members.leave(agent_id, topic) or self._viewers.leave(agent_id, topic, is_closed=is_closed)):
+        if not (
+            self._members.leave(agent_id, topic)
+            or self._conflating_subscribers.leave(agent_id, topic, is_closed=is_closed)
+        ):
             return []
         if self._pauses:
-            self._review_pauses()
-        told = self.subscriptions.unsubscribe_unused(topic)
+            self._reconcile_pauses()
+        to_notify = self.subscriptions.unsubscribe_unused(topic)
         if not self._is_in_groups and self._is_wide:
             self._connect_all(is_in_groups=False)
-        return told
+        return to_notify
 
     def forget_agent(self, agent_id: int) -> None:
         """Remove a closed agent from all groups."""
-        for topic in self._members.topics_of(agent_id) + self._viewers.topics_of(agent_id):
+        for topic in self._members.topics_of(agent_id) + self._conflating_subscribers.topics_of(agent_id):
             self._remove_member(agent_id, topic, is_closed=True)
-        self._note_queues(agent_id, {})
-        recalls = self.subscriptions.recalls
-        recalls.drop(recalls.of(agent_id), is_closed=True)
+        self._record_queues(agent_id, {})
+        replays = self.subscriptions.replays
+        replays.drop(replays.of(agent_id), is_closed=True)
         self._members.on_missed(agent_id, None)
-        self._members.laggards.forget(agent_id)
+        self._members.slow_consumers.forget(agent_id)
 
     def on_missed(self, agent_id: int, callback: Callable[[MissedMessages], object] | None) -> None:
         """See ``Agent.on_missed``."""
@@ -539,7 +562,7 @@ class Groups:
         before = self._peers.get(node_id)
         is_new = before is None or before[0].incarnation != incarnation
         self._peers[node_id] = record, address
-        self._parcels.set_peer(node_id, self._parcel_bytes_of(record))
+        self._unicast.set_peer(node_id, self._max_unicast_bytes_of(record))
         self._connect(record, address, is_in_groups=self._is_in_groups)
         if before is not None and is_new:
             self.publisher.forget_incarnation(node_id)
@@ -561,10 +584,10 @@ class Groups:
 
     def _subscribe_at(self, record: NodeRecord, address: PeerAddress | None) -> None:
         self.subscriptions.connect(
-            record.node_id, record.incarnation, address, keeps_newest=self._parcel_bytes_of(record) > 0
+            record.node_id, record.incarnation, address, supports_conflation=self._max_unicast_bytes_of(record) > 0
         )
 
-    def _parcel_bytes_of(self, record: NodeRecord) -> int:
+    def _max_unicast_bytes_of(self, record: NodeRecord) -> int:
         """A node of an earlier version that passes a record on leaves out the fields that it does not know."""
         is_shortened = not record.supports_rulings and record.software.endswith(f" {__version__}")
         return self._runtime.max_message_bytes if is_shortened else record.max_unicast_bytes
@@ -602,7 +625,7 @@ class Groups:
 
     def forget_peer(self, node_id: str) -> None:
         self._peers.pop(node_id, None)
-        self._parcels.forget_peer(node_id)
+        self._unicast.forget_peer(node_id)
         self._away.pop(node_id, None)
         self.trees.forget_member(node_id)
         self.subscriptions.disconnect(node_id)
@@ -629,12 +652,12 @@ class Groups:
 
     # -- notes and time ------------------------------------------------------------------------------------------------
 
-    def _receive_notes(self, node_id: str, notes: list[TopicNote], repairs: list[bytes]) -> None:
-        for note in self.publisher.take_positions(node_id, notes):
-            if note.kind in FROM_SUBSCRIBERS:
-                self.publisher.receive_note(node_id, note)
+    def _receive_controls(self, node_id: str, controls: list[TopicControl], repairs: list[bytes]) -> None:
+        for control in self.publisher.take_positions(node_id, controls):
+            if control.kind in FROM_SUBSCRIBERS:
+                self.publisher.receive_control(node_id, control)
             else:
-                self.subscriptions.receive_note(node_id, note)
+                self.subscriptions.receive_control(node_id, control)
         self.subscriptions.receive_repairs(node_id, repairs)
 
 
@@ -645,15 +668,15 @@ SPARE_TOPICS: Final = 5000  # new topics between two searches for unused ones
 MAX_PAST_TOPICS: Final = 20_000  # as many as a subscriber may still know of (MAX_TOPICS_PER_PEER)
 MAX_GRANTED: Final = 100  # groups that are remembered for each node's socket; more count as all groups
 MAX_GRANTED_NODES: Final = 10_000  # then the oldest is cut off, and subscribes again if it is still there
-LAG_REVIEW_S: Final = 1.0
+LAG_CHECK_S: Final = 1.0
 NOTHING_PUBLISHED: Final = 1  # the next number of a pattern's own topic, for ever
-POSITION: Final = TopicNoteKind.POSITION  # looked up once
+POSITION: Final = TopicControlKind.POSITION  # looked up once
 FROM_SUBSCRIBERS: Final = (
-    TopicNoteKind.POSITION,
-    TopicNoteKind.REPAIR,
-    TopicNoteKind.UNSUBSCRIBED,
-    TopicNoteKind.RECALL,
-    TopicNoteKind.RECALL_MORE,
+    TopicControlKind.POSITION,
+    TopicControlKind.REPAIR,
+    TopicControlKind.UNSUBSCRIBED,
+    TopicControlKind.REPLAY,
+    TopicControlKind.REPLAY_MORE,
 )
 
 
@@ -664,7 +687,7 @@ class Publisher:
         self,
         plane: DataPlane,
         members: LocalMembers,
-        parcels: Parcels,
+        unicast: UnicastChannel,
         trees: BroadcastTrees,
         away: Collection[str],
     ) -> None:
@@ -673,10 +696,12 @@ class Publisher:
         self.awaited: dict[str, None] = {}  # nodes that have joined and not yet subscribed to broadcasts
         self._runtime = runtime = plane.runtime
         self._links = links = plane.links
-        self._large = LargeMessages(runtime, links, parcels, away)
+        self._large = LargeMessages(runtime, links, unicast, away)
         self._trees = trees
         self._publish_socket = runtime.transports.new_publish_socket(self)
-        self.newest = newest = NewestSubscribers(runtime, links, parcels, self._publish_socket)
+        self.conflating_publisher = conflating_publisher = ConflatingPublisher(
+            runtime, links, unicast, self._publish_socket
+        )
         self._topics: dict[bytes, PublishedTopic] = {}
         self.published: dict[str | None, PublishedTopic] = {}  # those that agents here have published to
         self._tidy_at = SPARE_TOPICS
@@ -691,10 +716,18 @@ class Publisher:
         # By node: what the socket may be sending to it. That outlasts the node's place among a topic's subscribers.
         self._granted: dict[str, dict[str, None]] = {}
         self._arrived = asyncio.Event()
-        self._review_at = 0.0
-        ways = self._publish_socket, members, self._patterns, parcels, self._large, newest, TopicFlusher(runtime, links)
-        self._parts = TopicParts(runtime, links, plane.mailboxes, *ways, self._behind, away)
-        parcels.register(WantRetained, self._offer_retained)
+        self._lag_check_at = 0.0
+        channels = (
+            self._publish_socket,
+            members,
+            self._patterns,
+            unicast,
+            self._large,
+            conflating_publisher,
+            TopicFlusher(runtime, links),
+        )
+        self._parts = TopicParts(runtime, links, plane.mailboxes, *channels, self._behind, away)
+        unicast.register(RetainedRequest, self._offer_retained)
 
     def start(self) -> None:
         self._publish_socket.start()
@@ -702,7 +735,7 @@ class Publisher:
     def close(self, error: NetworkError) -> None:
         for topic in self._topics.values():
             topic.close(error)
-        self.newest.close()
+        self.conflating_publisher.close()
         self._publish_socket.close()
 
     def topic(self, group: str | None) -> PublishedTopic:
@@ -720,7 +753,9 @@ class Publisher:
     @property
     def is_sending(self) -> bool:
         """Whether a parcel waits for the link to a node that can be reached."""
-        nodes = [one for one in self._large.busy_nodes() + self.newest.busy_nodes() if one not in self._away]
+        nodes = [
+            one for one in self._large.busy_nodes() + self.conflating_publisher.busy_nodes() if one not in self._away
+        ]
         return any((link := self._links.get(node_id)) is None or not link.is_seeking for node_id in nodes)
 
     @property
@@ -756,14 +791,14 @@ class Publisher:
             if topic.matches(group):
                 topic.deliver_retained(agent_id, last)
 
-    def _offer_retained(self, node_id: str, note: WantRetained, _body: bytes | None) -> None:
-        if (node_id, note.topic) not in self.newest.lanes or not note.last:
+    def _offer_retained(self, node_id: str, control: RetainedRequest, _body: bytes | None) -> None:
+        if (node_id, control.topic) not in self.conflating_publisher.buffers or not control.last:
             return
-        pattern = group_of(note.topic) or ""
+        pattern = group_of(control.topic) or ""
         for topic in self._topics.values():
             if topic.retained is not None and topic.matches(pattern):
-                records = topic.retained.last_records(note.last)
-                self.newest.offer_retained(node_id, note.topic, topic.origin.group or "", records)
+                records = topic.retained.last_records(control.last)
+                self.conflating_publisher.offer_retained(node_id, control.topic, topic.origin.group or "", records)
 
     # -- waiting for subscribers ---------------------------------------------------------------------------------------
 
@@ -805,14 +840,14 @@ class Publisher:
         except UnicodeDecodeError:
             self.refuse_subscription()
             return False
-        if topic not in (topic_of(group), newest_topic_of(group or "")) or (group is not None and name_error(group)):
+        if topic not in (topic_of(group), conflated_topic_of(group or "")) or (group is not None and name_error(group)):
             self.refuse_subscription()
             return False
         if not self._may_subscribe(node_id, group):
             return False
         if group is not None:
-            self._note_granted(node_id, group)
-        if topic[0] in (PATTERN, NEWEST):
+            self._record_granted(node_id, group)
+        if topic[0] in (PATTERN, CONFLATED):
             if self._subscribe_pattern(node_id, topic):
                 self._confirm_pattern(node_id, topic)
         elif topic not in self._topics and not self._has_room():
@@ -822,12 +857,12 @@ class Publisher:
             subscribed = self.topic(group)
             if group is not None and node_id in self._patterns.matching(group):
                 subscribed.enlist(node_id)  # it may have learned the name before this node forgot the topic
-            subscribed.tell_subscribers(subscribed.machine.subscribe(self._runtime.clock(), node_id))
+            subscribed.notify_subscribers(subscribed.machine.subscribe(self._runtime.clock(), node_id))
             if topic == BROADCAST_TOPIC:
                 self.stop_expecting(node_id)
         return True
 
-    def _note_granted(self, node_id: str, group: str) -> None:
+    def _record_granted(self, node_id: str, group: str) -> None:
         groups = self._granted.setdefault(node_id, {})
         groups[group if group in groups or len(groups) < MAX_GRANTED else ">"] = None
         if len(self._granted) > MAX_GRANTED_NODES:
@@ -878,9 +913,11 @@ class Publisher:
             if not self._may_subscribe(node_id, pattern):
                 self._patterns.discard(node_id, pattern)
                 ended.append((node_id, pattern))
-        for node_id, name in list(self.newest.lanes):
+        for node_id, name in list(self.conflating_publisher.buffers):
             if not self._may_subscribe(node_id, group_of(name)):
-                self.newest.unsubscribe(node_id, name, LossCause.REFUSED, f"a policy forbids node {node_id} the group")
+                self.conflating_publisher.unsubscribe(
+                    node_id, name, LossCause.REFUSED, f"a policy forbids node {node_id} the group"
+                )
                 ended.append((node_id, group_of(name) or ""))
         return ended
 
@@ -890,7 +927,7 @@ class Publisher:
         end = found.machine.next_record if found is not None else self._past.get(topic, PastTopic()).next_record
         if number >= end or (found is not None and found.receipt_prefix != prefix):
             return None
-        if (node_id := self.newest.waits_for(group_of(topic) or "", number)) is not None:
+        if (node_id := self.conflating_publisher.waits_for(group_of(topic) or "", number)) is not None:
             return report_with(MessageState.QUEUED, f"it is the newest, and waits until node {node_id} asks for it")
         if found is None or found.is_acknowledged(number):
             return report_with(MessageState.DELIVERED, "it was published, and all subscribed nodes have received it")
@@ -910,12 +947,14 @@ class Publisher:
         self.stop_expecting(node_id)
         self._declined.pop(node_id, None)
         self._patterns.forget(node_id)
-        for name in self.newest.topics_of(node_id):
-            self.newest.unsubscribe(node_id, name, LossCause.PEER_LOST, f"node {node_id} has gone, or has restarted")
+        for name in self.conflating_publisher.topics_of(node_id):
+            self.conflating_publisher.unsubscribe(
+                node_id, name, LossCause.PEER_LOST, f"node {node_id} has gone, or has restarted"
+            )
         self._forbidden.pop(node_id, None)
         link = self._links.by_node.get(node_id)
         if link is not None:  # drop the notes about the positions of the earlier incarnation
-            link.notes = [note for note in link.notes if note.kind in FROM_SUBSCRIBERS]
+            link.controls = [control for control in link.controls if control.kind in FROM_SUBSCRIBERS]
         for topic in self._topics.values():
             topic.machine.remove(node_id)
             topic.update_room()
@@ -925,84 +964,86 @@ class Publisher:
 
         A node that has only renumbered itself still has its patterns, and answers a note about each with its position.
         """
-        topics = [*map(topic_of, self._patterns.of(node_id)), *self.newest.topics_of(node_id)]
+        topics = [*map(topic_of, self._patterns.of(node_id)), *self.conflating_publisher.topics_of(node_id)]
         self.forget_peer(node_id)
         for topic in topics:
-            note = TopicNote(TopicNoteKind.TAIL, topic, self._runtime.incarnation, NOTHING_PUBLISHED)
-            self._links.link_to_node(node_id).add_note(note)
+            control = TopicControl(TopicControlKind.TAIL, topic, self._runtime.incarnation, NOTHING_PUBLISHED)
+            self._links.link_to_node(node_id).add_topic_control(control)
 
     # -- patterns (docs/spec/05-broadcast.md, section 8) ---------------------------------------------------------------
 
     def _subscribe_pattern(self, node_id: str, name: bytes) -> bool:
         """Make the node a subscriber of all matching topics, or of their newest messages. False if it has too many."""
-        pattern, is_newest = group_of(name) or "", name[0] == NEWEST
-        if not (self.newest.subscribe(node_id, name) if is_newest else self._patterns.add(node_id, pattern)):
+        pattern, is_conflated = group_of(name) or "", name[0] == CONFLATED
+        if not (
+            self.conflating_publisher.subscribe(node_id, name) if is_conflated else self._patterns.add(node_id, pattern)
+        ):
             self.refuse_subscription()
             return False
-        for topic in () if is_newest else self._topics.values():
+        for topic in () if is_conflated else self._topics.values():
             if topic.machine.was_published_to and topic.matches(pattern):
                 topic.enlist(node_id)
         return True
 
     def _confirm_pattern(self, node_id: str, topic: bytes) -> None:
-        note = TopicNote(TopicNoteKind.SUBSCRIBED, topic, self._runtime.incarnation, NOTHING_PUBLISHED)
-        self._links.link_to_node(node_id).add_note(note)
+        control = TopicControl(TopicControlKind.SUBSCRIBED, topic, self._runtime.incarnation, NOTHING_PUBLISHED)
+        self._links.link_to_node(node_id).add_topic_control(control)
 
     # -- notes and time ------------------------------------------------------------------------------------------------
 
-    def take_positions(self, node_id: str, notes: list[TopicNote]) -> Iterator[TopicNote]:
+    def take_positions(self, node_id: str, controls: list[TopicControl]) -> Iterator[TopicControl]:
         """Handle the usual notes, of which a subscriber sends one for each name. Yields the others, in their turn."""
         runtime, topics = self._runtime, self._topics
         now, is_allowed = runtime.clock(), runtime.access.policy is None and self._may_subscribe(node_id, ">")
-        for note in notes:
-            topic = topics.get(note.topic) if is_allowed and note.kind is POSITION else None
-            if topic is not None and note.incarnation == runtime.incarnation:
-                topic.receive_position(now, node_id, note.position)
+        for control in controls:
+            topic = topics.get(control.topic) if is_allowed and control.kind is POSITION else None
+            if topic is not None and control.incarnation == runtime.incarnation:
+                topic.receive_position(now, node_id, control.position)
             else:
-                yield note
+                yield control
 
-    def receive_note(self, node_id: str, note: TopicNote) -> None:
+    def receive_control(self, node_id: str, control: TopicControl) -> None:
         """Handle a subscriber's note about a topic: one of ``FROM_SUBSCRIBERS``."""
-        if note.incarnation != self._runtime.incarnation:
+        if control.incarnation != self._runtime.incarnation:
             return
-        topic = self._topics.get(note.topic)
-        group = note.topic[1:-1].decode(errors="replace") if topic is None else topic.origin.group
-        if not self._may_subscribe(node_id, group) and note.kind is not TopicNoteKind.UNSUBSCRIBED:
+        topic = self._topics.get(control.topic)
+        group = control.topic[1:-1].decode(errors="replace") if topic is None else topic.origin.group
+        if not self._may_subscribe(node_id, group) and control.kind is not TopicControlKind.UNSUBSCRIBED:
             return
-        if topic is None and note.topic[0] in (PATTERN, NEWEST):
-            self._receive_pattern_note(node_id, note)
+        if topic is None and control.topic[0] in (PATTERN, CONFLATED):
+            self._receive_pattern_control(node_id, control)
         elif topic is not None:
-            self._receive_topic_note(node_id, note, topic)
-        elif note.kind is TopicNoteKind.POSITION:
-            self.subscribed(node_id, note.topic)  # an old UNSUBSCRIBED came after the node had subscribed again
+            self._receive_topic_control(node_id, control, topic)
+        elif control.kind is TopicControlKind.POSITION:
+            self.subscribed(node_id, control.topic)  # an old UNSUBSCRIBED came after the node had subscribed again
 
-    def _receive_topic_note(self, node_id: str, note: TopicNote, topic: PublishedTopic) -> None:
+    def _receive_topic_control(self, node_id: str, control: TopicControl, topic: PublishedTopic) -> None:
         now = self._runtime.clock()
-        if note.kind is POSITION:
-            topic.receive_position(now, node_id, note.position)
-        elif note.kind is TopicNoteKind.REPAIR:
-            topic.tell_subscribers(topic.repair(now, node_id, note.position))
-            topic.skip_too_large(node_id, note.position)
-        elif note.kind is TopicNoteKind.UNSUBSCRIBED:
+        if control.kind is POSITION:
+            topic.receive_position(now, node_id, control.position)
+        elif control.kind is TopicControlKind.REPAIR:
+            topic.notify_subscribers(topic.repair(now, node_id, control.position))
+            topic.skip_too_large(node_id, control.position)
+        elif control.kind is TopicControlKind.UNSUBSCRIBED:
             topic.machine.remove(node_id)
-            if note.topic == BROADCAST_TOPIC:
+            if control.topic == BROADCAST_TOPIC:
                 self._declined[node_id] = None
                 self.stop_expecting(node_id)
             for pattern in filter(topic.matches, self._patterns.of(node_id)):
                 self._confirm_pattern(node_id, topic_of(pattern))  # it may have left the pattern too, or joined again
         else:
-            topic.send_retained(node_id, note)
+            topic.send_retained(node_id, control)
         topic.update_room()
 
-    def _receive_pattern_note(self, node_id: str, note: TopicNote) -> None:
-        pattern = note.topic[1:-1].decode(errors="replace")
-        if note.topic not in (topic_of(pattern), newest_topic_of(pattern)) or name_error(pattern):
+    def _receive_pattern_control(self, node_id: str, control: TopicControl) -> None:
+        pattern = control.topic[1:-1].decode(errors="replace")
+        if control.topic not in (topic_of(pattern), conflated_topic_of(pattern)) or name_error(pattern):
             return
-        if note.kind is TopicNoteKind.POSITION:
-            self._subscribe_pattern(node_id, note.topic)  # an old UNSUBSCRIBED may have come late here too
-        elif note.kind is TopicNoteKind.UNSUBSCRIBED and note.topic[0] == NEWEST:
-            self.newest.unsubscribe(node_id, note.topic)
-        elif note.kind is TopicNoteKind.UNSUBSCRIBED:
+        if control.kind is TopicControlKind.POSITION:
+            self._subscribe_pattern(node_id, control.topic)  # an old UNSUBSCRIBED may have come late here too
+        elif control.kind is TopicControlKind.UNSUBSCRIBED and control.topic[0] == CONFLATED:
+            self.conflating_publisher.unsubscribe(node_id, control.topic)
+        elif control.kind is TopicControlKind.UNSUBSCRIBED:
             self._patterns.discard(node_id, pattern)
 
     def tick(self, now: float) -> float:
@@ -1011,18 +1052,18 @@ class Publisher:
             if name in self._topics:
                 self._topics[name].machine.keep_waiting(now, node_id)
         for topic in [topic for topic, at in self._behind.items() if at <= now]:
-            topic.tell_subscribers(topic.machine.handle_timeout(now))
+            topic.notify_subscribers(topic.machine.handle_timeout(now))
             if (due := topic.machine.next_deadline()) is None:
                 del self._behind[topic]
             else:  # no deadline that is set meanwhile can be earlier
                 self._behind[topic] = min(due, now + TAIL_WAIT.first_s)
-        if now >= self._review_at:
-            self._review_at = now + LAG_REVIEW_S
-            self._review_lagging()
+        if now >= self._lag_check_at:
+            self._lag_check_at = now + LAG_CHECK_S
+            self._check_lagging()
         is_lagging = self._runtime.incidents.sources(IncidentKind.LAGGING_SUBSCRIBER)
-        return min(min(self._behind.values(), default=inf), self._review_at if is_lagging else inf)
+        return min(min(self._behind.values(), default=inf), self._lag_check_at if is_lagging else inf)
 
-    def _review_lagging(self) -> None:
+    def _check_lagging(self) -> None:
         """End the problem of each subscriber that has caught up, or is gone."""
         incidents, kind = self._runtime.incidents, IncidentKind.LAGGING_SUBSCRIBER
         for node_id in [problem.source for problem in incidents.problems() if problem.kind == kind]:

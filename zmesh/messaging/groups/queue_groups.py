@@ -18,11 +18,11 @@ from msgspec import Struct
 from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES
 from zmesh.base.model import MessagePriority, MessageType
 from zmesh.errors import MessageFailed, NetworkError, PeerLost, UnknownAgent
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.receipts import DeliveryProgress, DeliveryStatus, failure_of
 from zmesh.messaging.losses import HANDLED
 from zmesh.messaging.outbox import Outbox, Route
-from zmesh.messaging.pending_requests import Requests
+from zmesh.messaging.pending_requests import OpenRequests
 from zmesh.messaging.protocol.balancing import MAX_ATTEMPTS
 from zmesh.messaging.protocol.frames import Kind, TraceHeaders
 from zmesh.messaging.protocol.loss_log import LossCause
@@ -41,10 +41,10 @@ class Queues:
 
     def __init__(
         self,
-        runtime: NodeRuntime,
+        runtime: NodeContext,
         registry: Registry,
         router: Router,
-        requests: Requests,
+        requests: OpenRequests,
         status: DeliveryStatus,
         append: Callable[[Route, bytes], Awaitable[int]],
     ) -> None:
@@ -62,10 +62,10 @@ class Queues:
         self._is_ask_due = self._has_left = False
         self._unhandled = 0
         self._waiting: deque[asyncio.Future[None]] = deque()  # publishers, for one of ``MAX_UNHANDLED`` places
-        status.followers.append(self)
+        status.listeners.append(self)
         runtime.on_close.append(self._close)
 
-    def are_there(self, group: str) -> bool:
+    def exist_for(self, group: str) -> bool:
         """Whether a group has queues."""
         return bool(self._registry.queues_of(group))
 
@@ -81,7 +81,7 @@ class Queues:
             if self._unhandled < MAX_UNHANDLED:
                 self._unhandled += 1
             else:
-                await self._wait_for_place()
+                await self._wait_for_slot()
             try:
                 is_sent = await self._send(message)
             except BaseException:
@@ -97,21 +97,21 @@ class Queues:
                 self._end(message)
         return queued
 
-    async def _wait_for_place(self) -> None:
-        place: asyncio.Future[None] = self._runtime.loop.create_future()
-        self._waiting.append(place)
+    async def _wait_for_slot(self) -> None:
+        slot: asyncio.Future[None] = self._runtime.loop.create_future()
+        self._waiting.append(slot)
         try:
-            await place
+            await slot
         except asyncio.CancelledError:
-            if not place.cancelled():
-                self._free_place()
+            if not slot.cancelled():
+                self._free_slot()
             raise
 
-    def _free_place(self) -> None:
+    def _free_slot(self) -> None:
         """Give a place to the publisher that has waited longest, if one waits."""
         while self._waiting:
-            if not (place := self._waiting.popleft()).done():
-                place.set_result(None)
+            if not (slot := self._waiting.popleft()).done():
+                slot.set_result(None)
                 return
         self._unhandled -= 1
 
@@ -187,7 +187,7 @@ class Queues:
         """See ``Follower``."""
         return self._sent.get(outbox, ())
 
-    def told(self, outbox: Outbox, numbers: range, outcome: str, detail: str) -> None:
+    def on_outcomes(self, outbox: Outbox, numbers: range, outcome: str, detail: str) -> None:
         """See ``Follower``."""
         sent = self._sent.get(outbox, {})
         for number in numbers if sent else ():
@@ -229,7 +229,7 @@ class Queues:
             raise
         if is_sent:
             self._runtime.statistics.queued_moved += 1
-            message.tell_news()
+            message.notify_change()
         else:
             self._lose(message, error)
 
@@ -237,7 +237,7 @@ class Queues:
         group, queue = message.queue
         text = f"no member of the queue {queue!r} of group {group!r} is left that could handle it ({error})"
         prefix = message.outbox.receipt_prefix if message.outbox is not None else ""
-        self._runtime.losses.note(
+        self._runtime.losses.record(
             LossCause.UNKNOWN_AGENT, prefix, message.number, detail=text, from_agent=message.from_agent
         )
         self._end(message, error)
@@ -245,9 +245,9 @@ class Queues:
     def _end(self, message: QueuedMessage, error: NetworkError | None = None) -> None:
         message.leave_member()
         message.is_over, message.error, message.envelope = True, error, b""
-        self._free_place()
-        if message.news is not None:
-            message.tell_news()
+        self._free_slot()
+        if message.changed is not None:
+            message.notify_change()
 
     def _close(self) -> None:
         """Follow no message any more, since the node leaves. None has failed for that: their members have them."""
@@ -261,7 +261,7 @@ class Queues:
 class QueuedMessage(Struct, eq=False):
     """A message on its way to a member of one queue."""
 
-    requests: Requests
+    requests: OpenRequests
     queue: tuple[str, str]
     group: str
     from_agent: int
@@ -276,41 +276,41 @@ class QueuedMessage(Struct, eq=False):
     is_over: bool = False
     is_abandoned: bool = False  # its publisher has left without hearing whether it was handled
     error: NetworkError | None = None  # with which it has ended
-    news: asyncio.Event | None = None  # for those who wait: set when another member gets it, or it has ended
+    changed: asyncio.Event | None = None  # for those who wait: set when another member gets it, or it has ended
 
     def leave_member(self) -> None:
         if self.destination is not None:
             self.destination.outstanding -= 1
             self.destination = None
 
-    def tell_news(self) -> None:
-        news, self.news = self.news, None
-        if news is not None:
-            news.set()
+    def notify_change(self) -> None:
+        changed, self.changed = self.changed, None
+        if changed is not None:
+            changed.set()
 
-    def _next_news(self) -> asyncio.Event:
-        if self.news is None:
-            self.news = asyncio.Event()
-        return self.news
+    def _next_change(self) -> asyncio.Event:
+        if self.changed is None:
+            self.changed = asyncio.Event()
+        return self.changed
 
     async def acknowledged(self) -> None:
         """Wait until a member's node has the message."""
         while not self.is_over:
-            outbox, number, news = self.outbox, self.number, self._next_news()
+            outbox, number, changed = self.outbox, self.number, self._next_change()
             try:
                 if outbox is not None and self.destination is not None:
                     await self.requests.unless_dead(outbox, outbox.acknowledged(number))
                     return
             except (PeerLost, MessageFailed):
                 pass
-            await news.wait()
+            await changed.wait()
         if self.error is not None:
             raise self.error
 
     async def handled(self) -> None:
         """Wait until a member has handled the message. Raises ``MessageFailed``, ``PeerLost``."""
         while not self.is_over:
-            await self._next_news().wait()
+            await self._next_change().wait()
         if self.error is not None:
             raise self.error
         if self.is_abandoned:

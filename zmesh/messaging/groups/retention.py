@@ -1,4 +1,4 @@
-"""``Retention``, and ``Declarations``: which one holds for a group. The last name or pattern that matches counts."""
+"""``Retention``, and ``RetentionRules``: which one holds for a group. The last name or pattern that matches counts."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from zmesh.base.wildcards import ONE, REST, WildcardIndex, is_pattern
 from zmesh.errors import ConfigurationError
-from zmesh.messaging.protocol.topics import RetainedRecords
+from zmesh.messaging.protocol.topics import RetainedStore
 
 T = TypeVar("T")
 MAX_LAST: Final = 1_000_000
@@ -31,23 +31,23 @@ class Retention(Struct, frozen=True, kw_only=True):
     max_keys: int = 10_000  # in each group
 
     def __post_init__(self) -> None:
-        for name, most in (("last", MAX_LAST), ("limit_bytes", MAX_LIMIT_BYTES), ("max_keys", MAX_KEYS)):
+        for name, maximum in (("last", MAX_LAST), ("limit_bytes", MAX_LIMIT_BYTES), ("max_keys", MAX_KEYS)):
             value = getattr(self, name)
-            if type(value) is not int or not 1 <= value <= most:
-                raise ConfigurationError(f"{name}={value!r} of a Retention is not an integer from 1 to {most}")
+            if type(value) is not int or not 1 <= value <= maximum:
+                raise ConfigurationError(f"{name}={value!r} of a Retention is not an integer from 1 to {maximum}")
 
-    def new_records(self) -> RetainedRecords:
+    def new_records(self) -> RetainedStore:
         """An empty store with these limits."""
-        return RetainedRecords(self.last, self.limit_bytes, self.max_keys)
+        return RetainedStore(self.last, self.limit_bytes, self.max_keys)
 
 
-class Declarations(Generic[T]):
+class RetentionRules(Generic[T]):
     """None ends a declaration. It is kept only as an exception to an earlier pattern: ended ones cost nothing."""
 
     def __init__(self) -> None:
         self._declared: dict[str, tuple[int, T | None]] = {}  # by name or pattern, with its place in their order
         self._index: WildcardIndex[str] = WildcardIndex()
-        self._places = count()
+        self._order = count()
 
     def __len__(self) -> int:
         return len(self._declared)
@@ -71,7 +71,7 @@ class Declarations(Generic[T]):
             self._forget(group)
             is_needed = value is not None or self.of(group) is not None
         if is_needed:
-            self._declared[group] = next(self._places), value
+            self._declared[group] = next(self._order), value
             self._index.add(group, group)
 
     def _forget(self, group: str) -> None:

@@ -2,7 +2,7 @@
 
 ``Subscriptions`` has one ``PeerSubscription`` for each peer, which has one ``TopicFeed`` for each group. A feed puts
 the peer's messages in order and has gaps repaired (``messaging/protocol/topics.py``). ``LocalMembers`` hands them to
-agents. An agent that joins late and wants earlier messages first gets them by a ``Recall``.
+agents. An agent that joins late and wants earlier messages first gets them by a ``RetainedReplay``.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.wildcards import matches
 from zmesh.errors import ProtocolViolation
-from zmesh.messaging.context import NodeRuntime
-from zmesh.messaging.groups.conflating_subscriber import Viewers
+from zmesh.messaging.context import NodeContext
+from zmesh.messaging.groups.conflating_subscriber import ConflatingSubscribers
 from zmesh.messaging.groups.local_members import (
     BROADCAST_TOPIC,
+    CONFLATED,
     GROUP,
     HIGH,
-    NEWEST,
     PATTERN,
     LocalMembers,
     Newcomers,
@@ -37,8 +37,8 @@ from zmesh.messaging.groups.local_members import (
     retained_batch,
     topic_of,
 )
-from zmesh.messaging.groups.slow_consumers import Claim
-from zmesh.messaging.groups.unicast import Parcels
+from zmesh.messaging.groups.slow_consumers import ConsumerCredit
+from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.links.link import LinkTable
 from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
@@ -49,8 +49,8 @@ from zmesh.messaging.outbox import (
 from zmesh.messaging.protocol.frames import (
     RETAINED,
     RetainedPage,
-    TopicNote,
-    TopicNoteKind,
+    TopicControl,
+    TopicControlKind,
     decode_retained,
     decode_topic_frame,
 )
@@ -60,9 +60,9 @@ from zmesh.messaging.protocol.topics import (
     Deliver,
     Lost,
     Overtaken,
-    RecallMachine,
-    Record,
-    RecordPage,
+    ReplayMachine,
+    ReplayPage,
+    RetainedMessage,
     SubscriberEffect,
     TopicSubscriber,
 )
@@ -76,7 +76,7 @@ logger = logging.getLogger("zmesh.publish")
 
 COPIED_BYTES: Final = 2048  # of a frame: to copy fewer is faster than to make a view of them
 REPORT_DELAY_S: Final = 0.002
-POSITION: Final = TopicNoteKind.POSITION  # looked up once
+POSITION: Final = TopicControlKind.POSITION  # looked up once
 MAX_TOPICS_PER_PEER: Final = 20_000  # twice as many as a node publishes to; a peer could name any number of them
 CROWDED_FEEDS: Final = 12_000  # a peer with more feeds has forgotten some itself: it publishes to fewer groups at once
 IDLE_FEED_S: Final = 2.0  # a feed without a message for so long may be forgotten: no note about it is on its way
@@ -87,28 +87,28 @@ class Subscriptions:
 
     def __init__(
         self,
-        runtime: NodeRuntime,
+        runtime: NodeContext,
         links: LinkTable,
         mailboxes: Mailboxes,
         members: LocalMembers,
-        viewers: Viewers,
-        parcels: Parcels,
+        conflating_subscribers: ConflatingSubscribers,
+        unicast: UnicastChannel,
         tree_position: Callable[[str, int], int | None],
     ) -> None:
         """``tree_position`` returns the next number of a peer's broadcasts, if earlier ones came along a tree."""
         self._runtime = runtime
         self._links = links
         self._members = members
-        self._viewers = viewers
+        self._conflating_subscribers = conflating_subscribers
         self._tree_position = tree_position
         self._hears_broadcasts = True  # by subscription; False if they come along trees
         self._newcomers = Newcomers(runtime)
-        self.recalls = Recalls(runtime, links, mailboxes)
+        self.replays = RetainedReplays(runtime, links, mailboxes)
         self.peers: dict[str, PeerSubscription] = {}
         self.unreported: dict[TopicFeed, None] = {}  # feeds whose publishers must be sent this node's position
         self._report_timer: asyncio.TimerHandle | None = None
         self._is_closed = False
-        parcels.register(LargeRepair, self._receive_large)
+        unicast.register(LargeRepair, self._receive_large)
 
     def close(self) -> None:
         self._is_closed = True
@@ -125,10 +125,12 @@ class Subscriptions:
         peer = self.peers.get(node_id)
         return None if peer is None else peer.feeds.get(topic)
 
-    def connect(self, node_id: str, incarnation: int, address: PeerAddress | None, *, keeps_newest: bool) -> None:
+    def connect(
+        self, node_id: str, incarnation: int, address: PeerAddress | None, *, supports_conflation: bool
+    ) -> None:
         """Subscribe to an incarnation of a peer; if ``address`` is None, as soon as an address is found.
 
-        ``keeps_newest`` is False for an earlier version, from which viewers get every message, and choose here.
+        ``supports_conflation`` is False for an earlier version, from which viewers get every message, and choose here.
         """
         peer = self.peers.get(node_id)
         if peer is not None and peer.incarnation == incarnation:
@@ -136,9 +138,19 @@ class Subscriptions:
             return
         self.disconnect(node_id)
         peer = self.peers[node_id] = PeerSubscription(
-            self._runtime, self._links, node_id, incarnation, address, self.receive, self.report_later, keeps_newest
+            self._runtime,
+            self._links,
+            node_id,
+            incarnation,
+            address,
+            self.receive,
+            self.report_later,
+            supports_conflation,
         )
-        for topic in (*self._viewers.by_topic, *reversed(self._members.topics)):  # groups before the broadcast
+        for topic in (
+            *self._conflating_subscribers.by_topic,
+            *reversed(self._members.topics),
+        ):  # groups before the broadcast
             if topic != BROADCAST_TOPIC or self._hears_broadcasts:
                 self._subscribe(peer, topic)
 
@@ -146,11 +158,11 @@ class Subscriptions:
         topic = peer.topic_for(topic)
         is_new = topic not in peer.feeds
         feed = peer.subscribe(topic)
-        if topic[0] == NEWEST and feed.is_confirmed:
-            self._viewers.ask_retained(peer.node_id, topic)
+        if topic[0] == CONFLATED and feed.is_confirmed:
+            self._conflating_subscribers.ask_retained(peer.node_id, topic)
         if is_new and topic[0] == GROUP:
             for agent_id, last in self._members.retained_wanted(topic).items():
-                self.recalls.start(feed, agent_id, last, is_new=True)
+                self.replays.start(feed, agent_id, last, is_new=True)
         if topic == BROADCAST_TOPIC and feed.subscriber.expected is None:
             feed.subscriber.expected = self._tree_position(peer.node_id, peer.incarnation)
         return feed
@@ -166,9 +178,9 @@ class Subscriptions:
         peer = self.peers.pop(node_id, None)
         if peer is not None:
             peer.close()
-            self._viewers.forget_peer(node_id)
+            self._conflating_subscribers.forget_peer(node_id)
             for feed in peer.feeds.values():
-                self.recalls.end(feed.recalls.values())
+                self.replays.end(feed.replays.values())
                 self.unreported.pop(feed, None)
                 if (feed.subscriber.expected or 0) > 1:
                     self._links.ended_sessions.receiving_ended(feed.origin, feed.subscriber.expected or 0)
@@ -177,15 +189,15 @@ class Subscriptions:
         """Subscribe to patterns again: the note may be lost with the old connection, and nothing else repeats it."""
         peer = self.peers.get(node_id)
         for feed in () if peer is None else peer.feeds.values():
-            if feed.topic[0] in (PATTERN, NEWEST) and feed.is_confirmed:
-                self._tell(feed, TopicNoteKind.POSITION, feed.subscriber.expected or 0)
+            if feed.topic[0] in (PATTERN, CONFLATED) and feed.is_confirmed:
+                self._send_control(feed, TopicControlKind.POSITION, feed.subscriber.expected or 0)
 
     def renew(self, node_id: str) -> None:
         """Subscribe to everything again at a peer that may have forgotten this node."""
         peer = self.peers.get(node_id)
         if peer is not None:
             peer.ask_again()
-        self._viewers.renew(node_id)
+        self._conflating_subscribers.renew(node_id)
 
     def policy_changed(self) -> None:
         """Ask again for the groups that a policy had forbidden: their publishers have ended the subscriptions."""
@@ -216,29 +228,29 @@ class Subscriptions:
 
     def decline_broadcasts(self, node_id: str, incarnation: int) -> None:
         """Tell a publisher not to wait for this node's subscription to broadcasts."""
-        note = TopicNote(TopicNoteKind.UNSUBSCRIBED, BROADCAST_TOPIC, incarnation, 0)
-        self._links.link_to_node(node_id).add_note(note)
+        control = TopicControl(TopicControlKind.UNSUBSCRIBED, BROADCAST_TOPIC, incarnation, 0)
+        self._links.link_to_node(node_id).add_topic_control(control)
 
     # -- groups --------------------------------------------------------------------------------------------------------
 
-    def recall(self, topic: bytes, agent_id: int, last: int) -> None:
+    def replay(self, topic: bytes, agent_id: int, last: int) -> None:
         """Request ``last`` retained messages for an agent that joins a group, from the feeds that exist already."""
         pattern = group_of(topic) if topic[0] == PATTERN else None
         for peer in self.peers.values() if last else ():
             for feed in peer.feeds.values():  # feeds for other agents, or for another pattern of this one
                 if feed.topic == topic or (pattern is not None and matches(pattern, feed.origin.group or "")):
                     is_new = not self._members.is_received_by(agent_id, feed.topic)
-                    self.recalls.start(feed, agent_id, last, is_new=is_new)
+                    self.replays.start(feed, agent_id, last, is_new=is_new)
 
     def subscribe(self, topic: bytes) -> list[TopicFeed]:
         """Subscribe to a topic at every peer. Returns the feeds; ``answered`` is set when the peer has confirmed."""
         feeds = [(peer, self._subscribe(peer, topic)) for peer in self.peers.values()]
         return [feed for peer, feed in feeds if not peer.is_away]
 
-    def stop_recalls(self, agent_id: int) -> None:
+    def stop_replays(self, agent_id: int) -> None:
         """Stop the recalls of an agent that has left a group, for topics that it no longer receives."""
         is_received_by = self._members.is_received_by
-        self.recalls.drop([r for r in self.recalls.of(agent_id) if not is_received_by(agent_id, r.feed.topic)])
+        self.replays.drop([r for r in self.replays.of(agent_id) if not is_received_by(agent_id, r.feed.topic)])
 
     def unsubscribe_unused(self, topic: bytes) -> list[str]:
         """After the last agent here has left a group or a pattern, unsubscribe from what no agent receives any more.
@@ -253,20 +265,20 @@ class Subscriptions:
         return [node_id for node_id, peer in self.peers.items() if not peer.is_away]
 
     def _is_received(self, peer: PeerSubscription, topic: bytes) -> bool:
-        if topic[0] == NEWEST:
-            return topic in self._viewers.by_topic
+        if topic[0] == CONFLATED:
+            return topic in self._conflating_subscribers.by_topic
         if self._members.is_received(topic):
             return True
-        if peer.keeps_newest:
+        if peer.supports_conflation:
             return False
-        is_joined = b"n" + topic[1:] in self._viewers.by_topic
-        return is_joined or (topic[0] == GROUP and bool(self._viewers.of(group_of(topic) or "")))
+        is_joined = b"n" + topic[1:] in self._conflating_subscribers.by_topic
+        return is_joined or (topic[0] == GROUP and bool(self._conflating_subscribers.of(group_of(topic) or "")))
 
     def _unsubscribe(self, peer: PeerSubscription, topic: bytes) -> None:
         feed = peer.unsubscribe(topic)
         if feed is not None:
-            self.recalls.drop(feed.recalls.values())
-            self._tell(feed, TopicNoteKind.UNSUBSCRIBED, 0)
+            self.replays.drop(feed.replays.values())
+            self._send_control(feed, TopicControlKind.UNSUBSCRIBED, 0)
 
     # -- frames and notes ----------------------------------------------------------------------------------------------
 
@@ -277,44 +289,50 @@ class Subscriptions:
         if feed is None:
             return  # unsubscribed a moment ago
         try:
-            if data[0] == NEWEST:
-                self._viewers.receive_copy(peer.node_id, peer.incarnation, data[end:])
+            if data[0] == CONFLATED:
+                self._conflating_subscribers.receive_copy(peer.node_id, peer.incarnation, data[end:])
                 return
             frame = decode_topic_frame(data[end:] if len(data) < COPIED_BYTES else memoryview(data)[end:])
         except ProtocolViolation as violation:
             self._runtime.refuse(peer.node_id, violation)
             return
-        statistics, runs, size = self._runtime.statistics, frame.runs, len(data)
+        statistics, record_groups, size = self._runtime.statistics, frame.record_groups, len(data)
         statistics.frames_received += 1
         statistics.bytes_received += size
         if frame.incarnation != peer.incarnation:
             statistics.dropped_stale += 1
             return
-        now, run = self._runtime.clock(), runs[0]
-        if self._newcomers.postpone(now, feed.origin, runs):
+        now, record_group = self._runtime.clock(), record_groups[0]
+        if self._newcomers.postpone(now, feed.origin, record_groups):
             return  # treat the frame as lost, so that it is sent again
         if body is not None:
-            run.payloads[0], size = body, size + len(body)
-        count = len(run.payloads) if len(runs) == 1 else sum(len(run.payloads) for run in runs)
-        published = PublishedMessages(runs, frame.first, frame.timestamp, size, frame.terms, run.priority)
+            record_group.payloads[0], size = body, size + len(body)
+        count = (
+            len(record_group.payloads)
+            if len(record_groups) == 1
+            else sum(len(record_group.payloads) for record_group in record_groups)
+        )
+        published = PublishedMessages(
+            record_groups, frame.first, frame.timestamp, size, frame.options, record_group.priority
+        )
         subscriber = feed.subscriber
         if subscriber.take_next(now, frame.first, count, size):
             self._deliver(feed, published)
             if not subscriber.is_report_due:
                 self.report_later(feed)
                 return
-        elif run.priority >= HIGH and not feed.recalls:
-            self._apply(feed, subscriber.receive_urgent(now, frame.first, count, size, published, run.after))
+        elif record_group.priority >= HIGH and not feed.replays:
+            self._apply(feed, subscriber.receive_urgent(now, frame.first, count, size, published, record_group.after))
         else:
             self._apply(feed, subscriber.receive(now, frame.first, count, size, published))
         self._runtime.timers.wake()
         self._report(feed, now)
 
-    def _receive_large(self, node_id: str, note: LargeRepair, body: bytes | None) -> None:
+    def _receive_large(self, node_id: str, control: LargeRepair, body: bytes | None) -> None:
         peer = self.peers.get(node_id)
         if peer is not None and body is not None:
-            if note.head:
-                self.receive(peer, note.head, body)
+            if control.head:
+                self.receive(peer, control.head, body)
             else:
                 self._receive_retained(peer, body)
 
@@ -333,38 +351,38 @@ class Subscriptions:
         feed = peer.feeds.get(b"g" + data[1:end])
         if feed is not None:
             try:
-                self.recalls.receive(feed, memoryview(data)[end:])
+                self.replays.receive(feed, memoryview(data)[end:])
             except ProtocolViolation as violation:
                 self._runtime.refuse(peer.node_id, violation)
 
-    def receive_note(self, node_id: str, note: TopicNote) -> None:
+    def receive_control(self, node_id: str, control: TopicControl) -> None:
         """Process a publisher's note about a topic: SUBSCRIBED, TAIL or GONE."""
         peer = self.peers.get(node_id)
-        if peer is None and note.topic == BROADCAST_TOPIC and not self._hears_broadcasts:
-            self.decline_broadcasts(node_id, note.incarnation)  # an earlier note was lost
-        if peer is None or peer.incarnation != note.incarnation:
+        if peer is None and control.topic == BROADCAST_TOPIC and not self._hears_broadcasts:
+            self.decline_broadcasts(node_id, control.incarnation)  # an earlier note was lost
+        if peer is None or peer.incarnation != control.incarnation:
             return
-        feed = peer.feeds.get(note.topic) or self._subscribe_by_pattern(peer, note.topic)
+        feed = peer.feeds.get(control.topic) or self._subscribe_by_pattern(peer, control.topic)
         if feed is None:
             # This node has unsubscribed, and that note was lost. Repeat it, or the publisher will wait for this node.
             link = self._links.link_to_node(node_id)
-            link.add_note(TopicNote(TopicNoteKind.UNSUBSCRIBED, note.topic, note.incarnation, 0))
+            link.add_topic_control(TopicControl(TopicControlKind.UNSUBSCRIBED, control.topic, control.incarnation, 0))
             return
         now = self._runtime.clock()
-        if note.kind is TopicNoteKind.GONE:
+        if control.kind is TopicControlKind.GONE:
             expected = feed.subscriber.expected or 0
-            self._apply(feed, feed.subscriber.receive_gone(now, note.position), expected)
-        elif note.kind is TopicNoteKind.SUBSCRIBED:
-            self._apply(feed, feed.subscriber.receive_subscribed(now, note.position))
-            if note.topic[0] == NEWEST and (feed.was_forbidden or not feed.is_confirmed):
-                self._viewers.ask_retained(node_id, note.topic)
+            self._apply(feed, feed.subscriber.receive_gone(now, control.position), expected)
+        elif control.kind is TopicControlKind.SUBSCRIBED:
+            self._apply(feed, feed.subscriber.receive_subscribed(now, control.position))
+            if control.topic[0] == CONFLATED and (feed.was_forbidden or not feed.is_confirmed):
+                self._conflating_subscribers.ask_retained(node_id, control.topic)
             peer.confirmed(feed)
-            feed.was_forbidden &= note.position > (feed.subscriber.expected or 0)  # until its gap is dealt with
-            self.recalls.begin(feed)
+            feed.was_forbidden &= control.position > (feed.subscriber.expected or 0)  # until its gap is dealt with
+            self.replays.begin(feed)
             if not self._hears_broadcasts and all(feed.is_confirmed for feed in peer.feeds.values()):
-                self.decline_broadcasts(node_id, note.incarnation)
+                self.decline_broadcasts(node_id, control.incarnation)
         else:
-            feed.subscriber.receive_position(now, note.position)
+            feed.subscriber.receive_position(now, control.position)
         self._report(feed, now)
 
     def _subscribe_by_pattern(self, peer: PeerSubscription, topic: bytes) -> TopicFeed | None:
@@ -384,7 +402,7 @@ class Subscriptions:
     def _forget_idle(self, peer: PeerSubscription) -> None:
         """Forget groups without new messages. The publisher names them again when it publishes to them."""
         now = self._runtime.clock()
-        joined = {*self._members.topics, *map(peer.topic_for, self._viewers.by_topic)}
+        joined = {*self._members.topics, *map(peer.topic_for, self._conflating_subscribers.by_topic)}
         if now < peer.idle_until:
             return
         idle = {
@@ -403,7 +421,9 @@ class Subscriptions:
         """Carry out a feed's effects. ``expected`` is the number of the first message that may be lost."""
         for effect in effects:
             if isinstance(effect, Deliver):
-                expected = effect.frame.first + sum(len(run.payloads) for run in effect.frame.runs)
+                expected = effect.frame.first + sum(
+                    len(record_group.payloads) for record_group in effect.frame.record_groups
+                )
                 self._deliver(feed, effect.frame)
             elif isinstance(effect, Overtaken):
                 expected += effect.count
@@ -411,7 +431,7 @@ class Subscriptions:
                 prefix, node_id = feed.origin.id_prefix, feed.node_id
                 where = "broadcasts" if feed.origin.group is None else f"group {feed.origin.group!r}"
                 why = "the policy forbade this node to hear them" if feed.was_forbidden else "this node lagged behind"
-                self._runtime.losses.note(
+                self._runtime.losses.record(
                     LossCause.TOPIC_GAP,
                     prefix,
                     expected,
@@ -422,28 +442,30 @@ class Subscriptions:
                 self._members.report_missed(feed.topic, feed.origin, expected, effect.count, feed.was_forbidden)
                 logger.warning("lost %d messages of node %s in %s: %s", effect.count, node_id, where, why)
                 if feed.was_forbidden:
-                    self._recall_missed(feed, range(expected, expected + effect.count))
+                    self._replay_missed(feed, range(expected, expected + effect.count))
                 expected += effect.count
             else:
-                self._tell(feed, TopicNoteKind.REPAIR if effect.repair else TopicNoteKind.POSITION, effect.position)
+                self._send_control(
+                    feed, TopicControlKind.REPAIR if effect.repair else TopicControlKind.POSITION, effect.position
+                )
 
     def _deliver(self, feed: TopicFeed, frame: PublishedMessages) -> None:
-        if self._viewers.by_topic and not feed.keeps_newest and feed.origin.group is not None:
-            self._viewers.take_frame(feed.origin, feed.incarnation, frame)
+        if self._conflating_subscribers.by_topic and not feed.supports_conflation and feed.origin.group is not None:
+            self._conflating_subscribers.take_frame(feed.origin, feed.incarnation, frame)
         if held_bytes := self._members.deliver(
-            feed.topic, feed.origin, frame, feed, feed.recalls
+            feed.topic, feed.origin, frame, feed, feed.replays
         ):  # may release others
             feed.hold(held_bytes, self._members.count(feed.topic))
 
-    def _recall_missed(self, feed: TopicFeed, missed: range) -> None:
+    def _replay_missed(self, feed: TopicFeed, missed: range) -> None:
         """Give agents that want retained messages those that were published while the group was forbidden."""
         feed.was_forbidden = False
         for agent_id, last in self._members.retained_wanted(feed.topic).items():
-            self.recalls.start(feed, agent_id, last, is_new=False, missed=missed)
+            self.replays.start(feed, agent_id, last, is_new=False, missed=missed)
 
-    def _tell(self, feed: TopicFeed, kind: TopicNoteKind, position: int) -> None:
-        note = TopicNote(kind, feed.topic, feed.incarnation, position)
-        self._links.link_to_node(feed.node_id).add_note(note)
+    def _send_control(self, feed: TopicFeed, kind: TopicControlKind, position: int) -> None:
+        control = TopicControl(kind, feed.topic, feed.incarnation, position)
+        self._links.link_to_node(feed.node_id).add_topic_control(control)
 
     # -- time ----------------------------------------------------------------------------------------------------------
 
@@ -461,7 +483,7 @@ class Subscriptions:
             if not feed.is_subscribed:
                 continue  # a POSITION would subscribe again
             if position := feed.subscriber.take_position():
-                self._tell(feed, POSITION, position)
+                self._send_control(feed, POSITION, position)
             else:
                 self._report(feed, now)
 
@@ -472,7 +494,7 @@ class Subscriptions:
 
     def tick(self, now: float) -> float:
         """Find the publish sockets of peers, and repeat unanswered requests. Returns when to call this again."""
-        due = min(self.recalls.tick(now), self._members.laggards.tick(now))
+        due = min(self.replays.tick(now), self._members.slow_consumers.tick(now))
         return min([due, *(peer.tick(now) for peer in self.peers.values())])
 
 
@@ -497,19 +519,19 @@ class PeerSubscription:
 
     def __init__(
         self,
-        runtime: NodeRuntime,
+        runtime: NodeContext,
         links: LinkTable,
         node_id: str,
         incarnation: int,
         address: PeerAddress | None,
         received: Callable[[PeerSubscription, bytes], None],
         report_later: Callable[[TopicFeed], None],
-        keeps_newest: bool,
+        supports_conflation: bool,
     ) -> None:
         """``received`` gets each frame. Feeds call ``report_later`` when handlers are done with messages."""
         self.node_id = node_id
         self.incarnation = incarnation
-        self.keeps_newest = keeps_newest
+        self.supports_conflation = supports_conflation
         self.address: PeerAddress | None = None
         self.feeds: dict[bytes, TopicFeed] = {}
         self.is_away = False
@@ -544,7 +566,7 @@ class PeerSubscription:
         except OSError as error:  # no descriptors are left; the next tick tries again
             self._runtime.cannot_connect(self.node_id, error)
             return
-        self._groups_first_until = self._runtime.clock() + self._runtime.patient(GROUPS_FIRST_S)
+        self._groups_first_until = self._runtime.clock() + self._runtime.with_min_wait(GROUPS_FIRST_S)
         self._asked.clear()
         self._unanswered.clear()
         for topic in self.feeds:
@@ -560,7 +582,7 @@ class PeerSubscription:
 
     def topic_for(self, topic: bytes) -> bytes:
         """The topic to subscribe to at this peer. An earlier version has none for the newest messages."""
-        return topic if topic[0] != NEWEST or self.keeps_newest else topic_of(group_of(topic))
+        return topic if topic[0] != CONFLATED or self.supports_conflation else topic_of(group_of(topic))
 
     def subscribe(self, topic: bytes) -> TopicFeed:
         feed = self.feeds.get(topic)
@@ -572,7 +594,7 @@ class PeerSubscription:
                 self._runtime.window_bytes,
                 self._report_later,
                 self._runtime.clock,
-                self.keeps_newest,
+                self.supports_conflation,
             )
             if topic == BROADCAST_TOPIC:
                 self._ask_for_broadcasts()
@@ -663,11 +685,11 @@ class TopicFeed:
         "incarnation",
         "is_confirmed",
         "is_subscribed",
-        "keeps_newest",
         "node_id",
         "origin",
-        "recalls",
+        "replays",
         "subscriber",
+        "supports_conflation",
         "topic",
         "was_forbidden",
     )
@@ -682,16 +704,16 @@ class TopicFeed:
         window_bytes: int,
         report_later: Callable[[TopicFeed], None],
         clock: Callable[[], float],
-        keeps_newest: bool,
+        supports_conflation: bool,
     ) -> None:
-        self.keeps_newest = keeps_newest  # its publisher sends viewers their messages by other means
+        self.supports_conflation = supports_conflation  # its publisher sends viewers their messages by other means
         self.is_subscribed = True
         self.node_id = node_id
         self.incarnation = incarnation
         self.topic = topic
         self.subscriber: TopicSubscriber[PublishedMessages] = TopicSubscriber(window_bytes)
         self.origin = Origin(node_id, id_prefix_of(node_id, incarnation, topic), group_of(topic))
-        self.recalls: dict[int, Recall] = {}  # by agent: those that get retained messages first
+        self.replays: dict[int, RetainedReplay] = {}  # by agent: those that get retained messages first
         self.is_confirmed = False  # the publisher has answered the subscription
         self.answered = asyncio.Event()  # the publisher has answered, or is gone, so that waiting for it is over
         self.was_forbidden = False  # by a policy, and what was published meanwhile is still missing
@@ -701,7 +723,7 @@ class TopicFeed:
 
     @property
     def is_idle(self) -> bool:
-        return self.is_confirmed and not self.recalls and self.subscriber.is_settled
+        return self.is_confirmed and not self.replays and self.subscriber.is_settled
 
     def release(self, size: int) -> None:
         """Take back ``size`` bytes that handlers or queues have finished with."""
@@ -720,45 +742,45 @@ class TopicFeed:
         if self._full_since == inf and self.subscriber.is_full:
             self._full_since = self._clock()
 
-    def is_held_up(self, claim: Claim, now: float, wait_s: float) -> bool:
+    def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
         """Whether the publisher has been made to wait, and this claim is old, and at least half as large as most."""
-        is_large = 2 * claim.size * self.subscriber.handlers >= self.subscriber.held_bytes
-        return is_large and now - self._full_since >= wait_s and now - claim.since >= wait_s / 2
+        is_large = 2 * credit.size * self.subscriber.handlers >= self.subscriber.held_bytes
+        return is_large and now - self._full_since >= wait_s and now - credit.since >= wait_s / 2
 
 
 # -- agents that join late get retained messages first -----------------------------------------------------------------
 
 
-class Recalls:
+class RetainedReplays:
     """The unfinished recalls of this node."""
 
-    def __init__(self, runtime: NodeRuntime, links: LinkTable, mailboxes: Mailboxes) -> None:
+    def __init__(self, runtime: NodeContext, links: LinkTable, mailboxes: Mailboxes) -> None:
         self._runtime = runtime
         self._links = links
         self._mailboxes = mailboxes
-        self._open: dict[Recall, None] = {}
+        self._open: dict[RetainedReplay, None] = {}
 
     def start(self, feed: TopicFeed, agent_id: int, last: int, *, is_new: bool, missed: range | None = None) -> None:
         """Request the last retained messages of the feed's publisher for an agent. Does nothing if ``last`` is 0.
 
         With ``missed``, the agent gets only those with these numbers.
         """
-        before = feed.recalls.get(agent_id)
+        before = feed.replays.get(agent_id)
         if not last or feed.topic[0] != GROUP or (before is not None and not before.done.is_set()):
             return
-        recall = feed.recalls[agent_id] = Recall(
+        replay = feed.replays[agent_id] = RetainedReplay(
             self._runtime, self._links, self._mailboxes, feed, agent_id, last, is_new=is_new, missed=missed
         )
-        self._open[recall] = None
+        self._open[replay] = None
         self._runtime.timers.wake()
-        recall.begin()
-        self._go_on(recall, self._runtime.clock())
+        replay.begin()
+        self._advance(replay, self._runtime.clock())
 
     def begin(self, feed: TopicFeed) -> None:
         """Start the recalls of a feed that is confirmed, so that the number of its first live message is known."""
-        for recall in list(feed.recalls.values()):
-            recall.begin()
-            self._go_on(recall, self._runtime.clock())
+        for replay in list(feed.replays.values()):
+            replay.begin()
+            self._advance(replay, self._runtime.clock())
 
     def receive(self, feed: TopicFeed, data: memoryview) -> None:
         """Process a page from the feed's publisher. Raises ``ProtocolViolation``."""
@@ -766,43 +788,43 @@ class Recalls:
         if page.incarnation != feed.incarnation:
             self._runtime.statistics.dropped_stale += 1
             return
-        for recall in list(feed.recalls.values()):
-            recall.receive(page)
-            self._go_on(recall, self._runtime.clock())
+        for replay in list(feed.replays.values()):
+            replay.receive(page)
+            self._advance(replay, self._runtime.clock())
 
-    def of(self, agent_id: int) -> list[Recall]:
-        return [recall for recall in self._open if recall.agent_id == agent_id]
+    def of(self, agent_id: int) -> list[RetainedReplay]:
+        return [replay for replay in self._open if replay.agent_id == agent_id]
 
-    def end(self, recalls: Iterable[Recall]) -> None:
+    def end(self, replays: Iterable[RetainedReplay]) -> None:
         """End the recalls from a publisher that is gone. Agents get the live messages that were held back."""
-        for recall in list(recalls):
-            self._finish(recall)
+        for replay in list(replays):
+            self._finish(replay)
 
-    def drop(self, recalls: Iterable[Recall], *, is_closed: bool = False) -> None:
+    def drop(self, replays: Iterable[RetainedReplay], *, is_closed: bool = False) -> None:
         """Drop the recalls of agents that have left the group or, with ``is_closed``, were closed."""
-        for recall in list(recalls):
-            self._open.pop(recall, None)
-            recall.drop(is_closed=is_closed)
+        for replay in list(replays):
+            self._open.pop(replay, None)
+            replay.drop(is_closed=is_closed)
 
     def tick(self, now: float) -> float:
         """Repeat requests that were not answered."""
-        for recall in list(self._open):
-            self._go_on(recall, now)
+        for replay in list(self._open):
+            self._advance(replay, now)
         return now if self._open else inf
 
-    def _go_on(self, recall: Recall, now: float) -> None:
-        recall.ask(now)
-        if recall.machine.is_done:
-            if recall.machine.has_failed:
-                logger.warning("node %s does not say what it retains of %r", recall.feed.node_id, recall.feed.topic)
-            self._finish(recall)
+    def _advance(self, replay: RetainedReplay, now: float) -> None:
+        replay.ask(now)
+        if replay.machine.is_done:
+            if replay.machine.has_failed:
+                logger.warning("node %s does not say what it retains of %r", replay.feed.node_id, replay.feed.topic)
+            self._finish(replay)
 
-    def _finish(self, recall: Recall) -> None:
-        if self._open.pop(recall, recall) is None:
-            self._runtime.loop.call_soon(recall.deliver_deferred)
+    def _finish(self, replay: RetainedReplay) -> None:
+        if self._open.pop(replay, replay) is None:
+            self._runtime.loop.call_soon(replay.deliver_deferred)
 
 
-class Recall:
+class RetainedReplay:
     """Gets the messages that one publisher has retained of a group, for one agent. Until then, live messages wait here.
 
     ``is_new`` says that the agent has not received the group before. Then all messages that were published before the
@@ -811,7 +833,7 @@ class Recall:
 
     def __init__(
         self,
-        runtime: NodeRuntime,
+        runtime: NodeContext,
         links: LinkTable,
         mailboxes: Mailboxes,
         feed: TopicFeed,
@@ -821,8 +843,8 @@ class Recall:
         is_new: bool,
         missed: range | None = None,
     ) -> None:
-        self.machine = RecallMachine(last)
-        self._least_number = 0 if missed is None else missed.start
+        self.machine = ReplayMachine(last)
+        self._min_number = 0 if missed is None else missed.start
         if missed is not None:
             self.machine.begin(runtime.clock(), missed.stop)
         self.feed = feed
@@ -854,18 +876,18 @@ class Recall:
         """Process a page of retained messages, for this agent or another."""
         may_publish, node_id, group = self._runtime.access.may_publish, self.node_id, self.feed.origin.group
         records = [
-            Record(r.number, r.timestamp, r.from_agent, r.key, r.payload)
+            RetainedMessage(r.number, r.timestamp, r.from_agent, r.key, r.payload)
             for r in page.records
-            if r.number >= self._least_number and may_publish(node_id, group, r.from_agent)
+            if r.number >= self._min_number and may_publish(node_id, group, r.from_agent)
         ]
         records = opened_records(self._runtime, self.feed.origin, records)
-        wanted = self.machine.receive(self._runtime.clock(), page.last, RecordPage(page.first, page.until, records))
+        wanted = self.machine.receive(self._runtime.clock(), page.last, ReplayPage(page.first, page.until, records))
         if wanted:
             mailbox = self._mailboxes.get(self.agent_id)
             if mailbox is not None:
                 batch = retained_batch(wanted, self._origin, self)
                 held = mailbox.deliver(batch)  # which may release others
-                self.machine.held_bytes += held * batch.share
+                self.machine.held_bytes += held * batch.credit_bytes
 
     def release(self, size: int) -> None:
         """Take back ``size`` bytes of retained messages that a handler or a queue has finished with."""
@@ -875,30 +897,30 @@ class Recall:
         """Ask the publisher for the next page, if that is due."""
         wanted = self.machine.handle_timeout(now)
         if wanted is not None:
-            kind = TopicNoteKind.RECALL if wanted.last else TopicNoteKind.RECALL_MORE
-            note = TopicNote(kind, self.feed.topic, self.feed.incarnation, wanted.last or wanted.first)
-            self._links.link_to_node(self.feed.node_id).add_note(note)
+            kind = TopicControlKind.REPLAY if wanted.last else TopicControlKind.REPLAY_MORE
+            control = TopicControl(kind, self.feed.topic, self.feed.incarnation, wanted.last or wanted.first)
+            self._links.link_to_node(self.feed.node_id).add_topic_control(control)
 
     def deliver_deferred(self) -> None:
         """Deliver the live messages that were held back. Called from the loop, never from a task."""
-        if self.feed.recalls.get(self.agent_id) is not self:
+        if self.feed.replays.get(self.agent_id) is not self:
             return  # dropped a moment ago
         self.done.set()
         deferred, self._deferred = self._deferred, {}
         for first, batch in deferred.items():
             count = batch.left
-            batch.creditor.release((count - self._deliver(batch, first)) * batch.share)
+            batch.credit_window.release((count - self._deliver(batch, first)) * batch.credit_bytes)
         self._end_at(self.feed.subscriber.expected or 0)
 
     @property
     def retained_until(self) -> int:
         """Live messages below this number are marked as retained."""
-        return self.machine.told_until if self._is_new else 0
+        return self.machine.retained_until if self._is_new else 0
 
     def _end_at(self, number: int) -> None:
         """Remove this recall, if no message from ``number`` on is to be marked as retained."""
-        if number >= self.retained_until and self.feed.recalls.get(self.agent_id) is self:
-            del self.feed.recalls[self.agent_id]
+        if number >= self.retained_until and self.feed.replays.get(self.agent_id) is self:
+            del self.feed.replays[self.agent_id]
 
     def _deliver(self, batch: Batch, first: int) -> int:
         if first < self.retained_until:
@@ -908,9 +930,9 @@ class Recall:
 
     def drop(self, *, is_closed: bool) -> None:
         """End this recall: the agent has left the group or, with ``is_closed``, was closed."""
-        self.feed.recalls.pop(self.agent_id, None)
+        self.feed.replays.pop(self.agent_id, None)
         self.done.set()
         for batch in self._deferred.values():
             if is_closed:
-                self._runtime.losses.note_received(LossCause.AGENT_CLOSED, list(batch.messages), self.agent_id)
-            batch.creditor.release(batch.left * batch.share)
+                self._runtime.losses.record_received(LossCause.AGENT_CLOSED, list(batch.messages), self.agent_id)
+            batch.credit_window.release(batch.left * batch.credit_bytes)

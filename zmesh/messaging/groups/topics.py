@@ -21,9 +21,9 @@ from zmesh.base.limits import FRAME_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES, RECOR
 from zmesh.base.model import MessageType
 from zmesh.base.wildcards import WildcardIndex, matches
 from zmesh.errors import NetworkError, UsageError
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
-from zmesh.messaging.groups.conflating_publisher import NewestSubscribers
+from zmesh.messaging.groups.conflating_publisher import ConflatingPublisher
 from zmesh.messaging.groups.local_members import (
     BROADCAST_TOPIC,
     HIGH,
@@ -35,8 +35,8 @@ from zmesh.messaging.groups.local_members import (
     opened_records,
     retained_batch,
 )
-from zmesh.messaging.groups.slow_consumers import Claim
-from zmesh.messaging.groups.unicast import LargeMessages, Parcels
+from zmesh.messaging.groups.slow_consumers import ConsumerCredit
+from zmesh.messaging.groups.unicast import LargeMessages, UnicastChannel
 from zmesh.messaging.links.link import LinkTable
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.mailboxes.batches import NoCredit
@@ -44,16 +44,16 @@ from zmesh.messaging.mailboxes.mailbox import Mailboxes
 from zmesh.messaging.outbox import AckWaiters, Origin, SendQueue
 from zmesh.messaging.protocol.frames import (
     SEALED,
-    BroadcastTerms,
-    RankedTopicRun,
+    BroadcastOptions,
+    RankedTopicRecordGroup,
     RetainedPage,
     RetainedRecord,
+    TopicControl,
+    TopicControlKind,
     TopicFrame,
-    TopicFrameWithTerms,
-    TopicNote,
-    TopicNoteKind,
-    TopicRun,
-    TracedTopicRun,
+    TopicFrameWithOptions,
+    TopicRecordGroup,
+    TracedTopicRecordGroup,
     TraceHeaders,
     encode,
     encode_retained,
@@ -62,15 +62,15 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topics import (
     TAIL_WAIT,
     LargeFrame,
+    NotifySubscriber,
     PastTopic,
     PublisherEffect,
-    PublisherNote,
-    Record,
-    RecordPage,
-    RetainedRecords,
+    PublisherSignal,
+    ReplayPage,
+    RetainedMessage,
+    RetainedStore,
     SendRepair,
     SubscriberLagging,
-    TellSubscriber,
     TopicPublisher,
 )
 from zmesh.transport.interfaces import PublishSocket
@@ -89,12 +89,12 @@ MAX_BURST_BYTES: Final = 512 * 1024
 URGENT_FRAME_BYTES: Final = 1024  # the least that a frame counts in the reserve of urgent ones, so that they are few
 
 
-class SharedTurn:
+class FlushBatch:
     """The frames of many topics in one turn of the loop, gathered for the link of each subscriber."""
 
     __slots__ = ("_links", "frames", "now", "timestamp")
 
-    def __init__(self, runtime: NodeRuntime, links: LinkTable) -> None:
+    def __init__(self, runtime: NodeContext, links: LinkTable) -> None:
         self._links = links
         self.now, self.timestamp = runtime.clock(), runtime.wall_ms()
         self.frames: dict[str, list[bytes]] = {}  # by node
@@ -117,7 +117,7 @@ class SharedTurn:
 class TopicFlusher:
     """Flushes all topics that have new messages, once in each turn of the loop."""
 
-    def __init__(self, runtime: NodeRuntime, links: LinkTable) -> None:
+    def __init__(self, runtime: NodeContext, links: LinkTable) -> None:
         self._runtime = runtime
         self._links = links
         self._due: dict[PublishedTopic, None] = {}
@@ -130,26 +130,26 @@ class TopicFlusher:
     def _flush(self) -> None:
         due, self._due = list(self._due), {}
         if len(due) >= MANY_TOPICS:
-            turn = SharedTurn(self._runtime, self._links)
-            due = [topic for topic in due if not topic.share_turn(turn)]
-            turn.send()
+            batch = FlushBatch(self._runtime, self._links)
+            due = [topic for topic in due if not topic.flush_into(batch)]
+            batch.send()
             self._runtime.timers.wake()
         for topic in due:
-            topic.end_turn()
+            topic.end_tick()
 
 
 class TopicParts(Struct, frozen=True):
     """The parts of a node that all its topics use."""
 
-    runtime: NodeRuntime
+    runtime: NodeContext
     links: LinkTable
     mailboxes: Mailboxes
     publish_socket: PublishSocket
     members: LocalMembers
     patterns: PatternSubscribers
-    parcels: Parcels
+    unicast: UnicastChannel
     large: LargeMessages
-    newest: NewestSubscribers
+    conflating_publisher: ConflatingPublisher
     flusher: TopicFlusher
     behind: dict[PublishedTopic, float]  # the topics of which some subscriber may lack messages, and when to look
     away: Collection[str]  # the peers that are dead or have left
@@ -165,14 +165,14 @@ class PublishedTopic(SendQueue):
         "_held_here_bytes",
         "_last_urgent",
         "_next",
+        "_options",
         "_overdrawn_bytes",
         "_parts",
         "_payloads",
         "_priority",
         "_receipts",
-        "_runs",
+        "_record_groups",
         "_runtime",
-        "_terms",
         "_trace",
         "_undelivered",
         "machine",
@@ -190,14 +190,14 @@ class PublishedTopic(SendQueue):
         self.machine = TopicPublisher(runtime.window_bytes, past, runtime.least_wait_s, parts.away)
         self.receipt_prefix = id_prefix_of(runtime.node_id, runtime.incarnation, topic)
         self.origin = Origin(runtime.node_id, self.receipt_prefix, group_of(topic))
-        self.retained: RetainedRecords | None = None  # for agents that join late
+        self.retained: RetainedStore | None = None  # for agents that join late
         self.sender = -1  # the agent of the last run, if plain messages can be added to its payloads
         self._payloads: list[bytes] = []
         self._runtime = runtime
         self._parts = parts
-        self._runs: list[TopicRun] = []  # of the next frame
+        self._record_groups: list[TopicRecordGroup] = []  # of the next frame
         self._priority = NORMAL  # of its messages
-        self._terms: BroadcastTerms | None = None  # of its only message
+        self._options: BroadcastOptions | None = None  # of its only message
         self._trace: TraceHeaders | None = None  # of its last run
         self._last_urgent = (0, 0)  # the numbers of the last frames that were at least HIGH, and CRITICAL
         self._overdrawn_bytes = 0  # by urgent frames, since there was no credit
@@ -210,11 +210,11 @@ class PublishedTopic(SendQueue):
         """``append`` for a small message without a key, of normal priority. This is the hot path."""
         if self.sender == from_agent:
             self._payloads.append(payload)
-        elif self._runs:
+        elif self._record_groups:
             return Receipt(self, self.append(from_agent, payload))
         else:
             self._payloads = payloads = [payload]
-            self._runs = [TopicRun(from_agent, payloads)]
+            self._record_groups = [TopicRecordGroup(from_agent, payloads)]
             self.sender, self._priority, self._trace = from_agent, NORMAL, None
             self._parts.flusher.add(self)
         self.budget -= len(payload) + RECORD_OVERHEAD_BYTES
@@ -233,17 +233,17 @@ class PublishedTopic(SendQueue):
         if priority != self._priority or len(payload) > MAX_BURST_BYTES:
             self.flush()
             self._priority = priority
-        runs = self._runs
+        record_groups = self._record_groups
         if (
-            not runs
-            or (run := runs[-1]).from_agent != from_agent
-            or (run.keys is None) is bool(key)
+            not record_groups
+            or (record_group := record_groups[-1]).from_agent != from_agent
+            or (record_group.keys is None) is bool(key)
             or trace is not self._trace
         ):
-            run = self._open_run(from_agent, key, trace)
-        run.payloads.append(payload)
-        if run.keys is not None:
-            run.keys.append(key)
+            record_group = self._open_record_group(from_agent, key, trace)
+        record_group.payloads.append(payload)
+        if record_group.keys is not None:
+            record_group.keys.append(key)
         number = self._next
         self._next = number + 1
         self.budget = budget = self.budget - len(payload) - RECORD_OVERHEAD_BYTES - len(key)
@@ -251,93 +251,103 @@ class PublishedTopic(SendQueue):
             self.flush()
         return number
 
-    def _open_run(self, from_agent: int, key: str, trace: TraceHeaders | None) -> TopicRun:
+    def _open_record_group(self, from_agent: int, key: str, trace: TraceHeaders | None) -> TopicRecordGroup:
         keys: list[str] | None = [] if key else None
         payloads: list[bytes] = []
         self._payloads, self.sender, self._trace = payloads, -1, trace
         if trace is not None:
             self.budget -= sum(len(name) + len(value) for name, value in trace.items())
-        run: TopicRun
+        record_group: TopicRecordGroup
         if self._priority != NORMAL:
             after = self._last_urgent[self._priority - HIGH] if self._priority >= HIGH else 0
-            run = RankedTopicRun(from_agent, payloads, keys, trace, self._priority, after)
+            record_group = RankedTopicRecordGroup(from_agent, payloads, keys, trace, self._priority, after)
         elif trace is not None:
-            run = TracedTopicRun(from_agent, payloads, keys, trace)
+            record_group = TracedTopicRecordGroup(from_agent, payloads, keys, trace)
         else:
-            run, self.sender = TopicRun(from_agent, payloads, keys), -1 if key else from_agent
-        if not self._runs:
+            record_group, self.sender = TopicRecordGroup(from_agent, payloads, keys), -1 if key else from_agent
+        if not self._record_groups:
             self._parts.flusher.add(self)
-        self._runs.append(run)
-        return run
+        self._record_groups.append(record_group)
+        return record_group
 
     def send_alone(
         self,
         from_agent: int,
         payload: bytes,
         key: str = "",
-        terms: BroadcastTerms | None = None,
+        options: BroadcastOptions | None = None,
         trace: TraceHeaders | None = None,
         priority: int = NORMAL,
     ) -> int:
         """Number a message and send it in a frame of its own, with its terms and its trace. Returns the number."""
         self.flush()
-        self._terms, self._priority = terms, priority
-        run = self._open_run(from_agent, key, trace)
-        run.payloads.append(payload)
-        if run.keys is not None:
-            run.keys.append(key)
+        self._options, self._priority = options, priority
+        record_group = self._open_record_group(from_agent, key, trace)
+        record_group.payloads.append(payload)
+        if record_group.keys is not None:
+            record_group.keys.append(key)
         self._next += 1
         self.flush()
-        self._terms = None
+        self._options = None
         return self._next - 1
 
     def readers(self) -> list[str]:
         """The nodes with agents in the group, as far as this node knows, and this node itself."""
         group, parts = self.origin.group or "", self._parts
-        names = [*self.machine.subscribers, *parts.patterns.matching(group), *parts.newest.nodes_of(group)]
+        names = [
+            *self.machine.subscribers,
+            *parts.patterns.matching(group),
+            *parts.conflating_publisher.nodes_of(group),
+        ]
         return list(dict.fromkeys([self._runtime.node_id, *names]))
 
     def send_sealed(self, from_agent: int, sealed: bytes, trace: TraceHeaders | None, priority: int) -> int:
         """Number a sealed message and send it alone, with terms that mark it as sealed. Returns the number."""
         message_id = f"{self.receipt_prefix}{self._next:x}"
-        terms = BroadcastTerms(message_id, self._runtime.wall_ms(), MessageType.BROADCAST + SEALED, priority, 0)
-        return self.send_alone(from_agent, sealed, "", terms, trace, priority)
+        options = BroadcastOptions(message_id, self._runtime.wall_ms(), MessageType.BROADCAST + SEALED, priority, 0)
+        return self.send_alone(from_agent, sealed, "", options, trace, priority)
 
-    def share_turn(self, turn: SharedTurn) -> bool:
-        """Send a small, ordinary frame over the links, with those of other topics. False if ``end_turn`` is due.
+    def flush_into(self, batch: FlushBatch) -> bool:
+        """Send a small, ordinary frame over the links, with those of other topics. False if ``end_tick`` is due.
 
         This is ``_send`` for the usual case: a program with a name for each sensor has a frame for each message.
         """
-        runs, machine, parts, group = self._runs, self.machine, self._parts, self.origin.group
-        size, frames = self._base - self.budget, turn.frames
-        if not runs or self._priority != NORMAL or size > INLINE_BYTES or self._undelivered or self.closed is not None:
+        record_groups, machine, parts, group = self._record_groups, self.machine, self._parts, self.origin.group
+        size, frames = self._base - self.budget, batch.frames
+        if (
+            not record_groups
+            or self._priority != NORMAL
+            or size > INLINE_BYTES
+            or self._undelivered
+            or self.closed is not None
+        ):
             return False
         if group is None or not machine.was_published_to:
             return False
         for node_id, subscriber in machine.subscribers.items():
             # Only the publish socket limits what waits for a subscriber that is no longer waited for.
-            if subscriber.lagging or not (node_id in frames or turn.open(node_id)):
+            if subscriber.lagging or not (node_id in frames or batch.open(node_id)):
                 return False
-        self._runs, self.sender = [], -1
+        self._record_groups, self.sender = [], -1
         first, runtime = machine.next_record, self._runtime
-        data = self.topic + encode(TopicFrame(WIRE_VERSION, runtime.incarnation, first, turn.timestamp, runs))
-        machine.published(turn.now, self._next - first, data)
+        data = self.topic + encode(TopicFrame(WIRE_VERSION, runtime.incarnation, first, batch.timestamp, record_groups))
+        machine.published(batch.now, self._next - first, data)
         for node_id in machine.subscribers:
             frames[node_id].append(data)
-        parts.behind.setdefault(self, turn.now + TAIL_WAIT.first_s)
+        parts.behind.setdefault(self, batch.now + TAIL_WAIT.first_s)
         runtime.statistics.messages_published += self._next - first
         runtime.statistics.bytes_sent += len(data)
         is_received_here = parts.members.count(self.topic)
-        if is_received_here or self.retained is not None or parts.newest.lanes:
-            frame = PublishedMessages(runs, first, turn.timestamp, len(data))
-            self._tell_others(group, frame)
+        if is_received_here or self.retained is not None or parts.conflating_publisher.buffers:
+            frame = PublishedMessages(record_groups, first, batch.timestamp, len(data))
+            self._offer_to_others(group, frame)
             if is_received_here:
                 self._keep_here(frame)
                 return False
         self._refill()
         return True
 
-    def end_turn(self) -> None:
+    def end_tick(self) -> None:
         """Send what was appended in this turn of the loop, and hand the turn's frames to the agents of this node."""
         self.flush()
         undelivered, self._undelivered = self._undelivered, []
@@ -371,17 +381,19 @@ class PublishedTopic(SendQueue):
             self.update_room()
 
     def _send(self) -> PublishedMessages | None:
-        runs, machine, parts, runtime = self._runs, self.machine, self._parts, self._runtime
-        if not runs or self.closed is not None:
+        record_groups, machine, parts, runtime = self._record_groups, self.machine, self._parts, self._runtime
+        if not record_groups or self.closed is not None:
             return None
-        self._runs, self.sender = [], -1
+        self._record_groups, self.sender = [], -1
         first, group, statistics = machine.next_record, self.origin.group, runtime.statistics
         count = self._next - first
-        frame = PublishedMessages(runs, first, runtime.wall_ns() // 1_000_000, 0, self._terms, self._priority)
-        data = self._encode(frame, runs)
+        frame = PublishedMessages(
+            record_groups, first, runtime.wall_ns() // 1_000_000, 0, self._options, self._priority
+        )
+        data = self._encode(frame, record_groups)
         frame.size = size = len(data)
         if group is not None:
-            self._tell_others(group, frame)
+            self._offer_to_others(group, frame)
         if frame.priority >= HIGH:
             self._last_urgent = first, first if frame.priority > HIGH else self._last_urgent[1]
             self._overdrawn_bytes += max(size, URGENT_FRAME_BYTES)
@@ -398,7 +410,7 @@ class PublishedTopic(SendQueue):
         if frame.priority >= HIGH and size <= INLINE_BYTES:
             direct = tuple(SendRepair(node_id, (data,)) for node_id in machine.active())
         if direct:
-            self.tell_subscribers(direct)
+            self.notify_subscribers(direct)
         statistics.frames_sent += 1
         statistics.bytes_sent += size
         if group is None:
@@ -409,44 +421,46 @@ class PublishedTopic(SendQueue):
     def _burst_bytes(self) -> int:
         return max(FRAME_BYTES, min(MAX_BURST_BYTES, self._runtime.window_bytes // BURST_FRAMES))
 
-    def _tell_others(self, group: str, frame: PublishedMessages) -> None:
+    def _offer_to_others(self, group: str, frame: PublishedMessages) -> None:
         """Show a group's frame to subscribers by pattern, to the retention, and to viewers."""
         parts = self._parts
         if not self.machine.was_published_to:
             for node_id in parts.patterns.matching(group):
                 self.enlist(node_id)
         if self.retained is not None:
-            self._retain(self.retained, frame.runs, frame.first, frame.timestamp)
-        if parts.newest.lanes and not frame.is_durable:
-            parts.newest.offer(group, self.receipt_prefix, frame)
+            self._retain(self.retained, frame.record_groups, frame.first, frame.timestamp)
+        if parts.conflating_publisher.buffers and not frame.is_durable:
+            parts.conflating_publisher.offer(group, self.receipt_prefix, frame)
 
-    def _encode(self, frame: PublishedMessages, runs: list[TopicRun]) -> bytes | LargeFrame:
-        body = runs[0].payloads[0]
+    def _encode(self, frame: PublishedMessages, record_groups: list[TopicRecordGroup]) -> bytes | LargeFrame:
+        body = record_groups[0].payloads[0]
         if is_large := len(body) > LAST_CHUNK_BYTES:
-            runs = [replace(runs[0], payloads=[b""])]
-        if frame.terms is None:
-            encoded = encode(TopicFrame(WIRE_VERSION, self._runtime.incarnation, frame.first, frame.timestamp, runs))
+            record_groups = [replace(record_groups[0], payloads=[b""])]
+        if frame.options is None:
+            encoded = encode(
+                TopicFrame(WIRE_VERSION, self._runtime.incarnation, frame.first, frame.timestamp, record_groups)
+            )
         else:
             fields = WIRE_VERSION, self._runtime.incarnation, frame.first, frame.timestamp
-            encoded = encode(TopicFrameWithTerms(*fields, runs, frame.terms))
+            encoded = encode(TopicFrameWithOptions(*fields, record_groups, frame.options))
         return LargeFrame(frame.first, frame.priority, self.topic + encoded, body) if is_large else self.topic + encoded
 
     def _send_large(self, frame: LargeFrame) -> None:
-        parcels, size = self._parts.parcels, len(frame.body)
+        unicast, size = self._parts.unicast, len(frame.body)
         for node_id, subscriber in self.machine.subscribers.items():
-            if parcels.is_too_large(node_id, size):
-                parcels.report_too_large(node_id, self.receipt_prefix, frame.first, size)
+            if unicast.is_too_large(node_id, size):
+                unicast.report_too_large(node_id, self.receipt_prefix, frame.first, size)
                 self.skip_too_large(node_id, subscriber.position)
             elif not subscriber.lagging:
                 self._parts.large.send(node_id, self.topic, frame)
 
     def skip_too_large(self, node_id: str, position: int) -> None:
         """If a subscriber's next message is too large for it, tell it to count that as lost, and to go on."""
-        parcels = self._parts.parcels
-        if parcels.is_too_large(node_id, self._runtime.max_message_bytes):
+        unicast = self._parts.unicast
+        if unicast.is_too_large(node_id, self._runtime.max_message_bytes):
             frame = self.machine.large_at(position)
-            if frame is not None and parcels.is_too_large(node_id, len(frame.body)):
-                self.tell_subscribers([TellSubscriber(node_id, PublisherNote.GONE, position + 1)])
+            if frame is not None and unicast.is_too_large(node_id, len(frame.body)):
+                self.notify_subscribers([NotifySubscriber(node_id, PublisherSignal.GONE, position + 1)])
 
     def _push(self, count: int, data: bytes) -> None:
         """Send a frame by other means than the publish socket, if the topic has any."""
@@ -454,7 +468,7 @@ class PublishedTopic(SendQueue):
     @property
     def is_idle(self) -> bool:
         """Whether this topic could be forgotten, and created again with the same numbers, without any effect."""
-        is_busy = self._runs or self._undelivered or self._held_here_bytes or self._receipts.waiting
+        is_busy = self._record_groups or self._undelivered or self._held_here_bytes or self._receipts.waiting
         is_wanted = self.waiting_senders or (self.retained is not None and len(self.retained))
         return not is_busy and not is_wanted and self.machine.is_settled
 
@@ -466,9 +480,9 @@ class PublishedTopic(SendQueue):
 
     def enlist(self, node_id: str) -> None:
         """Make a subscriber of a node whose pattern matches this topic, and tell it that the topic exists."""
-        self.tell_subscribers(self.machine.enlist(self._runtime.clock(), node_id))
+        self.notify_subscribers(self.machine.enlist(self._runtime.clock(), node_id))
 
-    def tell_subscribers(self, effects: Iterable[PublisherEffect]) -> None:
+    def notify_subscribers(self, effects: Iterable[PublisherEffect]) -> None:
         """Send notes and repairs to subscribers."""
         if self not in self._parts.behind:
             self._parts.behind[self] = 0.0
@@ -476,7 +490,7 @@ class PublishedTopic(SendQueue):
         for effect in effects:
             link = self._parts.links.link_to_node(effect.node_id)
             if isinstance(effect, SubscriberLagging):
-                self._runtime.losses.note(
+                self._runtime.losses.record(
                     LossCause.LAGGING_SUBSCRIBER,
                     self.receipt_prefix,
                     self.machine.acked,
@@ -490,9 +504,9 @@ class PublishedTopic(SendQueue):
                     reason = "it is too slow for what is published here; publishing continues without waiting"
                     self._runtime.incidents.begin(IncidentKind.LAGGING_SUBSCRIBER, source=effect.node_id, reason=reason)
                 self.update_room()
-            elif isinstance(effect, TellSubscriber):
-                kind = TopicNoteKind[effect.note.name]
-                link.add_note(TopicNote(kind, self.topic, self._runtime.incarnation, effect.position))
+            elif isinstance(effect, NotifySubscriber):
+                kind = TopicControlKind[effect.signal.name]
+                link.add_topic_control(TopicControl(kind, self.topic, self._runtime.incarnation, effect.position))
             elif isinstance(effect, SendRepair):
                 for frame in effect.frames:
                     if isinstance(frame, LargeFrame):
@@ -506,30 +520,32 @@ class PublishedTopic(SendQueue):
 
     # -- retained messages ---------------------------------------------------------------------------------------------
 
-    def _retain(self, retained: RetainedRecords, runs: Iterable[TopicRun], first: int, timestamp: int) -> None:
+    def _retain(
+        self, retained: RetainedStore, record_groups: Iterable[TopicRecordGroup], first: int, timestamp: int
+    ) -> None:
         evicted = retained.evicted
-        for run in runs:
-            for payload, key in zip(run.payloads, run.keys or repeat(""), strict=False):
-                retained.add(Record(first, timestamp, run.from_agent, key, payload))
+        for record_group in record_groups:
+            for payload, key in zip(record_group.payloads, record_group.keys or repeat(""), strict=False):
+                retained.add(RetainedMessage(first, timestamp, record_group.from_agent, key, payload))
                 first += 1
         self._runtime.statistics.retained_evicted += retained.evicted - evicted
 
-    def send_retained(self, node_id: str, note: TopicNote) -> None:
-        """Answer RECALL or RECALL_MORE; with a page without records if nothing is retained."""
+    def send_retained(self, node_id: str, control: TopicControl) -> None:
+        """Answer REPLAY or REPLAY_MORE; with a page without records if nothing is retained."""
         end, retained = self.machine.next_record, self.retained
-        last = note.position if note.kind is TopicNoteKind.RECALL else 0
-        page = RecordPage(end if last else min(note.position, end), end, ())
+        last = control.position if control.kind is TopicControlKind.REPLAY else 0
+        page = ReplayPage(end if last else min(control.position, end), end, ())
         if retained is not None:
-            page = retained.page_of_last(last, end) if last else retained.page_from(note.position, end)
+            page = retained.page_of_last(last, end) if last else retained.page_from(control.position, end)
         records = [RetainedRecord(r.number, r.timestamp, r.from_agent, r.key, r.payload) for r in page.records]
         answer = RetainedPage(WIRE_VERSION, self._runtime.incarnation, last, page.first, page.until, records)
         data, parts = encode_retained(self.topic, answer), self._parts
         if len(data) <= LAST_CHUNK_BYTES:
             parts.links.link_to_node(node_id).add_repair(data)
-        elif not parts.parcels.is_too_large(node_id, len(data)):  # a large record has a page of its own
+        elif not parts.unicast.is_too_large(node_id, len(data)):  # a large record has a page of its own
             parts.large.send(node_id, self.topic, LargeFrame(-records[0].number, NORMAL, b"", data))
         else:
-            parts.parcels.report_too_large(node_id, self.receipt_prefix, records[0].number, len(data))
+            parts.unicast.report_too_large(node_id, self.receipt_prefix, records[0].number, len(data))
             parts.links.link_to_node(node_id).add_repair(encode_retained(self.topic, replace(answer, records=[])))
 
     def deliver_retained(self, agent_id: int, last: int) -> None:
@@ -555,9 +571,9 @@ class PublishedTopic(SendQueue):
     def serves_other_nodes(self) -> bool:
         return self.machine.has_subscribers
 
-    def is_held_up(self, claim: Claim, now: float, wait_s: float) -> bool:
+    def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
         """Whether agents here hold all credit, and this one has finished nothing for ``wait_s``."""
-        return self._held_here_bytes >= self._runtime.window_bytes and now - claim.holder.progress_at >= wait_s
+        return self._held_here_bytes >= self._runtime.window_bytes and now - credit.consumer.progress_at >= wait_s
 
     def update_room(self) -> None:
         """Wake waiting senders and receipts, because subscribers or agents have made progress."""

@@ -1,7 +1,7 @@
 """Published messages that travel over links: those too large for the publish socket, and the newest ones.
 
 A link already splits a large payload into chunks, lets urgent messages pass between them, and uses shared memory within
-a machine and TLS between machines. ``Parcels`` sends and receives such records. ``LargeMessages`` uses them for the
+a machine and TLS between machines. ``UnicastChannel`` sends and receives such records. ``LargeMessages`` uses them for the
 ordinary members of groups, ``newest.py`` and ``viewers.py`` for those that want only the newest message.
 """
 
@@ -14,13 +14,13 @@ from typing import Any, Final
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import MessagePriority
 from zmesh.errors import PeerLost
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.link import Link, LinkTable
-from zmesh.messaging.mailboxes.batches import Creditor
+from zmesh.messaging.mailboxes.batches import CreditWindow
 from zmesh.messaging.outbox import Outbox, Route
-from zmesh.messaging.protocol.frames import Kind, Run, encode
+from zmesh.messaging.protocol.frames import Kind, RecordGroup, encode
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.protocol.topic_codec import BODY, NOTE, LargeRepair, Parcel, decode_parcel
+from zmesh.messaging.protocol.topic_codec import BODY, HEADER, LargeRepair, UnicastMessage, decode_unicast
 from zmesh.messaging.protocol.topics import ROOM_WINDOWS, LargeFrame
 
 NORMAL: Final = int(
@@ -28,20 +28,20 @@ NORMAL: Final = int(
 )  # of every note: a frame's urgent runs are read first, and could part a pair
 
 
-class Parcels:
+class UnicastChannel:
     """Sends parcels to nodes, this one included, and hands those that arrive to the receiver of their type."""
 
-    def __init__(self, runtime: NodeRuntime, links: LinkTable) -> None:
+    def __init__(self, runtime: NodeContext, links: LinkTable) -> None:
         self._runtime = runtime
         self._links = links
-        self._receivers: dict[type[Parcel], Callable[[str, Any, bytes | None], None]] = {}
+        self._receivers: dict[type[UnicastMessage], Callable[[str, Any, bytes | None], None]] = {}
         self._bodies: dict[str, bytes] = {}  # by node: a body whose note is the next parcel
         self.limits: dict[str, int] = {}  # by known peer: its largest body; 0 for an earlier version, which takes none
-        links.dispatcher.register(self._receive, Kind.PARCEL)
+        links.dispatcher.register(self._receive, Kind.UNICAST)
         links.on_link.append(self._drop_body)
         links.on_renewed.append(self._drop_body)
 
-    def register(self, kind: type[Parcel], receive: Callable[[str, Any, bytes | None], None]) -> None:
+    def register(self, kind: type[UnicastMessage], receive: Callable[[str, Any, bytes | None], None]) -> None:
         """``receive`` gets the sending node, the note and its body."""
         self._receivers[kind] = receive
 
@@ -55,18 +55,18 @@ class Parcels:
     def _drop_body(self, node_id: str) -> None:
         self._bodies.pop(node_id, None)
 
-    def tell(self, node_id: str, note: Parcel) -> None:
+    def send_control(self, node_id: str, header: UnicastMessage) -> None:
         """Send a note, even without credit: each protocol above has only a few on their way."""
         if node_id == self._runtime.node_id:
-            self._runtime.loop.call_soon(self._receivers[type(note)], node_id, note, None)
+            self._runtime.loop.call_soon(self._receivers[type(header)], node_id, header, None)
         else:
             link = self._links.link_to_node(node_id)
-            link.append(Route(link, Kind.PARCEL, 0, 0, NOTE, NORMAL, 0), encode(note))
+            link.append(Route(link, Kind.UNICAST, 0, 0, HEADER, NORMAL, 0), encode(header))
 
-    async def send(self, link: Link, note: Parcel, body: bytes, priority: int) -> int:
+    async def send(self, link: Link, header: UnicastMessage, body: bytes, priority: int) -> int:
         """Send a body as credit allows, and its note. Returns the number of the last record. Raises ``PeerLost``."""
-        await link.send_large(Route(link, Kind.PARCEL, 0, 0, BODY, priority, 0), body)
-        number = link.append(Route(link, Kind.PARCEL, 0, 0, NOTE, NORMAL, 0), encode(note))
+        await link.send_large(Route(link, Kind.UNICAST, 0, 0, BODY, priority, 0), body)
+        number = link.append(Route(link, Kind.UNICAST, 0, 0, HEADER, NORMAL, 0), encode(header))
         link.flush()
         return number
 
@@ -80,38 +80,40 @@ class Parcels:
         if not self.limits[node_id]:
             why = "runs an earlier version of zmesh, whose groups carry 1 MiB at most: upgrade it"
         text = f"a published message has {size} bytes, and node {node_id} {why}"
-        self._runtime.losses.note(LossCause.TOO_LARGE, prefix, number, detail=text, to_node=node_id)
+        self._runtime.losses.record(LossCause.TOO_LARGE, prefix, number, detail=text, to_node=node_id)
         self._runtime.incidents.report(IncidentKind.OVERSIZE_MESSAGE, source=node_id, reason=text)
 
-    def _receive(self, outbox: Outbox, run: Run, _share: int, _creditor: Creditor) -> int:
+    def _receive(
+        self, outbox: Outbox, record_group: RecordGroup, _credit_bytes: int, _credit_window: CreditWindow
+    ) -> int:
         """Parcels hold no credit of the link: the windows of topics, and the rounds, limit them."""
         node_id = outbox.origin.node_id
-        for payload in run.payloads:
-            if run.message_type == BODY:
+        for payload in record_group.payloads:
+            if record_group.message_type == BODY:
                 self._bodies[node_id] = payload
             else:
-                body, note = self._bodies.pop(node_id, None), decode_parcel(payload)
-                self._receivers[type(note)](node_id, note, body)
+                body, header = self._bodies.pop(node_id, None), decode_unicast(payload)
+                self._receivers[type(header)](node_id, header, body)
         return 0
 
 
 class LargeMessages:
     """Sends frames and retained pages that are too large for the publish socket, to each subscriber over its link."""
 
-    def __init__(self, runtime: NodeRuntime, links: LinkTable, parcels: Parcels, away: Collection[str]) -> None:
+    def __init__(self, runtime: NodeContext, links: LinkTable, unicast: UnicastChannel, away: Collection[str]) -> None:
         self._runtime = runtime
         self._links = links
-        self._parcels = parcels
+        self._unicast = unicast
         self._away = away
         # By node and topic: the sizes of what the node has not acknowledged, by number; a page has a negative one.
-        self._on_way: dict[tuple[str, bytes], dict[int, int]] = {}
+        self._in_flight: dict[tuple[str, bytes], dict[int, int]] = {}
         self._acked: dict[str, int] = {}  # by node: its link's position at the last call of ``progressing``
 
     def send(self, node_id: str, topic: bytes, frame: LargeFrame) -> None:
         """Send a frame, unless it is on its way. If it cannot be sent now, the subscriber asks for it later."""
-        if node_id in self._away or self._parcels.limits.get(node_id, 0) < len(frame.body):
+        if node_id in self._away or self._unicast.limits.get(node_id, 0) < len(frame.body):
             return
-        sizes = self._on_way.setdefault((node_id, topic), {})
+        sizes = self._in_flight.setdefault((node_id, topic), {})
         is_full = sum(sizes.values()) >= ROOM_WINDOWS * self._runtime.window_bytes
         if frame.first not in sizes and not is_full:
             sizes[frame.first] = len(frame)
@@ -122,19 +124,19 @@ class LargeMessages:
             with suppress(PeerLost):
                 link = self._links.link_to_node(node_id)
                 await link.acknowledged(
-                    await self._parcels.send(link, LargeRepair(frame.head), frame.body, frame.priority)
+                    await self._unicast.send(link, LargeRepair(frame.head), frame.body, frame.priority)
                 )
         finally:
-            sizes = self._on_way[node_id, topic]
+            sizes = self._in_flight[node_id, topic]
             del sizes[frame.first]
             if not sizes:
-                del self._on_way[node_id, topic]
+                del self._in_flight[node_id, topic]
 
     def busy_nodes(self) -> list[str]:
-        return [node_id for node_id, _ in self._on_way]
+        return [node_id for node_id, _ in self._in_flight]
 
     def progressing(self) -> list[tuple[str, bytes]]:
         """The nodes and topics whose large messages have moved on since the last call: they are slow, not stopped."""
         before, links = self._acked, self._links.by_node
-        self._acked = {node_id: links[node_id].sending.acked for node_id, _ in self._on_way if node_id in links}
-        return [one for one in self._on_way if self._acked.get(one[0], 0) != before.get(one[0], 0)]
+        self._acked = {node_id: links[node_id].sending.acked for node_id, _ in self._in_flight if node_id in links}
+        return [one for one in self._in_flight if self._acked.get(one[0], 0) != before.get(one[0], 0)]

@@ -13,71 +13,89 @@ from collections.abc import Callable
 from math import inf
 from typing import Final, NamedTuple
 
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.losses import Undeliverable
-from zmesh.messaging.mailboxes.batches import Creditor
+from zmesh.messaging.mailboxes.batches import CreditWindow
 from zmesh.messaging.mailboxes.mailbox import UNKNOWN_S
 from zmesh.messaging.outbox import Origin, Outbox
 from zmesh.messaging.pending_requests import REFUSED
-from zmesh.messaging.protocol.frames import Kind, Run
+from zmesh.messaging.protocol.frames import Kind, RecordGroup
 from zmesh.messaging.protocol.loss_log import LossCause
 
 QUEUED: Final = Kind.QUEUED
 ABOUT_REQUESTS: Final = frozenset({Kind.CANCEL, Kind.CREDIT, Kind.WATCH})
 
-Deliver = Callable[[Outbox, Run, int, int, int, Creditor], int]
+Deliver = Callable[[Outbox, RecordGroup, int, int, int, CreditWindow], int]
 
 
-class _WaitingRun(NamedTuple):
+class _WaitingRecords(NamedTuple):
     until: float
     outbox: Outbox
-    run: Run
+    record_group: RecordGroup
     first: int
     timestamp: int
-    share: int
-    creditor: Creditor
+    credit_bytes: int
+    credit_window: CreditWindow
     asked: list[Callable[[], None]]  # called once the run no longer waits
 
     def has(self, origin: Origin, number: int) -> bool:
         """Whether the message is one of the run."""
-        return self.outbox.origin is origin and self.first <= number < self.first + len(self.run.payloads)
+        return self.outbox.origin is origin and self.first <= number < self.first + len(self.record_group.payloads)
 
 
-class MessageGate:
+class MessageAccessCheck:
     """Checks the runs of records that are for agents. Runs that wait hold their credit, which limits their size."""
 
-    def __init__(self, runtime: NodeRuntime, undeliverable: Undeliverable, deliver: Deliver) -> None:
+    def __init__(self, runtime: NodeContext, undeliverable: Undeliverable, deliver: Deliver) -> None:
         """``deliver`` gets the runs that have waited and are then admitted."""
         self._runtime = runtime
         self._access = runtime.access
         self._undeliverable = undeliverable
         self._deliver = deliver
-        self._waiting: dict[tuple[str, int, int], deque[_WaitingRun]] = {}
-        runtime.timers.add(self._review)
+        self._waiting: dict[tuple[str, int, int], deque[_WaitingRecords]] = {}
+        runtime.timers.add(self._check_waiting)
 
-    def check(self, outbox: Outbox, run: Run, first: int, timestamp: int, share: int, creditor: Creditor) -> int | None:
+    def check(
+        self,
+        outbox: Outbox,
+        record_group: RecordGroup,
+        first: int,
+        timestamp: int,
+        credit_bytes: int,
+        credit_window: CreditWindow,
+    ) -> int | None:
         """Check a run. Returns None if it is admitted, else how many of its records hold credit: all or none."""
-        key = outbox.origin.node_id, run.from_agent, run.to_agent
+        key = outbox.origin.node_id, record_group.from_agent, record_group.to_agent
         waiting = self._waiting.get(key)
-        verdict = self._verdict(outbox, run) if waiting is None else None
+        verdict = self._verdict(outbox, record_group) if waiting is None else None
         if verdict is None:
-            until = self._runtime.clock() + self._runtime.patient(UNKNOWN_S)
+            until = self._runtime.clock() + self._runtime.with_min_wait(UNKNOWN_S)
             self._waiting.setdefault(key, deque()).append(
-                _WaitingRun(until, outbox, run, first, timestamp, share, creditor, [])
+                _WaitingRecords(until, outbox, record_group, first, timestamp, credit_bytes, credit_window, [])
             )
-            return len(run.payloads)
+            return len(record_group.payloads)
         if not verdict:
-            self._refuse(outbox, run, first)
+            self._refuse(outbox, record_group, first)
             return 0
         return None
 
-    def follow(self, outbox: Outbox, run: Run, first: int, timestamp: int, share: int, creditor: Creditor) -> int:
+    def follow(
+        self,
+        outbox: Outbox,
+        record_group: RecordGroup,
+        first: int,
+        timestamp: int,
+        credit_bytes: int,
+        credit_window: CreditWindow,
+    ) -> int:
         """Queue a run about requests behind those requests, if they wait. Returns how many of its records wait."""
-        waiting = self._waiting.get((outbox.origin.node_id, run.from_agent, run.to_agent))
+        waiting = self._waiting.get((outbox.origin.node_id, record_group.from_agent, record_group.to_agent))
         if waiting is None:
             return 0
-        waiting.append(_WaitingRun(waiting[-1].until, outbox, run, first, timestamp, share, creditor, []))
-        return len(run.payloads)
+        waiting.append(
+            _WaitingRecords(waiting[-1].until, outbox, record_group, first, timestamp, credit_bytes, credit_window, [])
+        )
+        return len(record_group.payloads)
 
     @property
     def is_empty(self) -> bool:
@@ -85,50 +103,54 @@ class MessageGate:
 
     def holds(self, origin: Origin, number: int, then: Callable[[], None] | None = None) -> bool:
         """Whether a message waits here. ``then`` is called once it no longer does."""
-        found = (each for runs in self._waiting.values() for each in runs if each.has(origin, number))
+        found = (each for record_groups in self._waiting.values() for each in record_groups if each.has(origin, number))
         held = next(found, None)
         if held is not None and then is not None:
             held.asked.append(then)
         return held is not None
 
-    def _verdict(self, outbox: Outbox, run: Run) -> bool | None:
+    def _verdict(self, outbox: Outbox, record_group: RecordGroup) -> bool | None:
         node_id = outbox.origin.node_id
-        if run.kind in ABOUT_REQUESTS:
+        if record_group.kind in ABOUT_REQUESTS:
             return True  # the requests before it were judged
-        if run.kind is not QUEUED:
-            return self._access.may_send(node_id, run.from_agent, run.to_agent, max(1, len(run.payloads)))
-        names = [payload[: payload.find(b"\0") + 1] or payload for payload in run.payloads]
+        if record_group.kind is not QUEUED:
+            return self._access.may_send(
+                node_id, record_group.from_agent, record_group.to_agent, max(1, len(record_group.payloads))
+            )
+        names = [payload[: payload.find(b"\0") + 1] or payload for payload in record_group.payloads]
         # Under a policy, each message is judged, since refusals are counted.
         groups = list(map(_group_of, names if self._access.policy is not None else dict.fromkeys(names)))
-        verdicts = [self._access.may_publish(node_id, group, run.from_agent) for group in groups]
+        verdicts = [self._access.may_publish(node_id, group, record_group.from_agent) for group in groups]
         if None in verdicts:
             return None
         return all(verdicts) and all(self._access.may_publish_unsealed(node_id, group) for group in groups)
 
-    def _refuse(self, outbox: Outbox, run: Run, first: int) -> None:
-        group = _group_of(run.payloads[0]) if run.kind is QUEUED and run.payloads else None
-        text = self._access.explain_message(outbox.origin.node_id, run.from_agent, run.to_agent, group)
-        self._undeliverable.refuse(outbox, run, first, LossCause.REFUSED, REFUSED, text)
+    def _refuse(self, outbox: Outbox, record_group: RecordGroup, first: int) -> None:
+        group = _group_of(record_group.payloads[0]) if record_group.kind is QUEUED and record_group.payloads else None
+        text = self._access.explain_message(
+            outbox.origin.node_id, record_group.from_agent, record_group.to_agent, group
+        )
+        self._undeliverable.refuse(outbox, record_group, first, LossCause.REFUSED, REFUSED, text)
 
-    def _review(self, now: float) -> float:
+    def _check_waiting(self, now: float) -> float:
         """Admit or refuse the runs whose sender is known by now, and refuse those that have waited too long."""
         for key, waiting in list(self._waiting.items()):
             while waiting:
-                until, outbox, run, first, timestamp, share, creditor, asked = waiting[0]
-                verdict = self._verdict(outbox, run)
+                until, outbox, record_group, first, timestamp, credit_bytes, credit_window, asked = waiting[0]
+                verdict = self._verdict(outbox, record_group)
                 if verdict is None and now < until:
                     break
                 waiting.popleft()
-                held, length = 0, len(run.payloads)
+                held, length = 0, len(record_group.payloads)
                 if verdict:
-                    held = self._deliver(outbox, run, first, timestamp, share, creditor)
+                    held = self._deliver(outbox, record_group, first, timestamp, credit_bytes, credit_window)
                 else:
                     if verdict is None and not self._access.is_suspended:
-                        self._access.count_impostor(outbox.origin.node_id, run.from_agent)
-                    self._refuse(outbox, run, first)
-                creditor.release((length - held) * share)
-                for tell in asked:
-                    tell()
+                        self._access.count_impostor(outbox.origin.node_id, record_group.from_agent)
+                    self._refuse(outbox, record_group, first)
+                credit_window.release((length - held) * credit_bytes)
+                for callback in asked:
+                    callback()
             if not waiting:
                 del self._waiting[key]
         return now if self._waiting else inf

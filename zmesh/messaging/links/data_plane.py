@@ -8,13 +8,13 @@ from typing import Any
 
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.timers import IDLE_INTERVAL_S
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.link import LinkTable
 from zmesh.messaging.links.loopback import LocalOutbox
 from zmesh.messaging.links.status_reports import MessageReports
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
-from zmesh.messaging.pending_requests import Requests
+from zmesh.messaging.pending_requests import OpenRequests
 from zmesh.messaging.protocol.session import PROBE_WAIT
 from zmesh.security.crypto.sealing import Sealer
 from zmesh.security.policy.enforcer import AccessControl
@@ -43,7 +43,7 @@ class DataPlane:
         idle_interval_s: float = IDLE_INTERVAL_S,
     ) -> None:
         """``find`` asks for the address of a node, which arrives through ``LinkTable.set_peer``."""
-        self.runtime = NodeRuntime(
+        self.runtime = NodeContext(
             loop,
             transports,
             node_id,
@@ -57,7 +57,7 @@ class DataPlane:
             idle_interval_s,
         )
         self.mailboxes = Mailboxes(self.runtime)
-        self.requests = Requests(loop, self.runtime.statistics, self.runtime.clock)
+        self.requests = OpenRequests(loop, self.runtime.statistics, self.runtime.clock)
         self.dispatcher = RecordDispatcher(self.runtime, self.mailboxes, self.requests)
         self.links = LinkTable(
             self.runtime, self.dispatcher, idle_link_s=idle_link_s, find=find, peer_disconnected=peer_disconnected
@@ -65,10 +65,10 @@ class DataPlane:
         self.local = LocalOutbox(self.runtime, self.dispatcher)  # what agents of this node send to each other
         self.message_reports = MessageReports(self.runtime, self.dispatcher, self.links, self.local)
         self._inbound = transports.new_inbound(self.links)
-        for look in (self.requests.expire, self.mailboxes.handlers.handle_timeout):
-            self.runtime.timers.add(look)
+        for check in (self.requests.expire, self.mailboxes.handlers.handle_timeout):
+            self.runtime.timers.add(check)
         self.runtime.timers.add(self.links.tick, PROBE_WAIT.first_s / 2)  # a link gets no sooner deadline
-        self.runtime.timers.on_fire.append(self.requests.note_delay)
+        self.runtime.timers.on_fire.append(self.requests.record_delay)
 
     def start(self) -> None:
         self._inbound.start()
@@ -81,7 +81,7 @@ class DataPlane:
         self.links.leave()
         self._inbound.close()
 
-    def renumber(self, incarnation: int) -> None:
+    def set_incarnation(self, incarnation: int) -> None:
         """Continue as if this node had been restarted: every session with a peer begins anew."""
-        self.runtime.renumber(incarnation)
-        self.links.renumber(f"node {self.runtime.node_id} has begun all sessions anew, as after a restart")
+        self.runtime.set_incarnation(incarnation)
+        self.links.set_incarnation(f"node {self.runtime.node_id} has begun all sessions anew, as after a restart")

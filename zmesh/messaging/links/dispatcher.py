@@ -9,11 +9,11 @@ from collections.abc import Callable
 from typing import Any
 
 from zmesh.errors import NetworkError, PeerLost, Refused
-from zmesh.messaging.context import NodeRuntime, unsealed
-from zmesh.messaging.links.access_check import ABOUT_REQUESTS, MessageGate
+from zmesh.messaging.context import NodeContext, unsealed
+from zmesh.messaging.links.access_check import ABOUT_REQUESTS, MessageAccessCheck
 from zmesh.messaging.links.receipts import DeliveryStatus
 from zmesh.messaging.losses import Undeliverable
-from zmesh.messaging.mailboxes.batches import FREE, Batch, Creditor
+from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, CreditWindow
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
 from zmesh.messaging.outbox import (
     FullMailboxes,
@@ -24,18 +24,18 @@ from zmesh.messaging.outbox import (
     received_messages,
     stream_messages,
 )
-from zmesh.messaging.pending_requests import REFUSED, Requests
+from zmesh.messaging.pending_requests import REFUSED, OpenRequests
 from zmesh.messaging.protocol.frames import (
     SEALED,
+    AllowanceUpdate,
     AskOutcome,
+    ControlMessage,
     Kind,
-    NodeNote,
-    OutcomeNote,
-    PaceNote,
-    RefusalNote,
-    Run,
-    TopicNote,
-    decode_node_note,
+    OutcomeReport,
+    RecordGroup,
+    RefusalReport,
+    TopicControl,
+    decode_control,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.tracing import NO_TRACE, OWN_TRACES
@@ -46,16 +46,16 @@ REPLY, FAILURE, REQUEST = Kind.REPLY, Kind.FAILURE, Kind.REQUEST
 STREAM, QUEUED = Kind.STREAM, Kind.QUEUED
 
 # Processes a run from an outbox. The third argument is the credit, in bytes, that each record has used. Returns how
-# many of the records still hold their credit, which the ``Creditor`` gets back later.
-RecordReceiver = Callable[[Outbox, Run, int, Creditor], int]
+# many of the records still hold their credit, which the ``CreditWindow`` gets back later.
+RecordReceiver = Callable[[Outbox, RecordGroup, int, CreditWindow], int]
 # Processes the named node's notes about topics, and the published frames that it sends again.
-TopicNotesReceiver = Callable[[str, list[TopicNote], list[bytes]], None]
+TopicControlReceiver = Callable[[str, list[TopicControl], list[bytes]], None]
 
 
 class RecordDispatcher:
     """Hands records to agents, to open requests, and to the components that have registered for a kind."""
 
-    def __init__(self, runtime: NodeRuntime, mailboxes: Mailboxes, requests: Requests) -> None:
+    def __init__(self, runtime: NodeContext, mailboxes: Mailboxes, requests: OpenRequests) -> None:
         self._runtime = runtime
         self._clock = runtime.clock
         self.mailboxes = mailboxes
@@ -65,94 +65,132 @@ class RecordDispatcher:
         self.on_session_lost: list[Callable[[str, NetworkError, int | None], None]] = []
         self._undeliverable = Undeliverable(runtime.node_id, runtime.losses)
         self._admitted = runtime.access.admitted
-        self._gate = MessageGate(runtime, self._undeliverable, self._deliver_to_agent)
-        self.delivery_status = DeliveryStatus(runtime, mailboxes, self._gate)
+        self._access_check = MessageAccessCheck(runtime, self._undeliverable, self._deliver_to_agent)
+        self.delivery_status = DeliveryStatus(runtime, mailboxes, self._access_check)
         self._receivers: list[RecordReceiver] = [self._drop] * (max(Kind) + 1)  # by kind
-        self._note_receivers: dict[type[NodeNote], Callable[[Outbox, Any], None]] = {}
-        self._topic_notes: TopicNotesReceiver | None = None
+        self._control_receivers: dict[type[ControlMessage], Callable[[Outbox, Any], None]] = {}
+        self._topic_controls: TopicControlReceiver | None = None
         self.register(requests.receive_items, Kind.ITEM, Kind.PROGRESS)
         self.register(mailboxes.handlers.deliver, Kind.CANCEL, Kind.CREDIT, Kind.WATCH)
-        self.register(self._receive_notes, Kind.NODE_NOTE)
-        self.register_note(AskOutcome, self.delivery_status.asked)
-        self.register_note(OutcomeNote, self.delivery_status.receive_outcome)
-        self.register_note(RefusalNote, self.delivery_status.refused)
-        self.register_note(PaceNote, self.full_mailboxes.receive_note)
+        self.register(self._receive_controls, Kind.CONTROL)
+        self.register_control(AskOutcome, self.delivery_status.asked)
+        self.register_control(OutcomeReport, self.delivery_status.receive_outcome)
+        self.register_control(RefusalReport, self.delivery_status.refused)
+        self.register_control(AllowanceUpdate, self.full_mailboxes.receive_control)
 
-    def deliver(self, outbox: Outbox, run: Run, first: int, timestamp: int, share: int, creditor: Creditor) -> int:
+    def deliver(
+        self,
+        outbox: Outbox,
+        record_group: RecordGroup,
+        first: int,
+        timestamp: int,
+        credit_bytes: int,
+        credit_window: CreditWindow,
+    ) -> int:
         """Dispatch a run whose first record is numbered ``first``.
 
-        Answers go to ``outbox``. Returns how many of the records are still held, with ``share`` bytes of credit each,
-        which ``creditor`` gets back later.
+        Answers go to ``outbox``. Returns how many of the records are still held, with ``credit_bytes`` bytes of credit each,
+        which ``credit_window`` gets back later.
         """
-        kind = run.kind
+        kind = record_group.kind
         if kind >= REPLY and kind is not STREAM and kind is not QUEUED:
             if kind <= FAILURE:
-                self.requests.deliver(outbox, run, first, timestamp)
+                self.requests.deliver(outbox, record_group, first, timestamp)
                 return 0
-            if kind in ABOUT_REQUESTS and (held := self._gate.follow(outbox, run, first, timestamp, share, creditor)):
+            if kind in ABOUT_REQUESTS and (
+                held := self._access_check.follow(outbox, record_group, first, timestamp, credit_bytes, credit_window)
+            ):
                 return held
-            return self._receivers[kind](outbox, run, share, creditor)
-        if (outbox.origin.node_id, run.from_agent, run.to_agent) not in self._admitted or kind is QUEUED:
-            waiting = self._gate.check(outbox, run, first, timestamp, share, creditor)
+            return self._receivers[kind](outbox, record_group, credit_bytes, credit_window)
+        if (
+            outbox.origin.node_id,
+            record_group.from_agent,
+            record_group.to_agent,
+        ) not in self._admitted or kind is QUEUED:
+            waiting = self._access_check.check(outbox, record_group, first, timestamp, credit_bytes, credit_window)
             if waiting is not None:
                 return waiting
-        return self._deliver_to_agent(outbox, run, first, timestamp, share, creditor)
+        return self._deliver_to_agent(outbox, record_group, first, timestamp, credit_bytes, credit_window)
 
     def _deliver_to_agent(
-        self, outbox: Outbox, run: Run, first: int, timestamp: int, share: int, creditor: Creditor
+        self,
+        outbox: Outbox,
+        record_group: RecordGroup,
+        first: int,
+        timestamp: int,
+        credit_bytes: int,
+        credit_window: CreditWindow,
     ) -> int:
-        kind = run.kind
+        kind = record_group.kind
         if kind > REQUEST and kind in ABOUT_REQUESTS:  # these records have waited behind their requests
-            return self._receivers[kind](outbox, run, share, creditor)
-        mailbox = self.mailboxes.get(run.to_agent)
+            return self._receivers[kind](outbox, record_group, credit_bytes, credit_window)
+        mailbox = self.mailboxes.get(record_group.to_agent)
         origin = outbox.origin
-        length = len(run.payloads)
+        length = len(record_group.payloads)
         if mailbox is None:
-            self._undeliverable.take(outbox, run, first)
+            self._undeliverable.take(outbox, record_group, first)
             return 0
-        if run.message_type >= SEALED:
-            purpose = purpose_of_message(run.from_agent, run.to_agent)
+        if record_group.message_type >= SEALED:
+            purpose = purpose_of_message(record_group.from_agent, record_group.to_agent)
             try:
-                run.payloads = unsealed(self._runtime, outbox.origin.node_id, run.payloads, purpose)
+                record_group.payloads = unsealed(self._runtime, outbox.origin.node_id, record_group.payloads, purpose)
             except Refused as error:
                 text = f"a sealed message cannot be opened: {error}"
-                self._undeliverable.refuse(outbox, run, first, LossCause.REFUSED, REFUSED, text)
+                self._undeliverable.refuse(outbox, record_group, first, LossCause.REFUSED, REFUSED, text)
                 return 0
         make = received_messages if kind <= REQUEST else queued_messages if kind is QUEUED else stream_messages
-        messages = make(run, first, timestamp, origin)
-        answers_to = outbox if kind is REQUEST or kind is STREAM else None
-        deadline = self._clock() + run.ttl_ms / 1000 if run.ttl_ms else None
+        messages = make(record_group, first, timestamp, origin)
+        reply_to = outbox if kind is REQUEST or kind is STREAM else None
+        deadline = self._clock() + record_group.ttl_ms / 1000 if record_group.ttl_ms else None
         end = first + length
-        batch = Batch(messages, length, creditor, answers_to, share, deadline, False, origin, first, end, run.priority)
+        batch = Batch(
+            messages,
+            length,
+            credit_window,
+            reply_to,
+            credit_bytes,
+            deadline,
+            False,
+            origin,
+            first,
+            end,
+            record_group.priority,
+        )
         batch.is_stream, batch.is_of_link = kind is STREAM, origin.node_id != self._runtime.node_id
         batch.trace = NO_TRACE
-        if trace := getattr(run, "trace", None):
+        if trace := getattr(record_group, "trace", None):
             self._runtime.tracing.follow()
-            if parents := getattr(run, "parents", None):
+            if parents := getattr(record_group, "parents", None):
                 batch.messages, batch.trace = of_own_traces(messages, parents), OWN_TRACES
             else:
                 batch.messages, batch.trace = of_trace(messages, trace), trace
         if mailbox.drops and not batch.is_of_link:
-            batch.creditor = FREE
+            batch.credit_window = UNMETERED
         return mailbox.deliver(batch)
 
-    def deliver_topic_notes(self, node_id: str, notes: list[TopicNote], repairs: list[bytes]) -> None:
+    def deliver_topic_controls(self, node_id: str, controls: list[TopicControl], repairs: list[bytes]) -> None:
         """Dispatch a node's notes about topics, and the published frames that it sends again."""
-        if self._topic_notes is not None:
-            self._topic_notes(node_id, notes, repairs)
+        if self._topic_controls is not None:
+            self._topic_controls(node_id, controls, repairs)
 
-    def deliver_note(self, outbox: Outbox, note: NodeNote) -> None:
+    def deliver_control(self, outbox: Outbox, control: ControlMessage) -> None:
         """Dispatch a note from the node at the other end of ``outbox``."""
-        self._note_receivers[type(note)](outbox, note)
+        self._control_receivers[type(control)](outbox, control)
 
-    def _receive_notes(self, outbox: Outbox, run: Run, _share: int, _creditor: Creditor) -> int:
-        for note in [decode_node_note(payload) for payload in run.payloads]:
-            self.deliver_note(outbox, note)
+    def _receive_controls(
+        self, outbox: Outbox, record_group: RecordGroup, _credit_bytes: int, _credit_window: CreditWindow
+    ) -> int:
+        for control in [decode_control(payload) for payload in record_group.payloads]:
+            self.deliver_control(outbox, control)
         return 0
 
-    def _drop(self, _outbox: Outbox, run: Run, _share: int, _creditor: Creditor) -> int:
-        if run.kind <= Kind.POST_NOTE:  # durable messages for a node that keeps none: their sender still has them
-            self._runtime.statistics.dropped_posted += len(run.payloads)
+    def _drop(
+        self, _outbox: Outbox, record_group: RecordGroup, _credit_bytes: int, _credit_window: CreditWindow
+    ) -> int:
+        if (
+            record_group.kind <= Kind.DURABLE_ACK
+        ):  # durable messages for a node that keeps none: their sender still has them
+            self._runtime.statistics.dropped_posted += len(record_group.payloads)
         return 0
 
     # -- registration --------------------------------------------------------------------------------------------------
@@ -166,13 +204,13 @@ class RecordDispatcher:
         """Drop records of these kinds from now on."""
         self.register(self._drop, *kinds)
 
-    def register_note(self, kind: type[NodeNote], receive: Callable[[Outbox, Any], None]) -> None:
+    def register_control(self, kind: type[ControlMessage], receive: Callable[[Outbox, Any], None]) -> None:
         """Send notes of this type to a component."""
-        self._note_receivers[kind] = receive
+        self._control_receivers[kind] = receive
 
-    def register_topic_notes(self, receive: TopicNotesReceiver) -> None:
+    def register_topic_controls(self, receive: TopicControlReceiver) -> None:
         """Send the notes of peers about topics to the groups of this node."""
-        self._topic_notes = receive
+        self._topic_controls = receive
 
     # -- the end of a session ------------------------------------------------------------------------------------------
 

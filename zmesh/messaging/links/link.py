@@ -27,7 +27,7 @@ from zmesh.base.limits import ATTACHMENT_BYTES, FRAME_BYTES, INITIAL_CREDIT_BYTE
 from zmesh.base.model import MessagePriority
 from zmesh.base.process.timers import earliest
 from zmesh.errors import NetworkError, PeerLost, ProtocolViolation
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.receipts import EndedSessions, check_refused
 from zmesh.messaging.losses import messages_among
@@ -39,16 +39,16 @@ from zmesh.messaging.protocol.frames import (
     FLAG_REWIND,
     SEALED,
     AskOutcome,
+    ControlMessage,
     Frame,
     Kind,
-    NodeNote,
     ReceivedFrame,
-    Run,
-    TopicNote,
+    RecordGroup,
+    TopicControl,
     aged,
     decode_frame,
     encode,
-    run_length,
+    record_count,
     traced,
     with_bundle,
 )
@@ -84,7 +84,7 @@ BUNDLED_BYTES: Final = 512 * 1024
 BURST_AFTER: Final = 4
 BURST_GAP_S: Final = 0.0002
 # A view that a handler keeps holds the shared memory of its whole bundle. From this many on, the peer sends no more.
-KEPT_BUNDLES: Final = 3
+MAX_PINNED_BUNDLES: Final = 3
 # Looked up once: they are on the hot path.
 REPLY, FAILURE, REQUEST = Kind.REPLY, Kind.FAILURE, Kind.REQUEST
 DELIVER: Final = Verdict.DELIVER
@@ -112,9 +112,9 @@ class Link(Outbox):
         "_table",
         "_timers",
         "_wall_ns",
+        "controls",
         "inbound",
         "node_id",
-        "notes",
         "remote_incarnation",
         "repairs",
         "sending",
@@ -147,7 +147,7 @@ class Link(Outbox):
         self.sending = SendSession(INITIAL_CREDIT_BYTES)
         self.sent_below = 1  # every record below this was sent over a connection at least once
         self.inbound = inbound if inbound is not None else InboundSession(0, table, node_id)
-        self.notes: list[TopicNote] = []
+        self.controls: list[TopicControl] = []
         self.repairs: list[bytes] = []
         self._address = address
         self.transport = runtime.transports.new_transport(self.connected, partial(table.link_disconnected, node_id))
@@ -171,20 +171,24 @@ class Link(Outbox):
         self._flush_scheduled = False
         if self.closed is not None:
             return
-        if not self.runs or self.repairs:
+        if not self.record_groups or self.repairs:
             self._flush_bare()
-        if self.runs:
-            runs, first = self.take_runs(), self.sending.next_record
+        if self.record_groups:
+            record_groups, first = self.take_record_groups(), self.sending.next_record
             count = self.next_record - first
             if self._bundle:
                 bundle, self._bundle = self._bundle, []
                 sizes = list(map(len, bundle))
-                data = self._encode(first, runs, bundle=sizes)
+                data = self._encode(first, record_groups, bundle=sizes)
                 self._commit(count, len(data) + sum(sizes), (data, *bundle))
                 return
-            data = self._encode(first, runs)
+            data = self._encode(first, record_groups)
             # Requests and answers stay in small frames, so that both sides work at the same time.
-            if self.budget <= 0 and len(data) > count * BURST_RECORD_BYTES and not REQUEST <= runs[0].kind <= FAILURE:
+            if (
+                self.budget <= 0
+                and len(data) > count * BURST_RECORD_BYTES
+                and not REQUEST <= record_groups[0].kind <= FAILURE
+            ):
                 self.frame_bytes = BURST_FRAME_BYTES
             else:
                 self.frame_bytes = FRAME_BYTES
@@ -198,7 +202,7 @@ class Link(Outbox):
         if self._ack_wanted:
             self._ack_wanted = False
             self._send_probe()
-        elif self.notes:
+        elif self.controls:
             self._send_bare(0)
 
     def _commit(self, count: int, size: int, parts: tuple[bytes | memoryview, ...]) -> None:
@@ -234,7 +238,7 @@ class Link(Outbox):
     def _encode(
         self,
         first: int,
-        runs: list[Run],
+        record_groups: list[RecordGroup],
         flags: int = 0,
         repairs: list[bytes] | None = None,
         bundle: list[int] | None = None,
@@ -243,16 +247,18 @@ class Link(Outbox):
         ack, limit, rewind = inbound.state.take_ack()
         if rewind:
             flags |= FLAG_REWIND
-        if self._ack_wanted and runs:
+        if self._ack_wanted and record_groups:
             self._ack_wanted = False
             flags |= FLAG_ACK_NOW
-        notes = None
-        if self.notes:
-            notes, self.notes = self.notes, []
+        controls = None
+        if self.controls:
+            controls, self.controls = self.controls, []
         now = self._wall_ns() // 1_000_000
         remote = 0 if inbound.is_over else inbound.number
-        frame = Frame(WIRE_VERSION, self.session, remote, first, ack, limit, now, flags, runs, notes, repairs)
-        if bundle is not None or (not runs and inbound.takes_bundles()):
+        frame = Frame(
+            WIRE_VERSION, self.session, remote, first, ack, limit, now, flags, record_groups, controls, repairs
+        )
+        if bundle is not None or (not record_groups and inbound.takes_bundles()):
             frame = with_bundle(frame, bundle or [])
         return encode(frame)
 
@@ -301,7 +307,7 @@ class Link(Outbox):
         """Send a payload that needs no chunks, or begin a bundle with it. Returns the number of its record."""
         if self._burst >= BURST_AFTER and self._peer_takes_bundles and label is None and len(payload) <= BUNDLED_BYTES:
             if self._bundle_end != self.next_record or not self._bundle:
-                if self.runs:
+                if self.record_groups:
                     self.flush()  # a bundle belongs to the first records of its frame
                 self._bundle_end, self.frame_bytes = self.next_record, BURST_FRAME_BYTES
                 self.refill(self.sending.room_bytes)
@@ -316,7 +322,7 @@ class Link(Outbox):
         number, size, now = self.next_record, len(payload), self._clock()
         if number != self._bundle_end or self.budget <= 0 or now > self._burst_until or size > BUNDLED_BYTES:
             return 0
-        (route.payloads or self.open_run(route)).append(b"")
+        (route.payloads or self.open_record_group(route)).append(b"")
         if correlation is not None:
             self.correlations.append(correlation)
         self._bundle.append(payload)
@@ -362,7 +368,7 @@ class Link(Outbox):
         self, route: Route, view: memoryview, offset: int, correlation: int | None, label: Label | None
     ) -> int:
         """Send a frame of one record, whose payload is an attachment. Returns the record's number."""
-        run = Run(
+        record_group = RecordGroup(
             route.kind,
             route.to_agent,
             route.from_agent,
@@ -376,13 +382,13 @@ class Link(Outbox):
             part=(len(view), offset),
         )
         if route.trace is not None:
-            run = traced(run, route.trace)
+            record_group = traced(record_group, route.trace)
         is_last = len(view) - offset <= LAST_CHUNK_BYTES
         attachment = view[offset:] if is_last else view[offset : offset + ATTACHMENT_BYTES]
         self.flush()
         number = self.next_record
         self.next_record = number + 1
-        header = self._encode(number, [run])
+        header = self._encode(number, [record_group])
         self._commit(1, len(header) + len(attachment), (header, attachment))
         return number
 
@@ -402,10 +408,10 @@ class Link(Outbox):
 
     def _send_bare(self, flags: int, first: int = 0) -> None:
         self._last_used = self._clock()  # a node that only receives uses the link too, for its acknowledgements
-        notes = self.notes
+        controls = self.controls
         if not self._transmit((self._encode(first, [], flags),)):
-            self.notes = notes  # for the next connection; records are held by the session
-            if notes:
+            self.controls = controls  # for the next connection; records are held by the session
+            if controls:
                 self._table.wake(self)  # it is no longer idle
 
     def _send_repairs(self) -> None:
@@ -430,9 +436,9 @@ class Link(Outbox):
         header = Frame(WIRE_VERSION, self.session, session, 0, 1, 0, self._runtime.wall_ms(), FLAG_RESET, [])
         self._transmit((encode(header),))
 
-    def add_note(self, note: TopicNote) -> None:
+    def add_topic_control(self, control: TopicControl) -> None:
         """Send the peer a note about a topic, with the next frame."""
-        self.notes.append(note)
+        self.controls.append(control)
         self.schedule_flush()
 
     def add_repair(self, topic_frame: bytes) -> None:
@@ -440,8 +446,8 @@ class Link(Outbox):
         self.repairs.append(topic_frame)
         self.schedule_flush()
 
-    def tell(self, note: NodeNote) -> None:
-        self.append_note(note)
+    def send_control(self, control: ControlMessage) -> None:
+        self.append_control(control)
 
     # -- receiving -----------------------------------------------------------------------------------------------------
 
@@ -450,14 +456,25 @@ class Link(Outbox):
 
         Returns False if an acknowledgement must still be sent. Raises ``ProtocolViolation``.
         """
-        concerns_us, runs = frame.receiver_session == self.session, frame.runs
-        is_plain = runs and not frame.flags and frame.notes is None and frame.repairs is None and frame.bundle is None
+        concerns_us, record_groups = frame.receiver_session == self.session, frame.record_groups
+        is_plain = (
+            record_groups
+            and not frame.flags
+            and frame.controls is None
+            and frame.repairs is None
+            and frame.bundle is None
+        )
         if not is_plain:
             if concerns_us and frame.flags & FLAG_REWIND:
                 self._receive_ack(now, frame.ack, frame.limit, True)
                 if self.closed is not None:
                     return True  # the session has ended: the peer sends the rest of the frame again
-        elif runs[0].kind is REPLY and concerns_us and frame.ack == self.sending.next_record and len(runs) == 1:
+        elif (
+            record_groups[0].kind is REPLY
+            and concerns_us
+            and frame.ack == self.sending.next_record
+            and len(record_groups) == 1
+        ):
             # Wake the requesters first: the next request leaves sooner, and carries the acknowledgement of this answer.
             self.inbound.receive_records(now, frame, size, attachment, self)
             self._call_soon(self._settle_answers, frame.ack, frame.limit)
@@ -471,8 +488,8 @@ class Link(Outbox):
         finally:
             is_settled = self.settle(now)
         # Done last, because nothing waits for it: the answers are sent.
-        is_news = frame.ack != self.sending.acked or frame.limit != self.sending.limit
-        if concerns_us and is_news and self.closed is None:
+        has_changed = frame.ack != self.sending.acked or frame.limit != self.sending.limit
+        if concerns_us and has_changed and self.closed is None:
             self._receive_ack(now, frame.ack, frame.limit, False)
         return is_settled
 
@@ -489,21 +506,23 @@ class Link(Outbox):
         self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None
     ) -> None:
         flags = frame.flags
-        if not frame.runs and frame.receiver_session == self.session:  # no other process will accept this session
+        if (
+            not frame.record_groups and frame.receiver_session == self.session
+        ):  # no other process will accept this session
             self._peer_takes_bundles = frame.bundle is not None
             if frame.bundle is None:
                 self._bundle_end = 0
         if flags & FLAG_PROBE:
             self.inbound.state.probed(now, frame.first)
-        elif frame.runs:
+        elif frame.record_groups:
             if not self.inbound.receive_records(now, frame, size, attachment, self):
                 return  # a duplicate, whose notes were read the first time; or out of order, and it will be sent again
             if flags & FLAG_ACK_NOW:
                 self.inbound.state.ack_wanted(now)
             if frame.bundle is not None and self.closed is None and not self.inbound.takes_bundles():
                 self._send_bare(0)  # only a frame without records says so
-        if frame.notes is not None or frame.repairs is not None:
-            self._dispatcher.deliver_topic_notes(self.node_id, frame.notes or [], frame.repairs or [])
+        if frame.controls is not None or frame.repairs is not None:
+            self._dispatcher.deliver_topic_controls(self.node_id, frame.controls or [], frame.repairs or [])
 
     def _receive_ack(self, now: float, ack: int, limit: int, rewind: bool) -> None:
         sending = self.sending
@@ -553,7 +572,7 @@ class Link(Outbox):
         """Send what is due after a batch of input. Returns False if an acknowledgement must still be sent."""
         if self.closed is not None:
             return True
-        if self.runs or self.notes or self.repairs or self._ack_wanted:
+        if self.record_groups or self.controls or self.repairs or self._ack_wanted:
             self.flush()
         self._flush_scheduled = False
         ack_at = self.inbound.state.ack_at
@@ -577,7 +596,7 @@ class Link(Outbox):
 
     def is_idle(self) -> bool:
         """Whether nothing waits to be sent or to be acknowledged."""
-        return not (self.sending.held or self.runs or self.notes or self._waiters)
+        return not (self.sending.held or self.record_groups or self.controls or self._waiters)
 
     # -- receipts ------------------------------------------------------------------------------------------------------
 
@@ -602,17 +621,17 @@ class Link(Outbox):
             await self._receipts.wait(number)
         check_refused(self, number)
 
-    def ask_after(self, number: int) -> None:
+    def request_outcome(self, number: int) -> None:
         """Ask the peer to report when the record has been handled."""
-        self.append_note(AskOutcome(number))
+        self.append_control(AskOutcome(number))
 
     async def handled(self, number: int) -> None:
         """Wait until a handler has returned. Raises ``MessageFailed``, and ``PeerLost`` if the session ends first."""
         await self._dispatcher.delivery_status.handled(self, number)
 
-    async def notes_taken(self) -> None:
+    async def flush_control_messages(self) -> None:
         """Wait until the peer has received all notes about topics. Raises ``PeerLost``."""
-        self.append_note(AskOutcome(0))  # no record has this number: only its acknowledgement is wanted
+        self.append_control(AskOutcome(0))  # no record has this number: only its acknowledgement is wanted
         await self.acknowledged(self.next_record - 1)
 
     @property
@@ -623,13 +642,15 @@ class Link(Outbox):
     def unacknowledged(self) -> int:
         return self.next_record - self.sending.acked
 
-    def _unacknowledged_runs(self) -> Iterator[tuple[int, Run]]:
+    def _unacknowledged_record_groups(self) -> Iterator[tuple[int, RecordGroup]]:
         """The runs that the peer has not acknowledged, each with the number of its first record."""
         number = self.sending.acked
-        held = (run for frame in self.sending.held for run in decode_frame(frame.parts[0]).runs)
-        for run in chain(held, self.runs):
-            yield number, run
-            number += run_length(run)
+        held = (
+            record_group for frame in self.sending.held for record_group in decode_frame(frame.parts[0]).record_groups
+        )
+        for record_group in chain(held, self.record_groups):
+            yield number, record_group
+            number += record_count(record_group)
 
     def credit_wanted(self) -> None:
         """Ask the peer for credit, unless an acknowledgement that brings it is on its way."""
@@ -661,7 +682,7 @@ class Link(Outbox):
             return
         self._address = address
         self.transport.close()
-        if self.sending.held or self.notes or self.inbound.state.ack_at is not None:
+        if self.sending.held or self.controls or self.inbound.state.ack_at is not None:
             self.open()
 
     def reconnect(self) -> None:
@@ -701,8 +722,8 @@ class Link(Outbox):
         """End the session. Tasks that wait for an acknowledgement or an answer get ``error``."""
         if self.closed is not None:
             return
-        for first, count, from_agent, to_agent in messages_among(self._unacknowledged_runs()):
-            self._runtime.losses.note(
+        for first, count, from_agent, to_agent in messages_among(self._unacknowledged_record_groups()):
+            self._runtime.losses.record(
                 LossCause.PEER_LOST,
                 self.receipt_prefix,
                 first,
@@ -726,7 +747,7 @@ class Link(Outbox):
 class InboundSession:
     """The receiving side of a peer's sending session. It outlives its link, so that nothing is delivered twice."""
 
-    __slots__ = ("_deliver", "_lent", "_node_id", "_runtime", "_table", "is_over", "number", "reassembly", "state")
+    __slots__ = ("_deliver", "_node_id", "_pinned", "_runtime", "_table", "is_over", "number", "reassembly", "state")
 
     def __init__(self, number: int, table: LinkTable, node_id: str) -> None:
         self._table = table
@@ -737,7 +758,7 @@ class InboundSession:
         self.is_over = False  # the peer's process has ended; the session is kept to recognize its late frames
         self.state = ReceiveSession(runtime.window_bytes)
         self.reassembly = Reassembly(runtime.max_message_bytes)
-        self._lent: list[weakref.ref[object]] = []  # the memory of bundles that handlers got views of
+        self._pinned: list[weakref.ref[object]] = []  # the memory of bundles that handlers got views of
 
     def receive_records(
         self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None, outbox: Outbox
@@ -746,41 +767,43 @@ class InboundSession:
 
         Answers go to ``outbox``. Raises ``ProtocolViolation``.
         """
-        runs = frame.runs
-        run = runs[0]
-        part = run.part  # ``decode_frame`` has checked that such a run is alone
+        record_groups = frame.record_groups
+        record_group = record_groups[0]
+        part = record_group.part  # ``decode_frame`` has checked that such a run is alone
         if part is not None:
             self.reassembly.check_total(part[0])  # before it is counted as received
         elif attachment is not None or frame.bundle is not None:
             self._unbundle(frame, attachment or b"")
-        count = (len(run.payloads) or 1) if len(runs) == 1 else sum(map(run_length, runs))
+        count = (len(record_group.payloads) or 1) if len(record_groups) == 1 else sum(map(record_count, record_groups))
         state = self.state
         verdict = state.receive(now, frame.first, count, size)
         if verdict is not DELIVER:
             self._count_dropped(verdict)
             return False
-        share = size // count  # a record's part of the credit, while a handler or a queue holds it
+        credit_bytes = size // count  # a record's part of the credit, while a handler or a queue holds it
         if part is not None:
-            state.consumed(now, size - self._deliver_part(frame, share, attachment or b"", outbox))
+            state.consumed(now, size - self._deliver_part(frame, credit_bytes, attachment or b"", outbox))
             return True
-        if len(runs) > 1 or frame.age_ms:
-            held = self._deliver_runs(now, frame, size, share, outbox)
+        if len(record_groups) > 1 or frame.age_ms:
+            held = self._deliver_record_groups(now, frame, size, credit_bytes, outbox)
         else:
-            held = share * self._deliver(outbox, run, frame.first, frame.timestamp, share, self)
+            held = credit_bytes * self._deliver(outbox, record_group, frame.first, frame.timestamp, credit_bytes, self)
         state.consumed(now, size - held)
         return True
 
-    def _deliver_runs(self, now: float, frame: ReceivedFrame, size: int, share: int, outbox: Outbox) -> int:
+    def _deliver_record_groups(
+        self, now: float, frame: ReceivedFrame, size: int, credit_bytes: int, outbox: Outbox
+    ) -> int:
         """Returns the bytes of credit that the records still hold."""
         held, is_large = 0, size > 2 * FRAME_BYTES
-        for run, first in _urgent_first(frame):
+        for record_group, first in _urgent_first(frame):
             if is_large:  # else a mailbox would count its large messages as small, because other agents got many such
-                share = sum(map(len, run.payloads)) // len(run.payloads) + 1
+                credit_bytes = sum(map(len, record_group.payloads)) // len(record_group.payloads) + 1
             # The run may have waited for a connection, and for the handlers of the runs before it in the frame.
-            has_ttl = run.ttl_ms and not REPLY <= run.kind <= FAILURE  # as in ``_expiry_of``
+            has_ttl = record_group.ttl_ms and not REPLY <= record_group.kind <= FAILURE  # as in ``_expiry_of``
             age_ms = frame.age_ms + int((self._runtime.clock() - now) * 1000) if has_ttl else 0
-            if not age_ms or self.is_in_time(age_ms, run, first, outbox):
-                held += share * self._deliver(outbox, run, first, frame.timestamp, share, self)
+            if not age_ms or self.is_in_time(age_ms, record_group, first, outbox):
+                held += credit_bytes * self._deliver(outbox, record_group, first, frame.timestamp, credit_bytes, self)
         return held
 
     def _unbundle(self, frame: ReceivedFrame, attachment: bytes | memoryview) -> None:
@@ -791,41 +814,46 @@ class InboundSession:
         if sum(sizes) != len(attachment):
             raise ProtocolViolation("malformed_frame", "a bundle of another size than its attachment")
         self.reassembly.check_total(max(sizes))
-        left, end, is_lent = iter(sizes), 0, False
-        for run in frame.runs:
-            payloads, wants_views = run.payloads, self._wants_views(run)
-            is_lent = is_lent or wants_views
+        left, end, is_pinned = iter(sizes), 0, False
+        for record_group in frame.record_groups:
+            payloads, wants_views = record_group.payloads, self._wants_views(record_group)
+            is_pinned = is_pinned or wants_views
             for index, size in zip(range(len(payloads)), left, strict=False):
                 payload = attachment[end : (end := end + size)]
                 payloads[index] = payload if wants_views else bytes(payload)  # type: ignore[assignment]  # any buffer
-        if is_lent and isinstance(attachment, memoryview):
-            self._lent.append(weakref.ref(attachment.obj))
+        if is_pinned and isinstance(attachment, memoryview):
+            self._pinned.append(weakref.ref(attachment.obj))
 
     def takes_bundles(self) -> bool:
         """Whether the peer may send bundles: not while handlers keep views of several."""
-        if self._lent:
-            self._lent = [memory for memory in self._lent if memory() is not None]
-        return len(self._lent) < KEPT_BUNDLES
+        if self._pinned:
+            self._pinned = [memory for memory in self._pinned if memory() is not None]
+        return len(self._pinned) < MAX_PINNED_BUNDLES
 
-    def _wants_views(self, run: Run) -> bool:
-        mailbox = self._table.dispatcher.mailboxes.get(run.to_agent)
-        return mailbox is not None and mailbox.takes_views and run.kind <= REQUEST and run.message_type < SEALED
+    def _wants_views(self, record_group: RecordGroup) -> bool:
+        mailbox = self._table.dispatcher.mailboxes.get(record_group.to_agent)
+        return (
+            mailbox is not None
+            and mailbox.takes_views
+            and record_group.kind <= REQUEST
+            and record_group.message_type < SEALED
+        )
 
-    def is_in_time(self, age_ms: int, run: Run, first: int, outbox: Outbox) -> bool:
+    def is_in_time(self, age_ms: int, record_group: RecordGroup, first: int, outbox: Outbox) -> bool:
         """Subtract the age from the run's ttl. Returns False, and notes the loss, if the ttl has run out."""
-        if not run.ttl_ms or run.ttl_ms > age_ms:
-            run.ttl_ms = max(0, run.ttl_ms - age_ms)
+        if not record_group.ttl_ms or record_group.ttl_ms > age_ms:
+            record_group.ttl_ms = max(0, record_group.ttl_ms - age_ms)
             return True
-        self._runtime.losses.note(
+        self._runtime.losses.record(
             LossCause.EXPIRED,
             outbox.origin.id_prefix,
             first,
-            run_length(run),
-            detail=f"its ttl of {run.ttl_ms} ms ran out: it waited {age_ms} ms for a connection, or on this node",
+            record_count(record_group),
+            detail=f"its ttl of {record_group.ttl_ms} ms ran out: it waited {age_ms} ms for a connection, or on this node",
             from_node=self._node_id,
-            from_agent=run.from_agent,
-            to_agent=run.to_agent,
-            ids=run.ids or (),
+            from_agent=record_group.from_agent,
+            to_agent=record_group.to_agent,
+            ids=record_group.ids or (),
         )
         return False
 
@@ -843,33 +871,35 @@ class InboundSession:
         else:
             statistics.dropped_gap += 1
 
-    def _deliver_part(self, frame: ReceivedFrame, share: int, attachment: bytes | memoryview, outbox: Outbox) -> int:
+    def _deliver_part(
+        self, frame: ReceivedFrame, credit_bytes: int, attachment: bytes | memoryview, outbox: Outbox
+    ) -> int:
         """Add a chunk, and deliver the message if it is complete. Returns the bytes of credit still used."""
-        run = frame.runs[0]
-        total, offset = run.part or (0, 0)
+        record_group = frame.record_groups[0]
+        total, offset = record_group.part or (0, 0)
         payload = self.reassembly.receive(total, offset, attachment)
-        if payload is None or not self.is_in_time(frame.age_ms, run, frame.first, outbox):
+        if payload is None or not self.is_in_time(frame.age_ms, record_group, frame.first, outbox):
             return 0
-        if not isinstance(payload, bytes) and not self._wants_views(run):
+        if not isinstance(payload, bytes) and not self._wants_views(record_group):
             payload = bytes(payload)
-        run.payloads = [payload]  # type: ignore[list-item]  # of agents that take views, any buffer
+        record_group.payloads = [payload]  # type: ignore[list-item]  # of agents that take views, any buffer
         # The credit of its earlier chunks was returned when they arrived. The whole message uses credit until it is
         # handled.
-        share = max(share, len(payload))
-        return share * self._deliver(outbox, run, frame.first, frame.timestamp, share, self)
+        credit_bytes = max(credit_bytes, len(payload))
+        return credit_bytes * self._deliver(outbox, record_group, frame.first, frame.timestamp, credit_bytes, self)
 
 
-def _urgent_first(frame: ReceivedFrame) -> list[tuple[Run, int]]:
+def _urgent_first(frame: ReceivedFrame) -> list[tuple[RecordGroup, int]]:
     """The frame's runs, urgent messages first, and the number each run begins with."""
-    numbered: list[tuple[Run, int]] = []
+    numbered: list[tuple[RecordGroup, int]] = []
     number, urgent = frame.first, 0
-    for run in frame.runs:
-        if run.priority >= HIGH and run.kind <= REQUEST:
-            numbered.insert(urgent, (run, number))
+    for record_group in frame.record_groups:
+        if record_group.priority >= HIGH and record_group.kind <= REQUEST:
+            numbered.insert(urgent, (record_group, number))
             urgent += 1
         else:
-            numbered.append((run, number))
-        number += len(run.payloads)
+            numbered.append((record_group, number))
+        number += len(record_group.payloads)
     return numbered
 
 
@@ -878,7 +908,7 @@ class LinkTable:
 
     def __init__(
         self,
-        runtime: NodeRuntime,
+        runtime: NodeContext,
         dispatcher: RecordDispatcher,
         *,
         idle_link_s: float,
@@ -941,7 +971,9 @@ class LinkTable:
         link = Link(self, node_id, incarnation, self._last_session, address, inbound)
         self.by_node[node_id] = link
         if inbound is not None and inbound.number and not inbound.is_over:
-            link.append_note(AskOutcome(0))  # any record shows the peer the new session, and is sent until it arrives
+            link.append_control(
+                AskOutcome(0)
+            )  # any record shows the peer the new session, and is sent until it arrives
             self.report_renewed(node_id)
         for callback in self.on_link:
             callback(node_id)
@@ -1130,7 +1162,7 @@ class LinkTable:
         )
         return self._new_link(link.node_id, 0)  # 0: of whichever incarnation answers
 
-    def renumber(self, reason: str) -> None:
+    def set_incarnation(self, reason: str) -> None:
         """Close all links. New sessions are numbered from this node's new, greater incarnation."""
         self._last_session = max(self._last_session, self.runtime.incarnation - 1)
         for node_id in list(self.by_node):

@@ -12,17 +12,17 @@ from msgspec import Struct
 from zmesh.base.limits import FRAME_BYTES, RECORD_OVERHEAD_BYTES
 from zmesh.base.model import MessagePriority
 from zmesh.errors import MessageFailed, NetworkError
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.receipts import check_refused
 from zmesh.messaging.mailboxes.handlers import OVERDRAWN
 from zmesh.messaging.outbox import AckWaiters, Label, Origin, Outbox, Route
-from zmesh.messaging.protocol.frames import NodeNote, OutcomeNote, Run
+from zmesh.messaging.protocol.frames import ControlMessage, OutcomeReport, RecordGroup
 from zmesh.messaging.protocol.loss_log import LossCause
 
 HIGH: Final = int(MessagePriority.HIGH)
 LOCAL_WINDOW_BYTES: Final = 1024 * 1024  # that may wait in this process before a sender must let handlers run
-MODEST_BYTES: Final = LOCAL_WINDOW_BYTES // 4  # an agent that holds less gets messages while others hold the window
+LIGHT_LOAD_BYTES: Final = LOCAL_WINDOW_BYTES // 4  # an agent that holds less gets messages while others hold the window
 
 
 class _Account(Struct, eq=False):
@@ -45,7 +45,7 @@ class LocalOutbox(Outbox):
 
     __slots__ = ("_accounts", "_dispatched", "_dispatcher", "_held_bytes", "_receipts", "_runtime", "_waiting_for")
 
-    def __init__(self, runtime: NodeRuntime, dispatcher: RecordDispatcher) -> None:
+    def __init__(self, runtime: NodeContext, dispatcher: RecordDispatcher) -> None:
         prefix = f"{runtime.node_id}:{runtime.incarnation:x}:{runtime.node_id}:"
         super().__init__(runtime.loop, LOCAL_WINDOW_BYTES, Origin(runtime.node_id, prefix, clock=runtime.clock), prefix)
         self.origin.outbox = self
@@ -56,7 +56,7 @@ class LocalOutbox(Outbox):
         self._accounts: dict[int, _Account] = {}  # of the agents that hold credit
         self._waiting_for: Counter[int | None] = Counter()  # senders, by the agent that they send to
         self._receipts = AckWaiters(runtime.loop)
-        runtime.timers.add(self._look)
+        runtime.timers.add(self._handle_timeout)
 
     def flush_soonest(self) -> None:
         """Deliver in the next turn of the loop: a handler must not run inside its sender's call."""
@@ -75,16 +75,18 @@ class LocalOutbox(Outbox):
         self._flush_scheduled = False
         if not self._runtime.timers.is_awake:
             self._runtime.timers.wake()
-        runs = self.take_runs()
+        record_groups = self.take_record_groups()
         number, timestamp = self._dispatched, self._runtime.wall_ms()
         # Set before any handler runs, because a handler may send: its records are numbered behind these.
         self._dispatched = self.next_record
         self._runtime.statistics.messages_sent += self._dispatched - number
-        for run, first in _urgent_first(runs, number):
-            share = sum(map(len, run.payloads)) // len(run.payloads) + RECORD_OVERHEAD_BYTES
-            account = self._accounts.get(run.to_agent) or _Account(self, run.to_agent)
-            if held := self._dispatcher.deliver(self, run, first, timestamp, share, account):  # it may release others
-                self._count(account, share * held)
+        for record_group, first in _urgent_first(record_groups, number):
+            credit_bytes = sum(map(len, record_group.payloads)) // len(record_group.payloads) + RECORD_OVERHEAD_BYTES
+            account = self._accounts.get(record_group.to_agent) or _Account(self, record_group.to_agent)
+            if held := self._dispatcher.deliver(
+                self, record_group, first, timestamp, credit_bytes, account
+            ):  # it may release others
+                self._count(account, credit_bytes * held)
         self.refill(LOCAL_WINDOW_BYTES)  # nothing is pending now; what is held counts from here on
         self.update_credit(LOCAL_WINDOW_BYTES - self._held_bytes)
         self._receipts.acknowledge(self._dispatched)
@@ -94,13 +96,13 @@ class LocalOutbox(Outbox):
     def may_pass(self, mailbox: int | None, *, is_woken: bool) -> bool:
         """Whether other agents hold the window. A new sender does not overtake those that wait for the same agent."""
         is_next = is_woken or self._waiting_for[mailbox] == 1
-        return is_next and self._is_modest(mailbox) and self._base <= 0 and self.pending_bytes < FRAME_BYTES
+        return is_next and self._is_lightly_loaded(mailbox) and self._base <= 0 and self.pending_bytes < FRAME_BYTES
 
-    def _is_modest(self, agent_id: int | None) -> bool:
+    def _is_lightly_loaded(self, agent_id: int | None) -> bool:
         account = None if agent_id is None else self._accounts.get(agent_id)
-        return agent_id is not None and (account is None or account.size < MODEST_BYTES)
+        return agent_id is not None and (account is None or account.size < LIGHT_LOAD_BYTES)
 
-    def _look(self, now: float) -> float:
+    def _handle_timeout(self, now: float) -> float:
         self._let_pass()
         return now if self._waiting_for else inf
 
@@ -108,13 +110,13 @@ class LocalOutbox(Outbox):
         """Wake a frame's worth of senders whose agents hold little, while others hold the window."""
         if self._base > 0 or not self._waiters:
             return
-        modest = {agent_id for agent_id in self._waiting_for if self._is_modest(agent_id)}
-        modest.difference_update(self.full_mailboxes)
+        lightly_loaded = {agent_id for agent_id in self._waiting_for if self._is_lightly_loaded(agent_id)}
+        lightly_loaded.difference_update(self.full_mailboxes)
         room, passing = FRAME_BYTES - self.pending_bytes, []
-        for waiter in self._waiters if modest else ():
+        for waiter in self._waiters if lightly_loaded else ():
             if room <= 0:
                 break
-            if waiter.mailbox in modest and not waiter.is_over():
+            if waiter.mailbox in lightly_loaded and not waiter.is_over():
                 passing.append(waiter)
                 room -= waiter.size + RECORD_OVERHEAD_BYTES
         for waiter in passing:
@@ -152,16 +154,16 @@ class LocalOutbox(Outbox):
         if self.budget > 0:
             return
         if before is None:
-            await self._wait_in_line(size, priority, mailbox)
+            await self._wait_in_queue(size, priority, mailbox)
             return
         self.check_open()
         if before and priority < HIGH:
             with suppress(MessageFailed):
                 await self.handled(before)
-        self.end_run()  # else a request may get another number
+        self.end_record_group()  # else a request may get another number
         OVERDRAWN.set(self.next_record)
 
-    async def _wait_in_line(self, size: int, priority: int, mailbox: int | None) -> None:
+    async def _wait_in_queue(self, size: int, priority: int, mailbox: int | None) -> None:
         self._waiting_for[mailbox] += 1
         self._runtime.timers.wake()
         try:
@@ -195,19 +197,19 @@ class LocalOutbox(Outbox):
         """Wait until the record has been delivered."""
         await self.acknowledged(number)
 
-    def tell(self, note: NodeNote) -> None:
+    def send_control(self, control: ControlMessage) -> None:
         """Give the note to this node itself."""
-        self._dispatcher.deliver_note(self, note)
+        self._dispatcher.deliver_control(self, control)
 
-    def ask_after(self, number: int) -> None:
+    def request_outcome(self, number: int) -> None:
         """Report the outcome to the receipt, once the record has been delivered."""
         delivery_status = self._dispatcher.delivery_status
 
-        def tell(outcome: str, detail: str) -> None:
-            delivery_status.receive_outcome(self, OutcomeNote(number, outcome, detail))
+        def on_outcome(outcome: str, detail: str) -> None:
+            delivery_status.receive_outcome(self, OutcomeReport(number, outcome, detail))
 
         def ask() -> None:
-            delivery_status.watch(self.origin, number, tell)
+            delivery_status.watch(self.origin, number, on_outcome)
 
         if number < self._dispatched:
             ask()
@@ -243,20 +245,20 @@ class LocalOutbox(Outbox):
         """Drop and count what is not delivered, because the node leaves."""
         super().close(error)
         if lost := self.unacknowledged:
-            self._runtime.losses.note(
+            self._runtime.losses.record(
                 LossCause.AGENT_CLOSED, self.receipt_prefix, self._dispatched, lost, detail=str(error)
             )
-        self.take_runs()
+        self.take_record_groups()
         self._receipts.fail(error)
         self._dispatcher.end_session(self, error)
 
 
-def _urgent_first(runs: list[Run], number: int) -> list[tuple[Run, int]]:
+def _urgent_first(record_groups: list[RecordGroup], number: int) -> list[tuple[RecordGroup, int]]:
     """The runs, urgent ones first, and the number that each begins with. The first one given begins with ``number``."""
     numbered = []
-    for run in runs:
-        numbered.append((run, number))
-        number += len(run.payloads)
-    if len(runs) > 1:
-        numbered.sort(key=lambda numbered_run: numbered_run[0].priority < HIGH)
+    for record_group in record_groups:
+        numbered.append((record_group, number))
+        number += len(record_group.payloads)
+    if len(record_groups) > 1:
+        numbered.sort(key=lambda numbered_group: numbered_group[0].priority < HIGH)
     return numbered

@@ -15,11 +15,11 @@ from zmesh.messaging.protocol.frames import (
     ActivityReport,
     AuditReport,
     CheckpointReport,
+    ControlMessage,
     DrainReport,
     InventoryPage,
     LossReport,
     MessageReport,
-    NodeNote,
     PolicyReport,
     RulingsReport,
 )
@@ -63,7 +63,7 @@ class NodeRpc:
     the node that was called can reply.
 
     A call has no timeout of its own: wrap it in ``asyncio.timeout``. To serve a type of request, register a handler
-    with ``RecordDispatcher.register_note``.
+    with ``RecordDispatcher.register_control``.
     """
 
     def __init__(self, plane: DataPlane, registry: Registry) -> None:
@@ -73,23 +73,27 @@ class NodeRpc:
         self._tickets = count(1)
         self.pending: dict[tuple[str, type, int], _PendingCall] = {}  # by node, type of the reply, and ticket
         for reply_type in REPLY_TYPES:
-            plane.dispatcher.register_note(reply_type, self._receive_reply)
+            plane.dispatcher.register_control(reply_type, self._receive_reply)
         plane.dispatcher.on_session_lost.append(self._fail_calls)
 
     def link_to(self, node_id: str) -> Link:
         """The link to the current incarnation of a node, created on first use."""
         return self._links.link_to_incarnation(node_id, self._registry.incarnation_of(node_id))
 
-    def notify(self, node_id: str, message: NodeNote) -> None:
+    def notify(self, node_id: str, message: ControlMessage) -> None:
         """Send a control message that has no reply. Raises ``NetworkError``."""
-        self.link_to(node_id).append_note(message)
+        self.link_to(node_id).append_control(message)
 
-    async def call(self, node_id: str, make_request: Callable[[int], NodeNote], reply_type: type[R]) -> R:
+    async def call(self, node_id: str, make_request: Callable[[int], ControlMessage], reply_type: type[R]) -> R:
         """Send ``make_request(ticket)`` to a node, and return its reply. Raises ``PeerLost`` if the session ends."""
         return await self._call(node_id, make_request, reply_type, None)
 
     async def call_multipart(
-        self, node_id: str, make_request: Callable[[int], NodeNote], reply_type: type[R], on_part: Callable[[R], bool]
+        self,
+        node_id: str,
+        make_request: Callable[[int], ControlMessage],
+        reply_type: type[R],
+        on_part: Callable[[R], bool],
     ) -> R:
         """Like ``call``, for a reply that comes in several parts. Returns the last part.
 
@@ -101,7 +105,7 @@ class NodeRpc:
     async def _call(
         self,
         node_id: str,
-        make_request: Callable[[int], NodeNote],
+        make_request: Callable[[int], ControlMessage],
         reply_type: type[R],
         on_part: Callable[[R], bool] | None,
     ) -> R:
@@ -112,7 +116,7 @@ class NodeRpc:
         future: asyncio.Future[R] = self._loop.create_future()
         self.pending[key] = _PendingCall(future, link.next_record, on_part)
         try:
-            link.append_note(make_request(ticket))
+            link.append_control(make_request(ticket))
             return await future
         finally:
             del self.pending[key]

@@ -21,12 +21,12 @@ import msgspec
 from zmesh.base.model import MessageState, is_number
 from zmesh.base.process.loop import LoopThread
 from zmesh.errors import MessageFailed, MessageRefused, NetworkError, RequestTimeout, UsageError
-from zmesh.messaging.context import NodeRuntime
-from zmesh.messaging.links.access_check import MessageGate
-from zmesh.messaging.losses import HANDLED, Tell
+from zmesh.messaging.context import NodeContext
+from zmesh.messaging.links.access_check import MessageAccessCheck
+from zmesh.messaging.losses import HANDLED, OnOutcome
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
 from zmesh.messaging.outbox import Origin, Outbox
-from zmesh.messaging.protocol.frames import MAX_ASKED, AskOutcome, OutcomeNote, RefusalNote
+from zmesh.messaging.protocol.frames import MAX_ASKED, AskOutcome, OutcomeReport, RefusalReport
 from zmesh.messaging.protocol.loss_log import LossCause
 
 T = TypeVar("T")
@@ -141,10 +141,10 @@ class DeliveryProgress(Protocol):
         """The cause if the message has failed, as far as this node knows; else empty."""
 
 
-class Follower(Protocol):
+class OutcomeListener(Protocol):
     """Wants the outcomes of many messages, without a task or a future for each: see ``DeliveryStatus.ask``."""
 
-    def told(self, outbox: Outbox, numbers: range, outcome: str, detail: str) -> None:
+    def on_outcomes(self, outbox: Outbox, numbers: range, outcome: str, detail: str) -> None:
         """Take the outcome of these messages, which may be those of others."""
 
     def failed(self, outbox: Outbox, error: NetworkError) -> None:
@@ -157,17 +157,17 @@ class Follower(Protocol):
 class DeliveryStatus:
     """Finds out whether messages have been handled: for receipts of this node, and for other nodes that ask."""
 
-    def __init__(self, runtime: NodeRuntime, mailboxes: Mailboxes, gate: MessageGate) -> None:
+    def __init__(self, runtime: NodeContext, mailboxes: Mailboxes, access_check: MessageAccessCheck) -> None:
         self._runtime = runtime
-        self._gate = gate
+        self._access_check = access_check
         self._mailboxes = mailboxes
         self._thread = LoopThread(runtime.loop)
         self.waiting: dict[Outbox, dict[int, list[asyncio.Future[None]]]] = {}
-        self.followers: list[Follower] = []
+        self.listeners: list[OutcomeListener] = []
         self._takes_counts: dict[
             Outbox, bool
         ] = {}  # False until its node has shown it, which earlier versions never do
-        self._untold: dict[Outbox, list[int]] = {}  # handled in this turn of the loop, and asked for with a count
+        self._unreported: dict[Outbox, list[int]] = {}  # handled in this turn of the loop, and asked for with a count
 
     # -- the sender --------------------------------------------------------------------------------------------------
 
@@ -181,7 +181,7 @@ class DeliveryStatus:
         futures = asked.setdefault(number, [])
         futures.append(future)
         if len(futures) == 1:
-            outbox.ask_after(number)
+            outbox.request_outcome(number)
         try:
             await future
         finally:
@@ -190,61 +190,61 @@ class DeliveryStatus:
                 del asked[number]
 
     def ask(self, outbox: Outbox, numbers: Iterable[int]) -> None:
-        """Ask after these messages, with one note for all that follow each other. The ``followers`` get the answers."""
+        """Ask after these messages, with one note for all that follow each other. The ``listeners`` get the answers."""
         if outbox not in self._takes_counts:
             self._takes_counts[outbox] = False
-            outbox.tell(AskOutcome(0, 1))  # no record has this number, so the answer comes at once
+            outbox.send_control(AskOutcome(0, 1))  # no record has this number, so the answer comes at once
         if not self._takes_counts[outbox]:
             for number in numbers:
-                outbox.ask_after(number)
+                outbox.request_outcome(number)
         elif outbox.origin.node_id == self._runtime.node_id:
             for span in _spans(numbers):  # behind the delivery, which is scheduled
                 self._runtime.loop.call_soon(self._answer_for, outbox, span)
         else:
             for span in _spans(numbers):
-                outbox.tell(AskOutcome(span.start, len(span)))
+                outbox.send_control(AskOutcome(span.start, len(span)))
 
-    def receive_outcome(self, outbox: Outbox, note: OutcomeNote) -> None:
+    def receive_outcome(self, outbox: Outbox, control: OutcomeReport) -> None:
         """Resolve the receipts that wait for the messages whose outcome the receiver has reported."""
-        if note.count and outbox in self._takes_counts:
+        if control.count and outbox in self._takes_counts:
             self._takes_counts[outbox] = True
-        numbers = range(note.number, note.number + (note.count or 1))
-        for follower in self.followers:
-            follower.told(outbox, numbers, note.outcome, note.detail)
+        numbers = range(control.number, control.number + (control.count or 1))
+        for listener in self.listeners:
+            listener.on_outcomes(outbox, numbers, control.outcome, control.detail)
         asked = self.waiting.get(outbox, {})
         for number in numbers if asked else ():
             for future in asked.pop(number, ()):
                 if future.done():
                     continue
-                if note.outcome == HANDLED:
+                if control.outcome == HANDLED:
                     future.set_result(None)
                 else:
-                    future.set_exception(failure_of(outbox, number, note.outcome, note.detail))
+                    future.set_exception(failure_of(outbox, number, control.outcome, control.detail))
 
-    def refused(self, outbox: Outbox, note: RefusalNote) -> None:
+    def refused(self, outbox: Outbox, control: RefusalReport) -> None:
         """Record messages that the receiver has refused."""
-        end = min(note.number + note.count, outbox.next_record)
-        for number in range(note.number, end):
-            outbox.refused[number] = (note.outcome, note.detail)
-            self.receive_outcome(outbox, OutcomeNote(number, note.outcome, note.detail))
+        end = min(control.number + control.count, outbox.next_record)
+        for number in range(control.number, end):
+            outbox.refused[number] = (control.outcome, control.detail)
+            self.receive_outcome(outbox, OutcomeReport(number, control.outcome, control.detail))
         while len(outbox.refused) > MAX_REFUSED:
             del outbox.refused[next(iter(outbox.refused))]
 
     def ask_again(self, outbox: Outbox) -> None:
         """Repeat the open questions, which the peer has forgotten."""
         for number in self.waiting.get(outbox, ()):
-            outbox.ask_after(number)
+            outbox.request_outcome(number)
         if not self._takes_counts.get(outbox, True):
             del self._takes_counts[outbox]
-        for follower in self.followers:
-            if numbers := list(follower.unanswered(outbox)):
+        for listener in self.listeners:
+            if numbers := list(listener.unanswered(outbox)):
                 self.ask(outbox, numbers)
 
     def fail(self, outbox: Outbox, error: NetworkError) -> None:
         """Fail the receipts that wait, because the session is over."""
         self._takes_counts.pop(outbox, None)
-        for follower in self.followers:
-            follower.failed(outbox, error)
+        for listener in self.listeners:
+            listener.failed(outbox, error)
         for futures in self.waiting.pop(outbox, {}).values():
             for future in futures:
                 if not future.done():
@@ -252,71 +252,71 @@ class DeliveryStatus:
 
     # -- the receiver ------------------------------------------------------------------------------------------------
 
-    def asked(self, outbox: Outbox, note: AskOutcome) -> None:
+    def asked(self, outbox: Outbox, control: AskOutcome) -> None:
         """Answer a peer that asks after a message that it has sent here."""
-        number = note.number
-        if note.count:
-            self._answer_for(outbox, range(number, number + note.count))
+        number = control.number
+        if control.count:
+            self._answer_for(outbox, range(number, number + control.count))
             return
 
-        def tell(outcome: str, detail: str) -> None:
+        def on_outcome(outcome: str, detail: str) -> None:
             if outbox.closed is None:
-                outbox.append_note(OutcomeNote(number, outcome, detail))
+                outbox.append_control(OutcomeReport(number, outcome, detail))
 
-        self.watch(outbox.origin, number, tell)
+        self.watch(outbox.origin, number, on_outcome)
 
     def _answer_for(self, outbox: Outbox, numbers: range) -> None:
         """Tell at once which of these messages were handled, and the outcomes of the others when they are known."""
         origin, losses = outbox.origin, self._runtime.losses
         if not numbers.start:
-            _tell_handled(outbox, [0])
-        elif self._gate.is_empty and losses.ledger.is_clear_from(origin.id_prefix, numbers.start):
+            _report_handled(outbox, [0])
+        elif self._access_check.is_empty and losses.log.is_clear_from(origin.id_prefix, numbers.start):
             are_open = self._mailboxes.handlers.open_among(origin, numbers)
-            _tell_handled(outbox, [number for number in numbers if number not in are_open])
+            _report_handled(outbox, [number for number in numbers if number not in are_open])
             for number in sorted(are_open):
                 if (origin, number) not in losses.watched:  # one answer is enough, however often a peer asks
-                    losses.watched.add(origin, number, partial(self._tell_one, outbox, number))
+                    losses.watched.add(origin, number, partial(self._report_one, outbox, number))
         else:
             for number in numbers:
                 if (origin, number) not in losses.watched:
-                    self.watch(origin, number, partial(self._tell_one, outbox, number))
+                    self.watch(origin, number, partial(self._report_one, outbox, number))
 
-    def _tell_one(self, outbox: Outbox, number: int, outcome: str, detail: str) -> None:
+    def _report_one(self, outbox: Outbox, number: int, outcome: str, detail: str) -> None:
         if outcome != HANDLED:
             if outbox.closed is None:
-                outbox.tell(OutcomeNote(number, outcome, detail, 1))
-        elif (untold := self._untold.get(outbox)) is not None:
-            untold.append(number)
+                outbox.send_control(OutcomeReport(number, outcome, detail, 1))
+        elif (unreported := self._unreported.get(outbox)) is not None:
+            unreported.append(number)
         else:
-            self._untold[outbox] = [number]
-            self._runtime.loop.call_soon(lambda: _tell_handled(outbox, sorted(self._untold.pop(outbox))))
+            self._unreported[outbox] = [number]
+            self._runtime.loop.call_soon(lambda: _report_handled(outbox, sorted(self._unreported.pop(outbox))))
 
-    def watch(self, origin: Origin, number: int, tell: Tell) -> None:
-        """Call ``tell`` with the outcome of a message, now or once it has been handled or lost."""
-        ledger = self._runtime.losses.ledger
-        loss = ledger.find(origin.id_prefix, number)
+    def watch(self, origin: Origin, number: int, on_outcome: OnOutcome) -> None:
+        """Call ``on_outcome`` with the outcome of a message, now or once it has been handled or lost."""
+        loss_log = self._runtime.losses.log
+        loss = loss_log.find(origin.id_prefix, number)
         if loss is not None:
-            tell(loss.cause, loss.detail)
-        elif self._gate.holds(origin, number, lambda: self.watch(origin, number, tell)):
+            on_outcome(loss.cause, loss.detail)
+        elif self._access_check.holds(origin, number, lambda: self.watch(origin, number, on_outcome)):
             return
-        elif self.place_of(origin, number):
-            self._runtime.losses.watched.add(origin, number, tell)
-        elif ledger.may_have_forgotten(origin.id_prefix, number):
-            tell(FORGOTTEN, "it was handled or lost, so long ago that its node no longer knows which")
+        elif self.location_of(origin, number):
+            self._runtime.losses.watched.add(origin, number, on_outcome)
+        elif loss_log.may_have_forgotten(origin.id_prefix, number):
+            on_outcome(FORGOTTEN, "it was handled or lost, so long ago that its node no longer knows which")
         else:
-            tell(HANDLED, "")
+            on_outcome(HANDLED, "")
 
-    def place_of(self, origin: Origin, number: int) -> str:
+    def location_of(self, origin: Origin, number: int) -> str:
         """Where a message waits or is being handled, in words; empty for one that was handled or lost."""
-        if self._gate.holds(origin, number):
+        if self._access_check.holds(origin, number):
             return "held until this node knows the agent that sent it"
-        return self._mailboxes.handlers.place_of(origin, number)
+        return self._mailboxes.handlers.location_of(origin, number)
 
 
-def _tell_handled(outbox: Outbox, numbers: Iterable[int]) -> None:
+def _report_handled(outbox: Outbox, numbers: Iterable[int]) -> None:
     if outbox.closed is None:
         for span in _spans(numbers):
-            outbox.tell(OutcomeNote(span.start, HANDLED, "", len(span)))
+            outbox.send_control(OutcomeReport(span.start, HANDLED, "", len(span)))
 
 
 def _spans(numbers: Iterable[int]) -> Iterator[range]:

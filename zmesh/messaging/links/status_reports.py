@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from zmesh.base.model import MessageState
 from zmesh.errors import JournalError
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.link import LinkTable
 from zmesh.messaging.outbox import Outbox
@@ -31,26 +31,26 @@ UNKNOWN_ID: Final = (
 class MessageReports:
     """Reports what this node knows of a message, by its id, to its own user and to other nodes."""
 
-    def __init__(self, runtime: NodeRuntime, dispatcher: RecordDispatcher, links: LinkTable, local: Outbox) -> None:
+    def __init__(self, runtime: NodeContext, dispatcher: RecordDispatcher, links: LinkTable, local: Outbox) -> None:
         """``local`` is the outbox for messages within this node."""
         self._runtime = runtime
         self._delivery_status = dispatcher.delivery_status
         self._links = links
         self._local = local
-        dispatcher.register_note(AskMessageReport, self.asked)
+        dispatcher.register_control(AskMessageReport, self.asked)
         self.sources: list[Callable[[str], Awaitable[MessageReport | None]]] = []  # asked first; the journal is one
         self.topics: list[Callable[[MessageIdParts, str], MessageReport | None]] = []  # report published messages
 
     # -- over the mesh -----------------------------------------------------------------------------------------------
 
-    def asked(self, outbox: Outbox, note: AskMessageReport) -> None:
+    def asked(self, outbox: Outbox, control: AskMessageReport) -> None:
         """Answer another node that asks."""
-        self._runtime.tasks.spawn(self._answer(outbox, note))
+        self._runtime.tasks.spawn(self._answer(outbox, control))
 
-    async def _answer(self, outbox: Outbox, note: AskMessageReport) -> None:
-        report = await self.find(note.message_id)
+    async def _answer(self, outbox: Outbox, control: AskMessageReport) -> None:
+        report = await self.find(control.message_id)
         if outbox.closed is None:
-            outbox.append_note(replace(report, ticket=note.ticket, detail=report.detail[:MAX_DETAIL_CHARS]))
+            outbox.append_control(replace(report, ticket=control.ticket, detail=report.detail[:MAX_DETAIL_CHARS]))
 
     # -- of this node ------------------------------------------------------------------------------------------------
 
@@ -72,12 +72,12 @@ class MessageReports:
     def report_of(self, message_id: str) -> MessageReport:
         """This node's report on a message, without its journal."""
         identity = parse_message_id(message_id)
-        ledger = self._runtime.losses.ledger
+        loss_log = self._runtime.losses.log
         if identity is None:
-            loss = ledger.find("", 0, message_id)
+            loss = loss_log.find("", 0, message_id)
             return _lost(loss) if loss is not None else report_with(UNKNOWN, UNKNOWN_ID)
         prefix = message_id[: message_id.rindex(":") + 1]
-        loss = ledger.find(prefix, identity.number, is_published=True)
+        loss = loss_log.find(prefix, identity.number, is_published=True)
         if loss is not None:
             return _lost(loss)
         here = self._runtime.node_id
@@ -113,12 +113,12 @@ class MessageReports:
         received, origin = self._links.ended_sessions.received(prefix)
         if outbox is not None and outbox.origin.id_prefix == prefix:
             received, origin = outbox.received_below, outbox.origin
-        if origin is not None and (place := self._delivery_status.place_of(origin, identity.number)):
-            return report_with(MessageState.DELIVERED, place)
+        if origin is not None and (location := self._delivery_status.location_of(origin, identity.number)):
+            return report_with(MessageState.DELIVERED, location)
         if identity.number >= received:
             text = "it has not arrived here" if received else "this node does not know it, or no longer"
             return report_with(UNKNOWN, text)
-        if self._runtime.losses.ledger.may_have_forgotten(prefix, identity.number):
+        if self._runtime.losses.log.may_have_forgotten(prefix, identity.number):
             text = "it arrived here; after many losses since, this node no longer knows whether it was handled or lost"
             return report_with(UNKNOWN, text)
         return report_with(MessageState.HANDLED, "it was handled, or taken by a reader")

@@ -10,7 +10,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, ResponseOptions
+from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, StreamState
 from zmesh.messaging.tracing import TraceHeaders
 
 FIRST: Final = attrgetter("first")
@@ -20,25 +20,25 @@ LIST_ITERATOR: Final[type] = type(iter(list[None]()))  # it knows how many are l
 class Batch(msgspec.Struct, eq=False, gc=False):
     """Messages of one run on their way to one agent.
 
-    Each message uses ``share`` bytes of credit, which ``creditor`` gets back. Answers go to ``answers_to``, which is
+    Each message uses ``credit_bytes`` bytes of credit, which ``credit_window`` gets back. Answers go to ``reply_to``, which is
     None unless these are requests.
     """
 
     messages: Iterator[ReceivedMessage]
     left: int
-    creditor: Creditor
-    answers_to: Outbox | None
-    share: int
+    credit_window: CreditWindow
+    reply_to: Outbox | None
+    credit_bytes: int
     deadline: float | None  # by the plane's clock
     is_durable: bool = False  # a reader is done with such a message when it asks for the next one
     origin: Origin | None = None  # the session that the messages come from
     first: int = 0  # the number of the first message in that session
     end: int = 0  # the number after the last
     priority: int = 1
-    parked: bool = False  # its credit was given back, and it counts in the ``ParkedBytes``
+    is_buffered: bool = False  # its credit was given back, and it counts in the ``BufferedBytes``
     cancelled: dict[int, None] | None = None  # requests that were given up before a handler had begun
     is_stream: bool = False  # these requests are for streams
-    response_options: dict[int, ResponseOptions] | None = None  # by request
+    stream_state: dict[int, StreamState] | None = None  # by request
     is_of_link: bool = False  # its credit is that of a link, which all agents of this node share
     trace: TraceHeaders | None = None  # the headers of all its messages, ``NO_TRACE`` or ``OWN_TRACES``; None: unknown
     lost: str | None = None  # set if the requester is gone: the reason that it gets if it comes back
@@ -52,10 +52,10 @@ class Batch(msgspec.Struct, eq=False, gc=False):
             self.cancelled = (self.cancelled or {}) | dict.fromkeys(mine)
         return sum(number >= self.end - self.left for number in mine)
 
-    def response_options_of(self, number: int) -> ResponseOptions:
-        if self.response_options is None:
-            self.response_options = {}
-        return self.response_options.setdefault(number, ResponseOptions())
+    def stream_state_of(self, number: int) -> StreamState:
+        if self.stream_state is None:
+            self.stream_state = {}
+        return self.stream_state.setdefault(number, StreamState())
 
     def is_wanted(self, message: ReceivedMessage) -> bool:
         return self.lost is None and (self.cancelled is None or message._number not in self.cancelled)
@@ -112,7 +112,7 @@ class Batch(msgspec.Struct, eq=False, gc=False):
         return self.left
 
 
-class Creditor(Protocol):
+class CreditWindow(Protocol):
     """The grantor of the credit that messages use while they wait or are handled."""
 
     def release(self, size: int) -> None:
@@ -126,7 +126,7 @@ class NoCredit:
         """Do nothing."""
 
 
-FREE: Final = NoCredit()  # nobody waits for an agent that would rather lose messages
+UNMETERED: Final = NoCredit()  # nobody waits for an agent that would rather lose messages
 
 
 class WaitingBatches:

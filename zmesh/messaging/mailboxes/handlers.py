@@ -21,7 +21,7 @@ import msgspec
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.model import AgentMessage, MessageType
 from zmesh.errors import ExpectedError, InvalidArguments, MessageTooLarge
-from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, ResponseOptions, Route, answer_route
+from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, Route, StreamState, answer_route
 from zmesh.messaging.pending_requests import EXPECTED, INVALID_ARGUMENTS, MAILBOX_FULL, UNKNOWN_AGENT
 from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, Kind, encodable, encode_failure
 
@@ -35,7 +35,7 @@ CANCELLED = "CancelledError"  # the error type of a handler that was cancelled, 
 RESERVED_ERRORS: Final = (UNKNOWN_AGENT, MAILBOX_FULL, NOT_RESUMABLE)
 MAX_ROUTES = 1024  # from one agent to those of one node
 MAX_UNANSWERED: Final = 65_536  # requests that were read and not answered; beyond it, the oldest is forgotten
-CANCEL_PATIENCE_S: Final = 5.0  # a handler may ignore its cancellation, or wait for something that waits for this
+CANCEL_GRACE_S: Final = 5.0  # a handler may ignore its cancellation, or wait for something that waits for this
 REPLY = Kind.REPLY  # looked up once: it is on the hot path
 ITEM: Final = Kind.ITEM
 # In a handler, and in the tasks it starts: the number of the last record that it sent within its node without credit,
@@ -163,7 +163,7 @@ class EagerStarter:
         for task in tasks:
             task.cancel()
         if tasks:
-            _, late = await asyncio.wait(tasks, timeout=CANCEL_PATIENCE_S)
+            _, late = await asyncio.wait(tasks, timeout=CANCEL_GRACE_S)
             if late:
                 logger.warning(
                     "%d handlers still run although they were cancelled; the node leaves without waiting", len(late)
@@ -220,10 +220,10 @@ class _TaskBody(msgspec.Struct, eq=False):
 class ResponseSender:
     """Sends the answers of one agent."""
 
-    def __init__(self, agent_id: int, load: Callable[[], int], most_bytes: int) -> None:
-        """``load`` returns how busy the agent is, which its answers carry. An item has at most ``most_bytes``."""
+    def __init__(self, agent_id: int, load: Callable[[], int], max_bytes: int) -> None:
+        """``load`` returns how busy the agent is, which its answers carry. An item has at most ``max_bytes``."""
         self._agent_id = agent_id
-        self._most_bytes = most_bytes
+        self._max_bytes = max_bytes
         self._load = load
         self._routes: dict[Outbox, dict[int, Route]] = {}  # then by the requester
         self._last_route: Route | None = None
@@ -248,7 +248,7 @@ class ResponseSender:
 
     async def stream(self, outbox: Outbox, message: ReceivedMessage, result: object) -> None:
         """Send the items of a stream, and then its end. Raises what its generator raises, and ``PeerLost``."""
-        await send_items(outbox, message, result, self._most_bytes)
+        await send_items(outbox, message, result, self._max_bytes)
         if not message._is_cancelled:
             self.answer(outbox, message, b"")
 
@@ -299,22 +299,22 @@ def _why_not_run(result: object) -> str:
     return ""
 
 
-async def send_items(outbox: Outbox, message: ReceivedMessage, result: Any, most_bytes: int) -> None:
+async def send_items(outbox: Outbox, message: ReceivedMessage, result: Any, max_bytes: int) -> None:
     """Send the items of ``result``, each when both the stream and the link have credit for it.
 
     bytes are a stream of one item, None is one without items. In any case the generator is closed, and its
     ``finally`` has run. Raises what the generator raises, ``TypeError``, ``MessageTooLarge`` and ``PeerLost``.
     """
-    response_options = message._response_options
-    if response_options is None:
-        response_options = message._response_options = ResponseOptions()
+    stream_state = message._stream_state
+    if stream_state is None:
+        stream_state = message._stream_state = StreamState()
     route = answer_route(outbox, ITEM, message.from_agent, message.to_agent or 0)
-    source, number = response_options.source, message._number
+    source, number = stream_state.source, message._number
     async with aclosing(_items_of(result)) as items:
         async for item in items:
-            data = _checked(item, most_bytes)
+            data = _checked(item, max_bytes)
             while not source.may_send:
-                await _credit(response_options)
+                await _credit(stream_state)
             if message._is_cancelled:  # the generator has caught its cancellation, and continues
                 return
             source.sent(len(data))
@@ -324,7 +324,7 @@ async def send_items(outbox: Outbox, message: ReceivedMessage, result: Any, most
                 await outbox.send_item(route, data, number)
 
 
-async def joined_items(result: object, most_bytes: int) -> bytes:
+async def joined_items(result: object, max_bytes: int) -> bytes:
     """The items of a stream in one piece, for a requester that takes no items.
 
     Raises what the generator raises, ``TypeError`` and ``MessageTooLarge``.
@@ -333,20 +333,20 @@ async def joined_items(result: object, most_bytes: int) -> bytes:
     size = 0
     async with aclosing(_items_of(result)) as items:
         async for item in items:
-            data.append(_checked(item, most_bytes))
+            data.append(_checked(item, max_bytes))
             size += len(data[-1])
-            if size > most_bytes:
-                text = f"the answer has more than {most_bytes} bytes (max_message_bytes)"
+            if size > max_bytes:
+                text = f"the answer has more than {max_bytes} bytes (max_message_bytes)"
                 raise MessageTooLarge(f"{text}: ask for its items one by one, with agent.stream")
     return b"".join(data)
 
 
-async def _credit(response_options: ResponseOptions) -> None:
-    response_options.waiter = asyncio.get_running_loop().create_future()
+async def _credit(stream_state: StreamState) -> None:
+    stream_state.waiter = asyncio.get_running_loop().create_future()
     try:
-        await response_options.waiter
+        await stream_state.waiter
     finally:
-        response_options.waiter = None
+        stream_state.waiter = None
 
 
 def _items_of(result: Any) -> Any:
@@ -366,12 +366,12 @@ async def _iterated(result: AsyncIterator[object]) -> AsyncIterator[object]:
         yield item
 
 
-def _checked(item: object, most_bytes: int) -> bytes:
+def _checked(item: object, max_bytes: int) -> bytes:
     if not isinstance(item, bytes | bytearray | memoryview):
         raise TypeError(_why_not_run(item) or f"a stream's items are bytes, not {type(item).__name__}")
     data = item if type(item) is bytes else bytes(item)
-    if len(data) > most_bytes:
-        raise MessageTooLarge(f"an item has {len(data)} bytes, and max_message_bytes is {most_bytes}")
+    if len(data) > max_bytes:
+        raise MessageTooLarge(f"an item has {len(data)} bytes, and max_message_bytes is {max_bytes}")
     return data
 
 
@@ -419,20 +419,20 @@ class ReadMessages:
 
     def _end(self, task: asyncio.Task[Any] | None) -> None:
         message = self._open.pop(task, None)
-        if message is None or message._answers_to is None:
+        if message is None or message._reply_to is None:
             return
         error = _error_of(task)
         if error is None:
             self._reply(message, b"")
             return
-        outbox, message._answers_to = message._answers_to, None
+        outbox, message._reply_to = message._reply_to, None
         logger.error("the task that had read %s has failed", for_log(message), exc_info=error)
         self._fail(outbox, message, *describe_error(error))
 
     def take_all(self) -> list[ReceivedMessage]:
         """Take the messages that are not done, because the agent is closed."""
         unfinished, self._open = self._open, {}
-        return [message for message in unfinished.values() if message._answers_to is not None]
+        return [message for message in unfinished.values() if message._reply_to is not None]
 
 
 def _error_of(task: asyncio.Task[Any] | None) -> BaseException | None:
@@ -491,21 +491,21 @@ class UnansweredRequests:
                 answering.cancel()
         return given_up
 
-    def response_options_of(self, outbox: Outbox, number: int) -> ResponseOptions | None:
+    def stream_state_of(self, outbox: Outbox, number: int) -> StreamState | None:
         """The options of a request that was read; None for any other."""
         message = self._open.get((outbox.origin, number))
         if message is None:
             return None
-        if message._response_options is None:
-            message._response_options = ResponseOptions()
-        return message._response_options
+        if message._stream_state is None:
+            message._stream_state = StreamState()
+        return message._stream_state
 
     def abandon(self, outbox: Outbox) -> None:
         """Cancel all requests that came over ``outbox``."""
         self.cancel(outbox, [number for origin, number in self._open if origin is outbox.origin])
 
 
-KEPT_ERRORS: Final = 3
+MAX_RECENT_ERRORS: Final = 3
 # A requester gives up at its own deadline, and may say so a moment before the deadline has come on this node.
 EARLY_S: Final = 0.05
 TIMED_OUT: Final = "RequestTimeout: the agent did not answer before the requester's deadline"
@@ -536,5 +536,5 @@ class AgentFailures:
         self.count += count
         self.errors.pop(error, None)
         self.errors[error] = self._wall_ms()
-        if len(self.errors) > KEPT_ERRORS:
+        if len(self.errors) > MAX_RECENT_ERRORS:
             del self.errors[next(iter(self.errors))]

@@ -25,9 +25,9 @@ from zmesh.base.model import AgentMessage, Overflow
 from zmesh.base.process.timers import Timers
 from zmesh.base.statistics import Counters
 from zmesh.errors import HandledElsewhere, PeerLost
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.losses import Losses
-from zmesh.messaging.mailboxes.batches import FREE, Batch, Creditor, WaitingBatches
+from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, CreditWindow, WaitingBatches
 from zmesh.messaging.mailboxes.handlers import (
     CANCELLED,
     NOT_RESUMABLE,
@@ -47,10 +47,17 @@ from zmesh.messaging.mailboxes.handlers import (
     is_streamed,
     joined_items,
 )
-from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, ResponseOptions
+from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, StreamState
 from zmesh.messaging.pending_requests import DEADLINE, MAILBOX_FULL, REFUSED, UNKNOWN_AGENT
-from zmesh.messaging.protocol.backpressure import MailboxPressure, PriorityQueue, SenderPace
-from zmesh.messaging.protocol.frames import Kind, PaceNote, RefusalNote, Run, decode_credit, decode_watch
+from zmesh.messaging.protocol.backpressure import MailboxBackpressure, PriorityQueue, SenderAllowance
+from zmesh.messaging.protocol.frames import (
+    AllowanceUpdate,
+    Kind,
+    RecordGroup,
+    RefusalReport,
+    decode_credit,
+    decode_watch,
+)
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.tracing import NO_TRACE, OWN_TRACES, Tracing
 from zmesh.security.policy.enforcer import explain_refusal, explain_refused_message
@@ -61,10 +68,10 @@ CANCEL: Final = Kind.CANCEL
 CREDIT: Final = Kind.CREDIT
 MIN_PROGRESS_INTERVAL_S: Final = 0.02  # between two PROGRESS records of a handler, even if its requester wants more
 DEFAULT_LIMIT: Final = 10_000  # messages; most mailboxes reach the limit of bytes first
-PARKED_WINDOWS: Final = 4  # per link: several agents may be slow at once, while another window is on its way to them
+BUFFERED_WINDOWS: Final = 4  # per link: several agents may be slow at once, while another window is on its way to them
 # Handlers that begin to wait in one turn of the loop. Those with short waits then end before the next ones begin. A
 # thousand at once would outlive the garbage collector's young generations, which doubles their cost.
-STARTS_IN_TURN: Final = 48
+STARTS_PER_TICK: Final = 48
 START_S: Final = 20e-6  # about the time to start one
 BLOCK, DROP_OLDEST, FAIL = Overflow.BLOCK, Overflow.DROP_OLDEST, Overflow.FAIL
 
@@ -80,10 +87,10 @@ class Mailbox:
         statistics: Counters,
         losses: Losses,
         concurrency: int,
-        terms: MailboxLimits,
+        limits: MailboxLimits,
         clock: Callable[[], float],
         tracing: Tracing,
-        most_bytes: int = ATTACHMENT_BYTES,
+        max_bytes: int = ATTACHMENT_BYTES,
         *,
         takes_views: bool = False,
     ) -> None:
@@ -97,29 +104,31 @@ class Mailbox:
         self._concurrency = concurrency
         self.clock = clock
         self._tracing = tracing
-        self._most_bytes = most_bytes
+        self._max_bytes = max_bytes
         self.delivered = 0  # messages received
         self._waiting = 0  # handlers that continue as tasks
-        self._in_hand = terms.in_hand
+        self._in_flight = limits.in_flight
         self._held_bytes = 0  # link credit that the other messages being handled use
-        self.drops = terms.overflow is not BLOCK  # then published and local messages come with the creditor ``FREE``
+        self.drops = (
+            limits.overflow is not BLOCK
+        )  # then published and local messages come with the creditor ``UNMETERED``
         self._free_bytes = 0  # of messages being handled that use no credit, because this mailbox drops
-        self._most_free_bytes = terms.parked_bytes.window_bytes
-        self._progress_at: float | None = None  # set by ``review``, and reset when a handler returns
+        self._max_free_bytes = limits.buffered_bytes.window_bytes
+        self._progress_at: float | None = None  # set by ``sweep``, and reset when a handler returns
         self._is_busy = False  # no more handlers may start
-        self._is_shared = False
+        self._is_multiplexed = False
         self._paused_at: float | None = None
-        self._on_turn: Callable[[], None] | None = None
+        self._on_ready: Callable[[], None] | None = None
         self._is_start_due = False  # of the backlog, in the next turn of the loop
         self._current: Batch | None = None  # the batch whose handlers are being started
         self._readers: deque[asyncio.Future[None]] = deque()
-        self._answers = ResponseSender(agent_id, self._load, most_bytes)
+        self._answers = ResponseSender(agent_id, self._load, max_bytes)
         self.failures = AgentFailures(clock, losses.wall_ms)
         self._failures = FailureReporter(
             agent_id, self._answers, statistics, losses, tracing, self.failures, is_resumable=is_resumable(handler)
         )
         self._batches: PriorityQueue[Batch] = PriorityQueue()  # only the backlog changes it
-        self.backlog: Backlog = Backlog(agent_id, terms, self._failures, self._batches, handlers.waiting)
+        self.backlog: Backlog = Backlog(agent_id, limits, self._failures, self._batches, handlers.waiting)
         self._readings = ReadMessages(self.reply, self._answers.failure)
         self._unanswered = UnansweredRequests()
         self._always_awaitable = is_coroutine_function(handler)
@@ -142,12 +151,12 @@ class Mailbox:
             return True
         return self._is_busy if self._handler is not None else all(reader.done() for reader in self._readers)
 
-    def call_at_next_turn(self, callback: Callable[[], None]) -> None:
+    def call_when_ready(self, callback: Callable[[], None]) -> None:
         """Call back once, when a reader asks for a message or a handler that has waited returns."""
-        self._on_turn = callback
+        self._on_ready = callback
 
-    def _tell_turn(self) -> None:
-        callback, self._on_turn = self._on_turn, None
+    def _notify_ready(self) -> None:
+        callback, self._on_ready = self._on_ready, None
         if callback is not None:
             callback()
 
@@ -166,41 +175,41 @@ class Mailbox:
         self.delivered += batch.left
         self._statistics.messages_delivered += batch.left
         if self._handler is None or self._batches.length > 0 or self._is_busy:
-            in_hand = self.backlog.put(batch)
+            in_flight = self.backlog.put(batch)
             self._wake_reader()
         else:
-            count, in_hand = batch.left, self._start(batch)
+            count, in_flight = batch.left, self._start(batch)
             if self._batches.length:
                 self.backlog.apply_limit(batch)
             elif self.backlog.held:
                 self.backlog.passed(batch, count)
-        return 0 if batch.creditor is FREE else in_hand
+        return 0 if batch.credit_window is UNMETERED else in_flight
 
-    def _start(self, batch: Batch, most: int = STARTS_IN_TURN) -> int:
-        """Start handlers for a batch, until ``most`` of them wait. Returns how many messages still hold credit."""
-        in_hand, messages, count = 0, batch.messages, batch.left
+    def _start(self, batch: Batch, max_starts: int = STARTS_PER_TICK) -> int:
+        """Start handlers for a batch, until ``max_starts`` of them wait. Returns how many messages still hold credit."""
+        in_flight, messages, count = 0, batch.messages, batch.left
         self._current, self._handlers.starting = batch, self
-        begin = self._run if batch.answers_to is None else self._answer
+        begin = self._run if batch.reply_to is None else self._answer
         if self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans):
             begin = partial(self._trace, begin)
-        if batch.deadline is not None and batch.answers_to is None:
+        if batch.deadline is not None and batch.reply_to is None:
             batch.messages = self._failures.in_time(batch.messages, batch.deadline, self.clock)
-        while (task := self._starter.step(begin(batch, work := RunningHandler(batch.answers_to)))) is not None:
+        while (task := self._starter.step(begin(batch, work := RunningHandler(batch.reply_to)))) is not None:
             work.task = task
-            in_hand += self._hold(batch, work)
-            most -= 1
-            if (self._is_busy or (not most and self._pause())) and not self.closed:
+            in_flight += self._hold(batch, work)
+            max_starts -= 1
+            if (self._is_busy or (not max_starts and self._pause())) and not self.closed:
                 self._current = None
                 batch.messages = messages  # the rest is not checked before its turn comes
                 self.backlog.put_back(batch)
-                if self._watched.tells:
-                    self._review(batch, count)
-                return in_hand + batch.left
+                if self._watched.callbacks:
+                    self._report_handled(batch, count)
+                return in_flight + batch.left
         self._current = None
         batch.left = 0
-        if self._watched.tells:
-            self._review(batch, count)
-        return in_hand
+        if self._watched.callbacks:
+            self._report_handled(batch, count)
+        return in_flight
 
     def _pause(self) -> bool:
         """Leave the rest of a batch to the next turn of the loop, unless waiting could make this mailbox drop it."""
@@ -219,25 +228,27 @@ class Mailbox:
         """Count the handler that has just begun to wait. Returns 1 if its message keeps its credit, else 0.
 
         Other agents of this node need the credit of the link too. So it is returned early, for as many messages as
-        there is room for in the ``ParkedBytes``. After that, an agent may hold some of the credit that is left, and
+        there is room for in the ``BufferedBytes``. After that, an agent may hold some of the credit that is left, and
         must finish messages before it starts others.
         """
-        if work.answers_to is None:
+        if work.reply_to is None:
             self._handlers.unlisted[work] = None
         else:
             self._handlers.began(work)
         self._waiting += 1
-        if (batch.is_of_link or self._is_shared) and (room := self._in_hand.park(batch.creditor, batch.share)):
-            work.is_lent = True
-            if room > batch.share and self._waiting < self._concurrency and not self._free_bytes:
+        if (batch.is_of_link or self._is_multiplexed) and (
+            room := self._in_flight.reserve(batch.credit_window, batch.credit_bytes)
+        ):
+            work.is_buffered = True
+            if room > batch.credit_bytes and self._waiting < self._concurrency and not self._free_bytes:
                 return 0  # the usual case: the next handler may start
         elif batch.is_of_link:
-            self._held_bytes += batch.share
-            self._in_hand.hold(batch.creditor, batch.share)
-        elif batch.creditor is FREE:
-            self._free_bytes += batch.share
-        self._is_busy = self._has_enough(batch)
-        return 0 if work.is_lent else 1
+            self._held_bytes += batch.credit_bytes
+            self._in_flight.hold(batch.credit_window, batch.credit_bytes)
+        elif batch.credit_window is UNMETERED:
+            self._free_bytes += batch.credit_bytes
+        self._is_busy = self._is_saturated(batch)
+        return 0 if work.is_buffered else 1
 
     def _finished(self, batch: Batch, work: RunningHandler) -> None:
         """Release what a message has held whose handler had waited, and start the next waiting message."""
@@ -245,38 +256,38 @@ class Mailbox:
             del self._handlers.unlisted[work]
         else:
             self._handlers.ended(work, work.key)
-        if self._watched.tells:
+        if self._watched.callbacks:
             self._watched.ended(work.message)
         self._waiting -= 1
         self._progress_at = None
-        if work.is_lent:
-            self._in_hand.free(batch.creditor, batch.share)
+        if work.is_buffered:
+            self._in_flight.free(batch.credit_window, batch.credit_bytes)
         else:
             if batch.is_of_link:
-                self._held_bytes -= batch.share
-                self._in_hand.hold(batch.creditor, -batch.share)
-            elif batch.creditor is FREE:
-                self._free_bytes -= batch.share
+                self._held_bytes -= batch.credit_bytes
+                self._in_flight.hold(batch.credit_window, -batch.credit_bytes)
+            elif batch.credit_window is UNMETERED:
+                self._free_bytes -= batch.credit_bytes
             self.backlog.return_credit(batch, 1)
         if self._is_busy:
-            self._is_busy = self._has_enough(batch)
+            self._is_busy = self._is_saturated(batch)
         if self._batches.length and not self._is_start_due:
             self._start_soon()
-        if self._on_turn is not None:
-            self._tell_turn()
+        if self._on_ready is not None:
+            self._notify_ready()
 
-    def _has_enough(self, batch: Batch) -> bool:
+    def _is_saturated(self, batch: Batch) -> bool:
         """Whether a handler must return before another may start. The next message is taken to be as large as this."""
-        if self._waiting >= self._concurrency or self._free_bytes >= self._most_free_bytes:
+        if self._waiting >= self._concurrency or self._free_bytes >= self._max_free_bytes:
             return True
         if not self._waiting or not batch.is_of_link:
             return False
-        return self._in_hand.is_scarce(batch.creditor, self._held_bytes + batch.share)
+        return self._in_flight.is_scarce(batch.credit_window, self._held_bytes + batch.credit_bytes)
 
-    def _review(self, batch: Batch, before: int) -> None:
+    def _report_handled(self, batch: Batch, before: int) -> None:
         """Report what was handled since the batch had ``before`` messages, to the senders that wait for that."""
         origin, find, numbers = batch.origin, self._handlers.find, range(batch.end - before, batch.end - batch.left)
-        self._watched.review(origin, numbers, lambda number: find(origin, number) is not None)
+        self._watched.report_handled(origin, numbers, lambda number: find(origin, number) is not None)
 
     async def _trace(
         self, begin: Callable[[Batch, RunningHandler], Coroutine[Any, Any, None]], batch: Batch, work: RunningHandler
@@ -290,7 +301,7 @@ class Mailbox:
             return
         for message in batch.messages:
             batch.take_alone(message)
-            with self._tracing.handling(message, is_request=batch.answers_to is not None and not batch.is_durable):
+            with self._tracing.handling(message, is_request=batch.reply_to is not None and not batch.is_durable):
                 await begin(batch, work)
             if work.task is not None:
                 return
@@ -322,8 +333,8 @@ class Mailbox:
 
     async def _answer(self, batch: Batch, work: RunningHandler) -> None:  # noqa: C901  # one more call would slow every request
         """Like ``_run``, for a batch of requests: skip those that were given up, and send the answers."""
-        handler, answers_to, deadline = self._handler, batch.answers_to, batch.deadline
-        if handler is None or answers_to is None:
+        handler, reply_to, deadline = self._handler, batch.reply_to, batch.deadline
+        if handler is None or reply_to is None:
             return
         message, always_awaitable, answer = None, self._always_awaitable, self._answers.answer
         clock, in_time_until = self.clock, -inf if batch.is_stream else inf if deadline is None else deadline
@@ -331,7 +342,7 @@ class Mailbox:
         try:
             for request in batch.messages:
                 request._deadline, now = deadline, clock()
-                is_usual = batch.cancelled is None and batch.lost is None and batch.response_options is None
+                is_usual = batch.cancelled is None and batch.lost is None and batch.stream_state is None
                 if not ((is_usual and now <= in_time_until) or self._failures.admit(batch, request, now)):
                     continue
                 message = work.message = request
@@ -340,9 +351,9 @@ class Mailbox:
                     if always_awaitable:
                         result = await result
                     if batch.is_stream or (type(result) is not bytes and result is not None):
-                        result = await self._complete(batch, answers_to, message, result, work)
+                        result = await self._complete(batch, reply_to, message, result, work)
                     if not batch.is_stream and not work.is_orphan:
-                        answer(answers_to, message, result)
+                        answer(reply_to, message, result)
                 except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
                     self._stopped(batch, message, error, work)
                 except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
@@ -357,7 +368,7 @@ class Mailbox:
             self.failures.answered_late()  # its handler has never waited, so nothing could cancel it
 
     async def _complete(
-        self, batch: Batch, answers_to: Outbox, message: ReceivedMessage, result: Any, work: RunningHandler
+        self, batch: Batch, reply_to: Outbox, message: ReceivedMessage, result: Any, work: RunningHandler
     ) -> Any:
         """Await what a plain function has returned, and send the items of a stream, or return them joined."""
         token = DEADLINE.set(batch.deadline)
@@ -365,30 +376,32 @@ class Mailbox:
             if not self._always_awaitable and inspect.isawaitable(result):
                 result = await result
             if batch.is_stream:
-                return await self._answers.stream(answers_to, message, result)
-            return await joined_items(result, self._most_bytes) if is_streamed(result) else result
+                return await self._answers.stream(reply_to, message, result)
+            return await joined_items(result, self._max_bytes) if is_streamed(result) else result
         finally:
             if work.task is None:
                 DEADLINE.reset(token)
 
     def _start_backlog(self) -> None:
-        turn_s = 0.0 if self._paused_at is None else self.clock() - self._paused_at
-        most = max(STARTS_IN_TURN, int(turn_s / START_S))  # so a loop with long turns gives handlers half of its time
+        tick_s = 0.0 if self._paused_at is None else self.clock() - self._paused_at
+        max_starts = max(
+            STARTS_PER_TICK, int(tick_s / START_S)
+        )  # so a loop with long turns gives handlers half of its time
         self._is_start_due, self._paused_at = False, None
         while self.backlog and not (self._is_busy or self._is_start_due or self.closed) and self._handler is not None:
             batch = self.backlog.take()
-            before, in_hand = batch.left, 0
+            before, in_flight = batch.left, 0
             if batch.deadline is not None and self.clock() > batch.deadline:
                 self._failures.expired(batch)
             else:
-                in_hand = self._start(batch, most)
-            self.backlog.return_credit(batch, before - in_hand)
+                in_flight = self._start(batch, max_starts)
+            self.backlog.return_credit(batch, before - in_flight)
             self.backlog.stop_counting(batch, before)  # only now: the rest is back, and the mailbox may still be full
 
-    def review(self, now: float) -> float:
+    def sweep(self, now: float) -> float:
         """Drop what has expired or was given up. Returns how long messages have waited without a handler returning."""
-        mortal = (each for each in self.backlog if each.deadline is not None or each.answers_to is not None)
-        for batch in [batch for batch in mortal if not batch.is_durable and batch.is_useless(now)]:
+        may_end = (each for each in self.backlog if each.deadline is not None or each.reply_to is not None)
+        for batch in [batch for batch in may_end if not batch.is_durable and batch.is_useless(now)]:
             count = batch.left
             self.backlog.discard(batch)
             if batch.deadline is not None and now > batch.deadline:
@@ -439,30 +452,30 @@ class Mailbox:
         among = self._handlers.waiting.among
         batches = {batch: None for number in numbers for batch, _ in among(outbox.origin, range(number, number + 1))}
         for batch in batches:
-            if batch.answers_to is outbox and batch.agent_id == self.agent_id:
+            if batch.reply_to is outbox and batch.agent_id == self.agent_id:
                 self.failures.given_up(batch.deadline, batch.cancel(numbers))
         for message in self._unanswered.cancel(outbox, numbers):
             self.failures.given_up(message._deadline)
 
-    def response_options_of(self, outbox: Outbox, number: int) -> ResponseOptions | None:
+    def stream_state_of(self, outbox: Outbox, number: int) -> StreamState | None:
         """The options of a request that waits here, or was read but not answered; None for any other."""
         for batch, _ in self._handlers.waiting.among(outbox.origin, range(number, number + 1)):
-            if batch.answers_to is outbox and batch.agent_id == self.agent_id:
-                return batch.response_options_of(number)
-        return self._unanswered.response_options_of(outbox, number)
+            if batch.reply_to is outbox and batch.agent_id == self.agent_id:
+                return batch.stream_state_of(number)
+        return self._unanswered.stream_state_of(outbox, number)
 
-    def abandon(self, outbox: Outbox, told: str) -> None:
+    def abandon(self, outbox: Outbox, reason: str) -> None:
         """Mark the requests that came over ``outbox``, whose node is gone: they are dropped when their turn comes."""
         for batch in self.backlog:
-            if batch.answers_to is outbox:
-                batch.lost = told
+            if batch.reply_to is outbox:
+                batch.lost = reason
         self._unanswered.abandon(outbox)
 
     # -- iteration ---------------------------------------------------------------------------------------------------
 
     def reply(self, message: ReceivedMessage, payload: Answer) -> Coroutine[Any, Any, None] | None:
         """Answer a request that was read. For a stream, returns the coroutine that sends its items."""
-        outbox, message._answers_to = message._answers_to, None
+        outbox, message._reply_to = message._reply_to, None
         if outbox is not None and message._is_stream and not message.is_cancelled:
             return self._unanswered.until_ended(message, self._stream(outbox, message, payload))
         self._unanswered.end(message)
@@ -483,7 +496,7 @@ class Mailbox:
     async def next_message(self) -> AgentMessage | None:
         """The next message for an iterating reader; None once the agent is closed."""
         self._readings.finish()
-        self._tell_turn()
+        self._notify_ready()
         while True:
             while self.backlog:
                 batch = self.backlog.first()
@@ -515,14 +528,14 @@ class Mailbox:
         for message in batch.messages:
             batch.left -= 1
             self._remove(batch, 1)
-            if batch.answers_to is not None and not self._failures.admit(batch, message, self.clock()):
+            if batch.reply_to is not None and not self._failures.admit(batch, message, self.clock()):
                 continue
-            message._answers_to = batch.answers_to
+            message._reply_to = batch.reply_to
             if batch.is_durable:
                 self._readings.begin(message)
-            elif batch.answers_to is not None:
+            elif batch.reply_to is not None:
                 self._unanswered.begin(message)
-            if self._watched.tells:
+            if self._watched.callbacks:
                 self._watched.ended(message)
             return message
         return None
@@ -542,12 +555,12 @@ class Mailbox:
         """Drop waiting messages that the changed policy of the mesh no longer allows."""
         self.backlog.refuse(is_allowed)
 
-    def share(self) -> None:
+    def make_multiplexed(self) -> None:
         """Let the agent stand for many, such as keyed agents: only their bytes limit the handlers that wait.
 
         These handlers return the credit of this node's own messages early too, as they do with that of a link.
         """
-        self._concurrency, self._is_shared = sys.maxsize, True
+        self._concurrency, self._is_multiplexed = sys.maxsize, True
 
     def stop_starting(self) -> None:
         """Start no more handlers, because the node leaves. New messages wait."""
@@ -556,9 +569,9 @@ class Mailbox:
     def fail_unanswered(self) -> None:
         """Tell the requesters of messages that were read: no answer can come once the agent is closed."""
         for message in self._unanswered.take_all():
-            if message._answers_to is not None:
+            if message._reply_to is not None:
                 text = f"agent {self.agent_id} was closed before it answered"
-                self._answers.failure(message._answers_to, message, CANCELLED, text)
+                self._answers.failure(message._reply_to, message, CANCELLED, text)
 
     def close(self) -> None:
         """Drop and count the messages that wait, tell their requesters, and end the readers."""
@@ -566,7 +579,7 @@ class Mailbox:
         if self._handlers.starting is self:
             self._handlers.starting = None
         for message in self._readings.take_all():
-            self._failures.tell_closed(message, message._answers_to)
+            self._failures.report_closed(message, message._reply_to)
         if self._current is not None:
             self._failures.closed(self._current)  # one of its handlers closed the agent; ``_start`` returns the credit
         for batch in self.backlog.close():
@@ -581,18 +594,18 @@ class Backlog:
     def __init__(
         self,
         agent_id: int,
-        terms: MailboxLimits,
+        limits: MailboxLimits,
         failures: FailureReporter,
         queue: PriorityQueue[Batch],
         waiting: WaitingBatches,
     ) -> None:
         self._agent_id, self._waiting = agent_id, waiting
-        self._overflow = terms.overflow
-        self._parked_bytes = terms.parked_bytes
+        self._overflow = limits.overflow
+        self._buffered_bytes = limits.buffered_bytes
         self._failures = failures
         self._queue = queue
-        self._pressure: MailboxPressure[Outbox] = MailboxPressure(terms.limit, terms.limit_bytes)
-        self._limit, self._limit_bytes = terms.limit, terms.limit_bytes
+        self._pressure: MailboxBackpressure[Outbox] = MailboxBackpressure(limits.limit, limits.limit_bytes)
+        self._limit, self._limit_bytes = limits.limit, limits.limit_bytes
         self.held = self._pressure.held  # sources that must wait
 
     def __bool__(self) -> bool:
@@ -623,21 +636,21 @@ class Backlog:
             self._queue.put(batch.priority, batch)
             return batch.left
         source = batch.origin.outbox if batch.origin is not None and self._overflow is BLOCK else None
-        self._tell_senders(
+        self._notify_senders(
             self._pressure.arrived(
                 source,
                 batch.left,
-                batch.left * batch.share,
+                batch.left * batch.credit_bytes,
                 batch.priority,
-                is_crowded=self._parked_bytes.is_crowded(batch.creditor),
+                is_crowded=self._buffered_bytes.is_crowded(batch.credit_window),
             )
         )  # this may park batches that wait here
         self._queue.put(batch.priority, batch)
         if self._overflow is not BLOCK:
             self._drop(batch)
         if batch.is_of_link or (source is not None and self._pressure.is_held(source)):
-            batch.parked = self._parked_bytes.park(batch.creditor, batch.left * batch.share) > 0
-        return 0 if batch.parked else batch.left
+            batch.is_buffered = self._buffered_bytes.reserve(batch.credit_window, batch.left * batch.credit_bytes) > 0
+        return 0 if batch.is_buffered else batch.left
 
     def put_back(self, batch: Batch) -> None:
         """Queue the rest of a batch as a batch of its own, because all handlers are busy.
@@ -651,21 +664,21 @@ class Backlog:
         self._waiting.add(rest)
         self._queue.put_back(batch.priority, rest)
         if not batch.is_durable:
-            self._pressure.arrived(None, batch.left, batch.left * batch.share, batch.priority)
-        if batch.is_of_link and not batch.parked:
-            self._parked_bytes.move(rest)
+            self._pressure.arrived(None, batch.left, batch.left * batch.credit_bytes, batch.priority)
+        if batch.is_of_link and not batch.is_buffered:
+            self._buffered_bytes.move(rest)
 
     def apply_limit(self, batch: Batch) -> None:
         """Drop messages, or make their sender wait, if the rest of a new batch has filled the mailbox."""
         if self._overflow is not BLOCK:
             self._drop(None)
         elif batch.origin is not None and not batch.is_durable:
-            self._tell_senders(self._pressure.arrived(batch.origin.outbox, 0, 0))
+            self._notify_senders(self._pressure.arrived(batch.origin.outbox, 0, 0))
 
     def passed(self, batch: Batch, count: int) -> None:
         """Count messages that went straight to handlers, and tell held senders how much more they may send."""
         if batch.origin is not None and batch.origin.outbox is not None:
-            self._tell_senders(self._pressure.passed(batch.origin.outbox, count))
+            self._notify_senders(self._pressure.passed(batch.origin.outbox, count))
 
     # -- out -----------------------------------------------------------------------------------------------------------
 
@@ -690,11 +703,11 @@ class Backlog:
     def stop_counting(self, batch: Batch, count: int) -> None:
         """Stop counting messages that no longer wait, and tell senders that they may send more."""
         if count and not batch.is_durable:
-            self._tell_senders(self._pressure.departed(count, count * batch.share, batch.priority))
+            self._notify_senders(self._pressure.departed(count, count * batch.credit_bytes, batch.priority))
 
     def return_credit(self, batch: Batch, count: int) -> None:
         """Return the credit of these messages to their sender, or stop counting them as parked."""
-        self._parked_bytes.release(batch, count * batch.share)
+        self._buffered_bytes.release(batch, count * batch.credit_bytes)
 
     def refuse(self, is_allowed: Callable[[ReceivedMessage], bool]) -> None:
         """Drop the batches that are no longer allowed. All messages of a batch have the same sender."""
@@ -708,44 +721,49 @@ class Backlog:
 
     def close(self) -> list[Batch]:
         """Take all batches, and release all held senders."""
-        self._tell_senders(self._pressure.free())
+        self._notify_senders(self._pressure.free())
         for batch in self._queue:
             self._waiting.remove(batch)
         return self._queue.clear()
 
     # -- beyond the limit ----------------------------------------------------------------------------------------------
 
-    def _tell_senders(self, full_mailboxes: list[SenderPace[Outbox]]) -> None:
-        for pace in full_mailboxes:
-            outbox = pace.source
+    def _notify_senders(self, full_mailboxes: list[SenderAllowance[Outbox]]) -> None:
+        for update in full_mailboxes:
+            outbox = update.source
             if outbox.closed is not None:
                 self._pressure.forget(outbox)
                 continue
-            if pace.allowance == 0:
-                self._park(outbox)
-            outbox.tell(PaceNote(self._agent_id, pace.priority, pace.allowance))
+            if update.allowance == 0:
+                self._buffer_messages_of(outbox)
+            outbox.send_control(AllowanceUpdate(self._agent_id, update.priority, update.allowance))
 
-    def _park(self, outbox: Outbox) -> None:
+    def _buffer_messages_of(self, outbox: Outbox) -> None:
         """Park the messages of a held sender, so that it has credit for messages to other agents."""
         for batch in self._queue:
-            if batch.origin is not None and batch.origin.outbox is outbox and not batch.is_durable and not batch.parked:
-                self._parked_bytes.move(batch)
+            if (
+                batch.origin is not None
+                and batch.origin.outbox is outbox
+                and not batch.is_durable
+                and not batch.is_buffered
+            ):
+                self._buffered_bytes.move(batch)
 
     def _drop(self, newest: Batch | None) -> None:
         """Drop messages above the limit, those of the lowest priority first. ``newest`` holds no credit yet."""
         pressure = self._pressure
         while pressure.queued > self._limit or (pressure.queued_bytes > self._limit_bytes and pressure.queued > 1):
             victim = self._victim()
-            size = max(1, victim.share)
+            size = max(1, victim.credit_bytes)
             excess = max(pressure.queued - self._limit, -((self._limit_bytes - pressure.queued_bytes) // size))
             count = min(max(1, excess), victim.left, pressure.queued)
             dropped = victim.drop(count, from_its_end=self._overflow is not DROP_OLDEST)
-            pressure.departed(count, count * victim.share, victim.priority)
+            pressure.departed(count, count * victim.credit_bytes, victim.priority)
             if victim is not newest:
                 self.return_credit(victim, count)
             if not victim.left:
                 self.discard(victim)
-            self._failures.overflowed(victim, dropped, is_told=self._overflow is FAIL)
+            self._failures.overflowed(victim, dropped, notifies_sender=self._overflow is FAIL)
 
     def _victim(self) -> Batch:
         """The batch to drop from: the oldest or the newest of the lowest priority."""
@@ -756,19 +774,19 @@ class Backlog:
 class MailboxLimits:
     """How much a mailbox may hold, and what happens to messages beyond that."""
 
-    __slots__ = ("in_hand", "limit", "limit_bytes", "overflow", "parked_bytes")
+    __slots__ = ("buffered_bytes", "in_flight", "limit", "limit_bytes", "overflow")
 
-    def __init__(self, limit: int, overflow: Overflow, parked_bytes: ParkedBytes, in_hand: ParkedBytes) -> None:
+    def __init__(self, limit: int, overflow: Overflow, buffered_bytes: BufferedBytes, in_flight: BufferedBytes) -> None:
         self.limit = limit
         self.overflow = overflow
-        self.parked_bytes = parked_bytes
-        self.in_hand = in_hand  # the same for messages whose handlers wait
+        self.buffered_bytes = buffered_bytes
+        self.in_flight = in_flight  # the same for messages whose handlers wait
         # A slow agent must leave most of a window to the others on its node, whether it holds senders back or drops.
-        self.limit_bytes = parked_bytes.window_bytes // 4
+        self.limit_bytes = buffered_bytes.window_bytes // 4
 
 
-class ParkedBytes:
-    """Counts messages that wait in mailboxes without using credit: up to ``PARKED_WINDOWS`` for each link.
+class BufferedBytes:
+    """Counts messages that wait in mailboxes without using credit: up to ``BUFFERED_WINDOWS`` for each link.
 
     If they used credit, messages for one full mailbox would use up all credit of their link, and the node's other
     agents would get nothing. A second instance counts the messages whose handlers wait. So a peer can make this node
@@ -777,61 +795,61 @@ class ParkedBytes:
 
     def __init__(self, window_bytes: int) -> None:
         self.window_bytes = window_bytes
-        self._limit = PARKED_WINDOWS * max(window_bytes, INITIAL_CREDIT_BYTES)
-        self.by_creditor: dict[Creditor, int] = {}
-        self._held: dict[Creditor, int] = {}  # credit that messages use for which there was no room
+        self._limit = BUFFERED_WINDOWS * max(window_bytes, INITIAL_CREDIT_BYTES)
+        self.by_window: dict[CreditWindow, int] = {}
+        self._held: dict[CreditWindow, int] = {}  # credit that messages use for which there was no room
 
-    def park(self, creditor: Creditor, size: int) -> int:
+    def reserve(self, credit_window: CreditWindow, size: int) -> int:
         """Count ``size`` more bytes, unless there is no room. Returns the room before. The last may exceed it."""
-        parked = self.by_creditor.get(creditor, 0)
-        if parked >= self._limit:
+        buffered = self.by_window.get(credit_window, 0)
+        if buffered >= self._limit:
             return 0
         if size:
-            self.by_creditor[creditor] = parked + size
-        return self._limit - parked
+            self.by_window[credit_window] = buffered + size
+        return self._limit - buffered
 
-    def hold(self, creditor: Creditor, size: int) -> None:
+    def hold(self, credit_window: CreditWindow, size: int) -> None:
         """Add ``size`` bytes, which may be negative, to the credit that messages use because there is no room here."""
-        held = self._held.pop(creditor, 0) + size
+        held = self._held.pop(credit_window, 0) + size
         if held:
-            self._held[creditor] = held
+            self._held[credit_window] = held
 
-    def is_scarce(self, creditor: Creditor, size: int) -> bool:
+    def is_scarce(self, credit_window: CreditWindow, size: int) -> bool:
         """Whether there is no room here, and ``size`` bytes are more than a quarter of the credit that is left.
 
         So some credit is left however many agents are slow.
         """
-        if self.by_creditor.get(creditor, 0) < self._limit:
+        if self.by_window.get(credit_window, 0) < self._limit:
             return False
-        return size > (self.window_bytes - self._held.get(creditor, 0)) // 4
+        return size > (self.window_bytes - self._held.get(credit_window, 0)) // 4
 
-    def is_crowded(self, creditor: Creditor) -> bool:
+    def is_crowded(self, credit_window: CreditWindow) -> bool:
         """Whether half of the room is used. Senders must then wait for every agent that has messages waiting."""
-        return self.by_creditor.get(creditor, 0) >= self._limit // 2
+        return self.by_window.get(credit_window, 0) >= self._limit // 2
 
     def move(self, batch: Batch) -> None:
         """Park a batch that holds credit, and give its credit back."""
-        size = batch.left * batch.share
-        if self.park(batch.creditor, size):
-            batch.parked = True
-            batch.creditor.release(size)
+        size = batch.left * batch.credit_bytes
+        if self.reserve(batch.credit_window, size):
+            batch.is_buffered = True
+            batch.credit_window.release(size)
 
     def release(self, batch: Batch, size: int) -> None:
         """Give back what a batch holds: its place here, or credit."""
-        if not batch.parked:
-            batch.creditor.release(size)
+        if not batch.is_buffered:
+            batch.credit_window.release(size)
             return
-        self.free(batch.creditor, size)
+        self.free(batch.credit_window, size)
 
-    def free(self, creditor: Creditor, size: int) -> None:
+    def free(self, credit_window: CreditWindow, size: int) -> None:
         """Count ``size`` bytes less."""
         if not size:
             return
-        left = self.by_creditor[creditor] - size
+        left = self.by_window[credit_window] - size
         if left:
-            self.by_creditor[creditor] = left
+            self.by_window[credit_window] = left
         else:
-            del self.by_creditor[creditor]
+            del self.by_window[credit_window]
 
 
 class FailureReporter:
@@ -860,11 +878,11 @@ class FailureReporter:
     def failed(self, batch: Batch, message: ReceivedMessage, error: BaseException) -> None:
         if self._tracing.is_on:
             self._tracing.failed(error)
-        if batch.answers_to is not None and not batch.is_durable and (expected := describe_expected(error)):
-            self._answers.failure(batch.answers_to, message, *expected)
+        if batch.reply_to is not None and not batch.is_durable and (expected := describe_expected(error)):
+            self._answers.failure(batch.reply_to, message, *expected)
             return
         self._statistics.handlers_failed += 1
-        if isinstance(error, PeerLost) and batch.answers_to is not None and batch.answers_to.closed is not None:
+        if isinstance(error, PeerLost) and batch.reply_to is not None and batch.reply_to.closed is not None:
             logger.info("agent %d: the requester of a stream is gone: %s", self._agent_id, error)
             return
         self._failures.raised(*describe_error(error))
@@ -872,8 +890,8 @@ class FailureReporter:
             logger.warning("agent %d: the handler of %s has failed: %s", self._agent_id, for_log(message), error)
         else:
             logger.error("agent %d: the handler of %s raised", self._agent_id, for_log(message), exc_info=error)
-        if batch.answers_to is not None:
-            self._answers.failure(batch.answers_to, message, *describe_error(error))
+        if batch.reply_to is not None:
+            self._answers.failure(batch.reply_to, message, *describe_error(error))
         elif not batch.is_durable:
             self._lose(LossCause.HANDLER_ERROR, [message], ": ".join(describe_error(error)))
 
@@ -884,10 +902,10 @@ class FailureReporter:
         message is handed out again from the journal.
         """
         self._statistics.handlers_cancelled += 1
-        if batch.answers_to is None:
+        if batch.reply_to is None:
             self._lose(LossCause.AGENT_CLOSED, [message], "its node left the mesh while its handler was at work")
         self._failures.given_up(message._deadline)
-        self._refuse_request(message, batch.answers_to, REFUSED if work.is_refused else CANCELLED, work.reason)
+        self._refuse_request(message, batch.reply_to, REFUSED if work.is_refused else CANCELLED, work.reason)
 
     def admit(self, batch: Batch, message: ReceivedMessage, now: float) -> bool:
         """Whether to handle this request. If not, note the loss and tell the requester why."""
@@ -896,15 +914,15 @@ class FailureReporter:
             self._failures.given_up(deadline, int(batch.is_wanted(message)))  # else it was counted when it was given up
             self._lose(LossCause.EXPIRED, [message], "its deadline passed in its agent's mailbox")
             return False
-        if batch.response_options is not None:
-            message._response_options = batch.response_options.pop(message._number, None)
+        if batch.stream_state is not None:
+            message._stream_state = batch.stream_state.pop(message._number, None)
         if message._offset and not self._is_resumable:
-            self._refuse_request(message, batch.answers_to, NOT_RESUMABLE, "its handler cannot resume from an offset")
+            self._refuse_request(message, batch.reply_to, NOT_RESUMABLE, "its handler cannot resume from an offset")
             return False
         if (batch.cancelled is None and batch.lost is None) or batch.is_wanted(message):
             return True
         self._lose(LossCause.CANCELLED, [message], batch.lost or "its requester no longer waits")
-        self._refuse_request(message, batch.answers_to, CANCELLED, batch.lost)
+        self._refuse_request(message, batch.reply_to, CANCELLED, batch.lost)
         return False
 
     def expired(self, batch: Batch) -> int:
@@ -912,7 +930,7 @@ class FailureReporter:
         left, batch.left = batch.left, 0
         if left:
             messages = list(batch.messages)
-            if batch.answers_to is not None:
+            if batch.reply_to is not None:
                 self._failures.given_up(batch.deadline, sum(map(batch.is_wanted, messages)))
             self._lose(LossCause.EXPIRED, messages, "its ttl ran out in its agent's mailbox")
         return left
@@ -927,25 +945,25 @@ class FailureReporter:
             else:
                 yield message
 
-    def overflowed(self, batch: Batch, messages: list[ReceivedMessage], *, is_told: bool) -> None:
-        """Report messages that a full mailbox has dropped: to requesters, and with ``is_told`` to other senders too."""
+    def overflowed(self, batch: Batch, messages: list[ReceivedMessage], *, notifies_sender: bool) -> None:
+        """Report messages that a full mailbox has dropped: to requesters, and with ``notifies_sender`` to other senders too."""
         if not messages:
             return
         text = f"the mailbox of agent {self._agent_id} was full"
         self._lose(LossCause.OVERFLOW, messages, text)
         for message in messages:
-            self._refuse_request(message, batch.answers_to, MAILBOX_FULL, text)
+            self._refuse_request(message, batch.reply_to, MAILBOX_FULL, text)
         outbox = batch.origin.outbox if batch.origin is not None else None
-        if is_told and batch.answers_to is None and outbox is not None and outbox.closed is None:
-            outbox.tell(RefusalNote(messages[0]._number, len(messages), LossCause.OVERFLOW, text))
+        if notifies_sender and batch.reply_to is None and outbox is not None and outbox.closed is None:
+            outbox.send_control(RefusalReport(messages[0]._number, len(messages), LossCause.OVERFLOW, text))
 
     def closed(self, batch: Batch) -> int:
         """Drop the rest of a batch, because the agent is closed. Returns how many messages there were."""
-        rest, answers_to = list(batch.messages), batch.answers_to
+        rest, reply_to = list(batch.messages), batch.reply_to
         if rest and not batch.is_durable:
             self._lose(LossCause.AGENT_CLOSED, rest, "it waited in the mailbox of its agent, which was closed")
         for message in rest:
-            self.tell_closed(message, answers_to)
+            self.report_closed(message, reply_to)
         return len(rest)
 
     def refused(self, batch: Batch) -> int:
@@ -956,22 +974,22 @@ class FailureReporter:
         if not batch.is_durable:  # a durable message goes back to the journal, which judges it
             self._lose(LossCause.REFUSED, rest, text)
         for message in rest:
-            self._refuse_request(message, batch.answers_to, REFUSED, text)
+            self._refuse_request(message, batch.reply_to, REFUSED, text)
         return len(rest)
 
-    def tell_closed(self, message: ReceivedMessage, answers_to: Outbox | None) -> None:
+    def report_closed(self, message: ReceivedMessage, reply_to: Outbox | None) -> None:
         text = f"agent {self._agent_id} was closed before it got to the request"
-        self._refuse_request(message, answers_to, UNKNOWN_AGENT, text)
+        self._refuse_request(message, reply_to, UNKNOWN_AGENT, text)
 
     def _refuse_request(
-        self, message: ReceivedMessage, answers_to: Outbox | None, error_type: str, text: str | None
+        self, message: ReceivedMessage, reply_to: Outbox | None, error_type: str, text: str | None
     ) -> None:
         """Answer a request with an error. Does nothing for other messages, or without a text."""
-        if answers_to is not None and text:
-            self._answers.failure(answers_to, message, error_type, text)
+        if reply_to is not None and text:
+            self._answers.failure(reply_to, message, error_type, text)
 
     def _lose(self, cause: LossCause, messages: list[ReceivedMessage], detail: str) -> None:
-        self._losses.note_received(cause, messages, self._agent_id, detail)
+        self._losses.record_received(cause, messages, self._agent_id, detail)
 
 
 class RunningHandlers:
@@ -1003,9 +1021,9 @@ class RunningHandlers:
         self._running[work] = None
         work.key = key = message._origin, message._number
         self._works[key] = work
-        if work.answers_to is None:
+        if work.reply_to is None:
             return
-        if message._response_options is not None:
+        if message._stream_state is not None:
             self.watch(work)
         if message._deadline is not None and message._deadline < self._earliest_deadline:
             self._earliest_deadline = message._deadline
@@ -1038,7 +1056,7 @@ class RunningHandlers:
             found.update(waiting)
         return found
 
-    def place_of(self, origin: Origin, number: int) -> str:
+    def location_of(self, origin: Origin, number: int) -> str:
         """Where a message waits or is being handled, in words; empty for one that is not here."""
         if (work := self.find(origin, number)) is not None:
             agent_id = work.message.to_agent
@@ -1059,25 +1077,25 @@ class RunningHandlers:
 
     # -- records about requests --------------------------------------------------------------------------------------
 
-    def deliver(self, outbox: Outbox, run: Run, _share: int, _creditor: object) -> int:
+    def deliver(self, outbox: Outbox, record_group: RecordGroup, _credit_bytes: int, _credit_window: object) -> int:
         """Process CANCEL, CREDIT and WATCH records about requests that came over ``outbox``. They hold no credit.
 
         Raises ``ProtocolViolation``.
         """
-        numbers, kind = run.correlations or [], run.kind
+        numbers, kind = record_group.correlations or [], record_group.kind
         if kind is CANCEL:
-            self._cancel(outbox, run.to_agent, numbers)
+            self._cancel(outbox, record_group.to_agent, numbers)
             return 0
-        for number, payload in zip(numbers, run.payloads, strict=True):
-            response_options = self._response_options_of(outbox, run.to_agent, number)
+        for number, payload in zip(numbers, record_group.payloads, strict=True):
+            stream_state = self._stream_state_of(outbox, record_group.to_agent, number)
             if kind is CREDIT:
                 credit = decode_credit(payload)
-                if response_options is not None:
-                    response_options.granted(credit.items, credit.size)
+                if stream_state is not None:
+                    stream_state.granted(credit.items, credit.size)
             else:
                 interval_s = max(decode_watch(payload) / 1000, MIN_PROGRESS_INTERVAL_S)
-                if response_options is not None:
-                    response_options.interval_s = interval_s
+                if stream_state is not None:
+                    stream_state.interval_s = interval_s
                     self.watch(self.find(outbox.origin, number))
         return 0
 
@@ -1087,58 +1105,58 @@ class RunningHandlers:
         if waiting and mailbox is not None:
             mailbox.cancel(outbox, dict.fromkeys(waiting))
 
-    def _response_options_of(self, outbox: Outbox, to_agent: int, number: int) -> ResponseOptions | None:
+    def _stream_state_of(self, outbox: Outbox, to_agent: int, number: int) -> StreamState | None:
         """The options of a request that is being handled, waits or was read; None for any other."""
         work = self.find(outbox.origin, number)
         if work is None:
             mailbox = self._mailboxes.get(to_agent)
-            return mailbox.response_options_of(outbox, number) if mailbox is not None else None
-        if work.message._response_options is None:
-            work.message._response_options = ResponseOptions()
-        return work.message._response_options
+            return mailbox.stream_state_of(outbox, number) if mailbox is not None else None
+        if work.message._stream_state is None:
+            work.message._stream_state = StreamState()
+        return work.message._stream_state
 
-    def _give_up(self, work: RunningHandler | None, told: str = "") -> bool:
+    def _give_up(self, work: RunningHandler | None, reason: str = "") -> bool:
         """Cancel a handler, once. Its ``finally`` blocks run. Returns whether there is a handler."""
         if work is not None and work.task is not None and not work.is_given_up:
-            work.is_given_up, work.reason = True, told
+            work.is_given_up, work.reason = True, reason
             work.message._is_cancelled = True
             work.task.cancel()
         return work is not None
 
-    def requester_lost(self, outbox: Outbox, told: str = "") -> None:
+    def requester_lost(self, outbox: Outbox, reason: str = "") -> None:
         """Cancel the handlers of requests that came over ``outbox``, because its node is gone.
 
-        ``told`` is the reason that the requesters get if the node returns. It is empty if the session is over for good.
+        ``reason`` is the reason that the requesters get if the node returns. It is empty if the session is over for good.
         """
-        for work in [work for work in self._works.values() if work.answers_to is outbox]:
-            self._give_up(work, told)
-            work.is_orphan |= not told
+        for work in [work for work in self._works.values() if work.reply_to is outbox]:
+            self._give_up(work, reason)
+            work.is_orphan |= not reason
         for mailbox in self._mailboxes.values():
-            mailbox.abandon(outbox, told)
+            mailbox.abandon(outbox, reason)
 
     def refuse(self, is_allowed: Callable[[ReceivedMessage], bool], explain: Callable[[str, int], str]) -> None:
         """End the streams of requesters that the policy no longer allows. Other handlers may finish."""
         for work in list(self._works.values()):
             message = work.message
-            if work.answers_to is None or message._response_options is None or is_allowed(message):
+            if work.reply_to is None or message._stream_state is None or is_allowed(message):
                 continue
             work.is_refused = True
             self._give_up(work, explain(message.sender_node or "", message.to_agent or 0))
 
-    def stop(self, origin: Origin | None, number: int, told: str) -> None:
-        """Cancel the handler of a message, if it waits. ``told`` is the reason."""
-        self._give_up(self.find(origin, number), told)
+    def stop(self, origin: Origin | None, number: int, reason: str) -> None:
+        """Cancel the handler of a message, if it waits. ``reason`` is the reason."""
+        self._give_up(self.find(origin, number), reason)
 
     # -- time --------------------------------------------------------------------------------------------------------
 
     def watch(self, work: RunningHandler | None) -> None:
         """Send the requester signs of work from now on."""
-        response_options = work.message._response_options if work is not None else None
-        if work is None or response_options is None or response_options.interval_s == inf:
+        stream_state = work.message._stream_state if work is not None else None
+        if work is None or stream_state is None or stream_state.interval_s == inf:
             return
-        response_options.progress_at = self.clock() + response_options.interval_s
+        stream_state.progress_at = self.clock() + stream_state.interval_s
         self.watched[work.message._origin, work.message._number] = work
-        self._earliest_progress = min(self._earliest_progress, response_options.progress_at)
+        self._earliest_progress = min(self._earliest_progress, stream_state.progress_at)
         self.timers.wake()
 
     def handle_timeout(self, now: float) -> float:
@@ -1152,13 +1170,13 @@ class RunningHandlers:
         return min(self._earliest_deadline, self._earliest_progress)
 
     def _send_progress_if_due(self, work: RunningHandler, now: float) -> None:
-        response_options, outbox = work.message._response_options, work.answers_to
-        if response_options is None or outbox is None or work.is_given_up:
+        stream_state, outbox = work.message._stream_state, work.reply_to
+        if stream_state is None or outbox is None or work.is_given_up:
             return
-        if now >= response_options.progress_at:
-            response_options.progress_at = now + response_options.interval_s
+        if now >= stream_state.progress_at:
+            stream_state.progress_at = now + stream_state.interval_s
             outbox.append_progress(work.message)
-        self._earliest_progress = min(self._earliest_progress, response_options.progress_at)
+        self._earliest_progress = min(self._earliest_progress, stream_state.progress_at)
 
     def _stop_late(self, now: float) -> None:
         self._earliest_deadline = inf
@@ -1175,11 +1193,11 @@ class RunningHandlers:
 class RunningHandler(msgspec.Struct, eq=False):
     """The handlers of a batch, as they are called in turn; once one of them waits, that one alone."""
 
-    answers_to: Outbox | None  # None unless it is a request
+    reply_to: Outbox | None  # None unless it is a request
     message: ReceivedMessage = None  # type: ignore[assignment]  # set before a handler can wait
     task: asyncio.Task[Any] | None = None  # None until it waits
     key: tuple[Origin | None, int] | None = None  # of the message, once it is listed
-    is_lent: bool = False  # its credit was returned early
+    is_buffered: bool = False  # its credit was returned early
     is_given_up: bool = False  # the request was given up, and the task cancelled
     reason: str = ""  # the reason that the requester gets if it comes back
     is_orphan: bool = False  # the requester's session is over: an answer would be matched with another request
@@ -1187,35 +1205,35 @@ class RunningHandler(msgspec.Struct, eq=False):
 
 
 UNKNOWN_S: Final = 5.0  # for a node's record: heartbeats bring it within 1 s, in a large mesh within 3 s
-JUDGE_AGAIN_S: Final = 0.25
-REVIEW_S: Final = 0.1  # between two searches for waiting messages that have expired
+RECHECK_POLICY_S: Final = 0.25
+SWEEP_INTERVAL_S: Final = 0.1  # between two searches for waiting messages that have expired
 STUCK_S: Final = 30.0  # without a handler returning, while messages wait
 
 
 class Mailboxes(dict[int, Mailbox]):
     """The mailboxes of this node, by agent."""
 
-    def __init__(self, runtime: NodeRuntime) -> None:
+    def __init__(self, runtime: NodeContext) -> None:
         super().__init__()
         self._runtime = runtime
-        self.parked_bytes, self.in_hand = ParkedBytes(runtime.window_bytes), ParkedBytes(runtime.window_bytes)
+        self.buffered_bytes, self.in_flight = BufferedBytes(runtime.window_bytes), BufferedBytes(runtime.window_bytes)
         self.handlers = RunningHandlers(EagerStarter(runtime.loop), self, runtime.clock, runtime.timers)
         # after a change of the policy, while the records of some senders are missing
-        self._judge_at = self._judge_until = inf
+        self._recheck_at = self._recheck_until = inf
         self._undecided: dict[tuple[str, int], None] | None = None  # by node and agent; None for all
-        self._review_at = 0.0
+        self._sweep_at = 0.0
         self._stuck: dict[int, None] = {}  # agents
-        runtime.timers.add(self._judge_again)
-        runtime.timers.add(self._review)
+        runtime.timers.add(self._apply_policy)
+        runtime.timers.add(self._sweep)
 
-    def _review(self, now: float) -> float:
-        if now < self._review_at:
-            return self._review_at
-        self._review_at = now + REVIEW_S + len(self) * 1e-4  # 10,000 mailboxes take some milliseconds
+    def _sweep(self, now: float) -> float:
+        if now < self._sweep_at:
+            return self._sweep_at
+        self._sweep_at = now + SWEEP_INTERVAL_S + len(self) * 1e-4  # 10,000 mailboxes take some milliseconds
         incidents, before, self._stuck = self._runtime.incidents, self._stuck, {}
         behind = [(agent_id, mailbox) for agent_id, mailbox in self.items() if mailbox.backlog]
         for agent_id, mailbox in behind:
-            if mailbox.backlog and (waited_s := mailbox.review(now)) >= STUCK_S:
+            if mailbox.backlog and (waited_s := mailbox.sweep(now)) >= STUCK_S:
                 self._stuck[agent_id] = None
                 reason = (
                     f"agent {agent_id} runs as many handlers as it may ({mailbox.running}), and none has returned for "
@@ -1225,7 +1243,7 @@ class Mailboxes(dict[int, Mailbox]):
         for agent_id in before:
             if agent_id not in self._stuck:
                 incidents.end(IncidentKind.HANDLERS_STUCK, source=f"agent {agent_id}")
-        return self._review_at if behind else inf
+        return self._sweep_at if behind else inf
 
     def open(
         self,
@@ -1246,7 +1264,7 @@ class Mailboxes(dict[int, Mailbox]):
             runtime.statistics,
             runtime.losses,
             concurrency,
-            MailboxLimits(limit, overflow, self.parked_bytes, self.in_hand),
+            MailboxLimits(limit, overflow, self.buffered_bytes, self.in_flight),
             runtime.clock,
             runtime.tracing,
             runtime.max_message_bytes,
@@ -1263,21 +1281,21 @@ class Mailboxes(dict[int, Mailbox]):
     def policy_changed(self) -> None:
         """Drop the waiting messages, and end the streams, that the new policy forbids."""
         now = self._runtime.clock()
-        self._judge_at, self._judge_until = now, now + self._runtime.patient(UNKNOWN_S)
+        self._recheck_at, self._recheck_until = now, now + self._runtime.with_min_wait(UNKNOWN_S)
         self._runtime.timers.wake()
         self._undecided = None
-        self._judge_again(now)
+        self._apply_policy(now)
 
-    def _judge_again(self, now: float) -> float:
+    def _apply_policy(self, now: float) -> float:
         """Apply a new policy, and apply it again to senders whose records are missing, for ``UNKNOWN_S``.
 
         A sender that is still unknown then loses its streams. Its messages stay, since its agent may just have ended.
         """
-        if now < self._judge_at:
-            return self._judge_at
-        access, is_last = self._runtime.access, now >= self._judge_until
+        if now < self._recheck_at:
+            return self._recheck_at
+        access, is_last = self._runtime.access, now >= self._recheck_until
         open_before, undecided = self._undecided, dict[tuple[str, int], None]()
-        self._judge_at, self._undecided = inf, undecided
+        self._recheck_at, self._undecided = inf, undecided
 
         def is_allowed(message: ReceivedMessage, if_unknown: bool = True) -> bool:
             node_id, to_agent = message.sender_node or "", message.to_agent
@@ -1289,10 +1307,10 @@ class Mailboxes(dict[int, Mailbox]):
                 verdict = access.may_publish(node_id, message.group, message.from_agent)
             if verdict is None and not is_last:
                 undecided[node_id, message.from_agent] = None
-                self._judge_at = now + JUDGE_AGAIN_S
+                self._recheck_at = now + RECHECK_POLICY_S
             return if_unknown if verdict is None else verdict
 
         self.handlers.refuse(partial(is_allowed, if_unknown=not is_last or access.is_suspended), access.explain_ended)
         for mailbox in self.values():
             mailbox.refuse(is_allowed)
-        return self._judge_at
+        return self._recheck_at

@@ -1,7 +1,7 @@
 """Queues and losses: priority queues, full mailboxes and the loss ledger (docs/design/06).
 
-In a ``PriorityQueue`` higher priorities overtake lower ones. A full mailbox makes its senders wait: ``MailboxPressure``
-is the receiver's half of that, ``FullMailbox`` the sender's. ``LossLedger`` records messages that were not delivered or
+In a ``PriorityQueue`` higher priorities overtake lower ones. A full mailbox makes its senders wait: ``MailboxBackpressure``
+is the receiver's half of that, ``FullMailbox`` the sender's. ``LossLog`` records messages that were not delivered or
 not handled.
 """
 
@@ -17,7 +17,7 @@ from msgspec import Struct
 from zmesh.errors import check
 
 PRIORITIES: Final = 4
-SHARE: Final = 8  # every eighth turn belongs to a lower priority, as for the Posts of durable messages
+FAIRNESS_INTERVAL: Final = 8  # every eighth turn belongs to a lower priority, as for the Posts of durable messages
 
 T = TypeVar("T")
 
@@ -29,13 +29,13 @@ class PriorityQueue(Generic[T]):
     least recently.
     """
 
-    __slots__ = ("_lanes", "_last", "_served", "_turn", "length")
+    __slots__ = ("_contests", "_last", "_queues", "_served", "length")
 
     def __init__(self) -> None:
-        self._lanes: tuple[deque[T], ...] = tuple(deque[T]() for _ in range(PRIORITIES))
+        self._queues: tuple[deque[T], ...] = tuple(deque[T]() for _ in range(PRIORITIES))
         self.length = 0  # hot paths read it, because ``bool`` and ``len`` would call a method
         self._last = 0  # the only priority with items when ``choose`` last looked
-        self._turn = 0
+        self._contests = 0
         self._served = [0] * PRIORITIES  # by priority: the turn in which it was last served as a lower one
 
     def __len__(self) -> int:
@@ -46,46 +46,46 @@ class PriorityQueue(Generic[T]):
 
     def __iter__(self) -> Iterator[T]:
         """All items, higher priorities first, each in order."""
-        for lane in reversed(self._lanes):
-            yield from lane
+        for queue in reversed(self._queues):
+            yield from queue
 
     def put(self, priority: int, item: T) -> None:
         """Add an item behind those of its priority."""
-        self._lanes[priority].append(item)
+        self._queues[priority].append(item)
         self.length += 1
 
     def put_back(self, priority: int, item: T) -> None:
         """Return an item that was taken, as the first of its priority."""
-        self._lanes[priority].appendleft(item)
+        self._queues[priority].appendleft(item)
         self.length += 1
 
     def choose(self) -> int:
         """The priority whose turn it is now. Raises ``IndexError`` if the queue is empty."""
-        if len(self._lanes[self._last]) == self.length:
+        if len(self._queues[self._last]) == self.length:
             return self._last  # the usual case: all items have one priority
-        waiting = [priority for priority, lane in enumerate(self._lanes) if lane]
+        waiting = [priority for priority, queue in enumerate(self._queues) if queue]
         if len(waiting) == 1:
             self._last = waiting[0]
             return self._last
         highest = waiting.pop()
-        self._turn += 1
-        if self._turn % SHARE:
+        self._contests += 1
+        if self._contests % FAIRNESS_INTERVAL:
             return highest
         lower = min(waiting, key=self._served.__getitem__)
-        self._served[lower] = self._turn
+        self._served[lower] = self._contests
         return lower
 
     def first(self, priority: int) -> T | None:
-        lane = self._lanes[priority]
-        return lane[0] if lane else None
+        queue = self._queues[priority]
+        return queue[0] if queue else None
 
     def next(self) -> T:
         """The item whose turn it is. It stays in the queue, but its turn is used. Raises ``IndexError``."""
-        return self._lanes[self.choose()][0]
+        return self._queues[self.choose()][0]
 
     def take_from(self, priority: int) -> T:
         """Take the first item of a priority. Raises ``IndexError``."""
-        item = self._lanes[priority].popleft()
+        item = self._queues[priority].popleft()
         self.length -= 1
         return item
 
@@ -95,23 +95,23 @@ class PriorityQueue(Generic[T]):
 
     def discard(self, priority: int, item: T) -> None:
         """Remove an item of a priority, wherever it stands. Raises ``ValueError`` if it is not there."""
-        lane = self._lanes[priority]
-        if lane and lane[-1] is item:  # a full mailbox may drop its newest, for each message
-            lane.pop()
+        queue = self._queues[priority]
+        if queue and queue[-1] is item:  # a full mailbox may drop its newest, for each message
+            queue.pop()
         else:
-            lane.remove(item)
+            queue.remove(item)
         self.length -= 1
 
     def lowest_first(self, *, newest: bool) -> Iterator[T]:
         """All items, lower priorities first, each from its newest or its oldest."""
-        for lane in self._lanes:
-            yield from reversed(lane) if newest else lane
+        for queue in self._queues:
+            yield from reversed(queue) if newest else queue
 
     def clear(self) -> list[T]:
         """Remove and return all items, in the order of iteration."""
         items = list(self)
-        for lane in self._lanes:
-            lane.clear()
+        for queue in self._queues:
+            queue.clear()
         self.length = 0
         return items
 
@@ -133,11 +133,11 @@ class TicketQueue(PriorityQueue[W]):
 
     def put(self, priority: int, item: W) -> None:
         """Insert an item before all of its priority that have later tickets."""
-        lane = self._lanes[priority]
-        place = len(lane)
-        if lane and lane[-1].ticket > item.ticket:
-            place = bisect_right(lane, item.ticket, key=lambda other: other.ticket)
-        lane.insert(place, item)
+        queue = self._queues[priority]
+        index = len(queue)
+        if queue and queue[-1].ticket > item.ticket:
+            index = bisect_right(queue, item.ticket, key=lambda other: other.ticket)
+        queue.insert(index, item)
         self.length += 1
 
 
@@ -211,7 +211,7 @@ CRITICAL: Final = 3
 S = TypeVar("S", bound=Hashable)
 
 
-class SenderPace(Struct, Generic[S], frozen=True):
+class SenderAllowance(Struct, Generic[S], frozen=True):
     """Tell a sender to hold messages up to ``priority`` after ``allowance`` more. None: it need not hold any."""
 
     source: S
@@ -224,7 +224,7 @@ class _HeldSource(Struct):
     granted: int  # messages that it may still send, as far as this node knows
 
 
-class MailboxPressure(Generic[S]):
+class MailboxBackpressure(Generic[S]):
     """The receiver's half of back-pressure: tells the senders of one full mailbox to wait, and when to continue.
 
     The window of a link limits what a whole node takes in. Without more, messages for one slow agent would fill it and
@@ -258,7 +258,7 @@ class MailboxPressure(Generic[S]):
 
     def arrived(
         self, source: S | None, count: int, size: int, priority: int = NORMAL, *, is_crowded: bool = False
-    ) -> list[SenderPace[S]]:
+    ) -> list[SenderAllowance[S]]:
         """Add ``count`` messages of ``size`` bytes in total. ``source`` is None if there is no sender to notify."""
         self.queued += count
         self.queued_bytes += size
@@ -280,9 +280,9 @@ class MailboxPressure(Generic[S]):
         elif held.level >= level:
             return []
         held.level = level
-        return [SenderPace(source, level, 0)]
+        return [SenderAllowance(source, level, 0)]
 
-    def departed(self, count: int, size: int, priority: int = NORMAL) -> list[SenderPace[S]]:
+    def departed(self, count: int, size: int, priority: int = NORMAL) -> list[SenderAllowance[S]]:
         """Remove messages that no longer wait here."""
         self.queued -= count
         self.queued_bytes -= size
@@ -295,17 +295,17 @@ class MailboxPressure(Generic[S]):
             return []
         if self.queued > self._limit // 2 or self.queued_bytes > self._limit_bytes // 2:
             return []
-        return self.share_out()
+        return self.allot_room()
 
-    def passed(self, source: S, count: int) -> list[SenderPace[S]]:
+    def passed(self, source: S, count: int) -> list[SenderAllowance[S]]:
         """Note ``count`` messages that went straight to a handler: their source may have no more messages to hold."""
         return [*self.arrived(source, count, 0), *self.departed(count, 0)] if source in self.held else []
 
-    def free(self) -> list[SenderPace[S]]:
+    def free(self) -> list[SenderAllowance[S]]:
         """Release all senders: the mailbox is closed."""
-        told = [SenderPace(source, CRITICAL, None) for source in self.held]
+        updates = [SenderAllowance(source, CRITICAL, None) for source in self.held]
         self.held.clear()
-        return told
+        return updates
 
     def forget(self, source: S) -> None:
         self.held.pop(source, None)
@@ -314,17 +314,17 @@ class MailboxPressure(Generic[S]):
     def _is_full_of_urgent(self) -> bool:
         return self._urgent * 4 >= self._limit or self._urgent_bytes * 4 >= self._limit_bytes
 
-    def share_out(self) -> list[SenderPace[S]]:
+    def allot_room(self) -> list[SenderAllowance[S]]:
         """Share out the free room. A sender that still has more than half of its share is told nothing."""
         room = min(self._limit - self.queued, (self._limit_bytes - self.queued_bytes) // self._size)
-        share = max(1, room // len(self.held))
-        told: list[SenderPace[S]] = []
+        allotment = max(1, room // len(self.held))
+        updates: list[SenderAllowance[S]] = []
         for source, held in list(self.held.items()):
-            if not self.queued and held.granted * 2 > share:
+            if not self.queued and held.granted * 2 > allotment:
                 del self.held[source]
-                told.append(SenderPace(source, CRITICAL, None))
-            elif held.granted * 2 <= share or held.level > NORMAL:
-                more = max(0, share - held.granted)
+                updates.append(SenderAllowance(source, CRITICAL, None))
+            elif held.granted * 2 <= allotment or held.level > NORMAL:
+                more = max(0, allotment - held.granted)
                 held.granted, held.level = held.granted + more, NORMAL
-                told.append(SenderPace(source, NORMAL, more))
-        return told
+                updates.append(SenderAllowance(source, NORMAL, more))
+        return updates

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 
 FAILURES_IN_A_ROW: Final = 5
 WINDOW_S: Final = 10.0
-LEAST_OUTCOMES: Final = 20  # a failure rate of fewer says nothing
-FAILED_SHARE: Final = 0.5
+MIN_OUTCOMES: Final = 20  # a failure rate of fewer says nothing
+MAX_FAILURE_RATE: Final = 0.5
 COOL_DOWN: Final = Backoff(1.0, 30.0)
 JITTER: Final = 0.1  # share of the cool-down: nodes whose breakers opened together must not retry together
 
@@ -143,7 +143,7 @@ class _Window:
             failed[0] += 1
         elif not (failed[0] or failed[1]):
             return False
-        return sum(total) >= LEAST_OUTCOMES and sum(failed) >= FAILED_SHARE * sum(total)
+        return sum(total) >= MIN_OUTCOMES and sum(failed) >= MAX_FAILURE_RATE * sum(total)
 
 
 class Target:
@@ -183,15 +183,15 @@ class Chooser(Generic[T]):
     Pass the candidates in the order of their agent ids, at least one, and as the same list object until they change.
     """
 
-    def __init__(self, chance: random.Random) -> None:
-        self._chance = chance
-        self._turn = 0
-        self._share = 0.0
+    def __init__(self, rng: random.Random) -> None:
+        self._rng = rng
+        self._next_index = 0
+        self._fraction = 0.0
         self._seen: Sequence[T] | None = None  # the candidates from which the following fields were computed
         self._total_weights: list[int] = []
         self._near: list[T] = []
         self._ring: list[T] = []  # the candidates twice, so that a slice can begin with any
-        self._there: dict[T, None] = {}
+        self._present: dict[T, None] = {}
         self._chosen: dict[str, T] = {}  # by key, under RENDEZVOUS
         self._sessions: OrderedDict[str, T] = OrderedDict()
         self._table: dict[Choice, Callable[[Sequence[T], str], T]] = {
@@ -213,34 +213,34 @@ class Chooser(Generic[T]):
     def _work_out(self, candidates: Sequence[T]) -> None:
         self._seen = candidates
         self._total_weights = list(accumulate(target.weight for target in candidates))
-        least = min(target.distance for target in candidates)
-        self._near = [target for target in candidates if target.distance == least]
-        self._there = dict.fromkeys(candidates)
+        lowest = min(target.distance for target in candidates)
+        self._near = [target for target in candidates if target.distance == lowest]
+        self._present = dict.fromkeys(candidates)
         self._ring = [*candidates, *candidates]
         self._chosen.clear()
 
     def _round_robin(self, candidates: Sequence[T], _key: str) -> T:
-        turn = self._turn
-        self._turn = turn + 1
-        return candidates[turn % len(candidates)]
+        index = self._next_index
+        self._next_index = index + 1
+        return candidates[index % len(candidates)]
 
     def _random(self, candidates: Sequence[T], _key: str) -> T:
-        return candidates[int(self._chance.random() * len(candidates))]
+        return candidates[int(self._rng.random() * len(candidates))]
 
     def _least_outstanding(self, candidates: Sequence[T], _key: str) -> T:
         """Choose among the agents with the fewest outstanding messages, in turn."""
-        start = self._turn % len(candidates)
-        self._turn += 1
+        start = self._next_index % len(candidates)
+        self._next_index += 1
         best = candidates[start]
-        if least := best.outstanding:
+        if lowest := best.outstanding:
             for target in self._ring[start + 1 : start + len(candidates)]:
-                if target.outstanding < least:
-                    best, least = target, target.outstanding
+                if target.outstanding < lowest:
+                    best, lowest = target, target.outstanding
         return best
 
     def _power_of_two(self, candidates: Sequence[T], _key: str) -> T:
         """(Mitzenmacher: The Power of Two Choices in Randomized Load Balancing, 2001.)"""
-        random, count = self._chance.random, len(candidates)
+        random, count = self._rng.random, len(candidates)
         if count == 1:
             return candidates[0]
         first = int(random() * count)
@@ -249,9 +249,9 @@ class Chooser(Generic[T]):
         return one if one.load + one.outstanding <= other.load + other.outstanding else other
 
     def _weighted(self, candidates: Sequence[T], _key: str) -> T:
-        self._share = (self._share + GOLDEN) % 1.0
+        self._fraction = (self._fraction + GOLDEN) % 1.0
         totals = self._total_weights
-        return candidates[bisect_right(totals, int(self._share * totals[-1]))]
+        return candidates[bisect_right(totals, int(self._fraction * totals[-1]))]
 
     def _rendezvous(self, candidates: Sequence[T], key: str) -> T:
         chosen = self._chosen.get(key)
@@ -265,7 +265,7 @@ class Chooser(Generic[T]):
     def _sticky(self, candidates: Sequence[T], key: str) -> T:
         sessions = self._sessions
         target = sessions.get(key)
-        if target is None or target not in self._there:
+        if target is None or target not in self._present:
             target = sessions[key] = self._least_outstanding(candidates, key)
             if len(sessions) > MAX_SESSIONS:
                 sessions.popitem(last=False)
@@ -276,9 +276,9 @@ class Chooser(Generic[T]):
         return self._round_robin(self._near, key)
 
 
-LEAST_LATE_S: Final = 0.2  # longer than a busy event loop takes; three nodes can still be asked within a second
+MIN_LATE_S: Final = 0.2  # longer than a busy event loop takes; three nodes can still be asked within a second
 LATE_ROUND_TRIPS: Final = 3
-NEW_SHARE: Final = 1 / 8  # of a measurement in the smoothed round trip, as in TCP (RFC 6298)
+SMOOTHING_GAIN: Final = 1 / 8  # of a measurement in the smoothed round trip, as in TCP (RFC 6298)
 
 
 class AckTimer:
@@ -287,17 +287,17 @@ class AckTimer:
     The wait begins anew with each acknowledgement, so a line that is merely full is not late.
     """
 
-    __slots__ = ("_acked", "_least_s", "_oldest_at", "_round_trip_s", "idle_s", "late_after_s", "waited_s")
+    __slots__ = ("_acked", "_min_s", "_oldest_at", "_round_trip_s", "idle_s", "late_after_s", "waited_s")
 
-    def __init__(self, least_s: float = LEAST_LATE_S) -> None:
-        self.late_after_s = self._least_s = least_s
+    def __init__(self, min_s: float = MIN_LATE_S) -> None:
+        self.late_after_s = self._min_s = min_s
         self.waited_s = 0.0  # for an acknowledgement
         self.idle_s = 0.0  # with nothing to acknowledge
         self._round_trip_s = 0.0
         self._acked = 1
         self._oldest_at: float | None = None
 
-    def look(self, now: float, step_s: float, acked: int, oldest_at: float | None) -> None:
+    def advance(self, now: float, step_s: float, acked: int, oldest_at: float | None) -> None:
         """Let ``step_s`` pass. ``oldest_at`` is when the oldest unacknowledged frame was sent, if there is one."""
         if acked != self._acked:
             self._acked, self.waited_s, self.idle_s = acked, 0.0, 0.0
@@ -310,8 +310,8 @@ class AckTimer:
 
     def _measured(self, round_trip_s: float) -> None:
         round_trip_s = min(round_trip_s, 2 * self.late_after_s)  # an outage says nothing about the line
-        self._round_trip_s += NEW_SHARE * (round_trip_s - self._round_trip_s)
-        self.late_after_s = max(self._least_s, LATE_ROUND_TRIPS * self._round_trip_s)
+        self._round_trip_s += SMOOTHING_GAIN * (round_trip_s - self._round_trip_s)
+        self.late_after_s = max(self._min_s, LATE_ROUND_TRIPS * self._round_trip_s)
 
 
 MAX_ATTEMPTS: Final = 16  # agents asked for one request, including the first
@@ -328,7 +328,7 @@ class AttemptOutcome(enum.Enum):
     ANSWERED = "answered"
 
 
-_TELLING: Final = {outcome: rank for rank, outcome in enumerate(AttemptOutcome)}
+_INFORMATIVENESS: Final = {outcome: rank for rank, outcome in enumerate(AttemptOutcome)}
 
 
 class AskAgent(Struct, frozen=True):
@@ -419,4 +419,4 @@ class RequestPlan:
         """Finish with the most informative outcome; with the first attempt if there was no agent at all."""
         self._hedge_at = None
         ended = self._ended
-        return [FinishRequest(max(ended, key=lambda attempt: (_TELLING[ended[attempt]], attempt), default=0))]
+        return [FinishRequest(max(ended, key=lambda attempt: (_INFORMATIVENESS[ended[attempt]], attempt), default=0))]

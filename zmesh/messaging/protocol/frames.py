@@ -53,23 +53,23 @@ class Kind(enum.IntEnum):
     REQUEST = 1
     REPLY = 2  # ``correlations`` has the number of each record's request, here and in most kinds below
     FAILURE = 3  # like REPLY; the payload is made by ``encode_failure``
-    POST = 4  # durable messages between nodes: the payload is a ``Post``, below
-    POST_NOTE = 5  # the outcome of durable messages: a ``PostNote``
+    DURABLE_BATCH = 4  # durable messages between nodes: the payload is a ``DurableBatch``, below
+    DURABLE_ACK = 5  # the outcome of durable messages: a ``DurableBatchAck``
     CANCEL = 6  # the requester no longer waits for the answers to these requests
     STREAM = 7  # a REQUEST for a stream of items; ``correlations`` has the offset at which each stream must begin
     ITEM = 8  # one item of the answer to a STREAM; a REPLY or FAILURE ends the answer
     PROGRESS = 9  # a handler is working on the request; the payload is empty, or made by ``encode_progress``
     CREDIT = 10  # how many items of a STREAM may be sent; the payload is made by ``encode_credit``
     WATCH = 11  # asks for PROGRESS while a handler works on the request; the payload is made by ``encode_watch``
-    NODE_NOTE = 12  # notes between nodes about messages: a ``NodeNote``
+    CONTROL = 12  # notes between nodes about messages: a ``ControlMessage``
     QUEUED = 13  # like MESSAGE, to one member of a queue: the payload begins with the group's name, NUL, and the key
     TREE = 15  # broadcasts that nodes forward: ``zmesh.registry.protocol.codec``
     STATE = 16  # shared state: the first byte names the service that the rest is for (``zmesh/state/channel.py``)
     # published messages (``zmesh.messaging.protocol.topic_codec``); only for nodes whose record has ``max_unicast_bytes``
-    PARCEL = 17
+    UNICAST = 17
 
 
-class TopicNoteKind(enum.IntEnum):
+class TopicControlKind(enum.IntEnum):
     """The kinds of notes between a publisher and a subscriber. Each comment begins with the sender."""
 
     SUBSCRIBED = 0  # publisher: the subscription is active, and the next message has the number ``position``
@@ -79,20 +79,20 @@ class TopicNoteKind(enum.IntEnum):
     GONE = 4  # publisher: the messages below ``position`` that the subscriber lacks are no longer held
     UNSUBSCRIBED = 5  # subscriber: do not wait for this node any longer
     # subscriber: send the last ``position`` retained messages (here a count, not a number); a ``RetainedPage`` answers
-    RECALL = 6
-    RECALL_MORE = 7  # subscriber: send the retained messages from ``position`` on, which followed the last page
+    REPLAY = 6
+    REPLAY_MORE = 7  # subscriber: send the retained messages from ``position`` on, which followed the last page
 
 
-class TopicNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class TopicControl(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A note about a topic. ``incarnation`` is the publisher's."""
 
-    kind: TopicNoteKind
+    kind: TopicControlKind
     topic: _Topic
     incarnation: _Number
     position: _Number
 
 
-class Run(msgspec.Struct, array_like=True, gc=False):
+class RecordGroup(msgspec.Struct, array_like=True, gc=False):
     """Consecutive records that differ only in their columns.
 
     A large payload, or a chunk of one, is the frame's attachment. Then ``payloads`` is empty, ``part`` is
@@ -113,13 +113,13 @@ class Run(msgspec.Struct, array_like=True, gc=False):
     part: tuple[_Number, _Number] | None = None
 
 
-class TracedRun(Run):
+class TracedRecordGroup(RecordGroup):
     """A run that may belong to a trace. The additional last element is ignored by nodes that do not support traces."""
 
     trace: TraceHeaders | None = None
 
 
-class RunOfTraces(TracedRun):
+class MultiTraceRecordGroup(TracedRecordGroup):
     """A run whose messages may each have a trace that is not sampled. Then ``parents`` has their ``traceparent``.
 
     Nodes that do not know this element take all messages for parts of ``trace``, which is that of the first.
@@ -128,16 +128,16 @@ class RunOfTraces(TracedRun):
     parents: list[Annotated[str, Meta(max_length=TRACEPARENT_CHARS)]] | None = None
 
 
-def traced(run: Run, headers: TraceHeaders) -> TracedRun:
+def traced(record_group: RecordGroup, headers: TraceHeaders) -> TracedRecordGroup:
     """Return the same run with the headers of its trace."""
-    traced_run = TracedRun(*msgspec.structs.astuple(run))
-    traced_run.trace = headers
-    return traced_run
+    traced_group = TracedRecordGroup(*msgspec.structs.astuple(record_group))
+    traced_group.trace = headers
+    return traced_group
 
 
-def trace_of(run: Run | TopicRun | PostedMessage) -> TraceHeaders | None:
+def trace_of(record_group: RecordGroup | TopicRecordGroup | DurableRecord) -> TraceHeaders | None:
     """The headers of the trace to which a run or a durable message belongs."""
-    return getattr(run, "trace", None)
+    return getattr(record_group, "trace", None)
 
 
 class Frame(msgspec.Struct, array_like=True, gc=False):
@@ -155,8 +155,8 @@ class Frame(msgspec.Struct, array_like=True, gc=False):
     limit: _Number
     timestamp: _Timestamp
     flags: int
-    runs: list[Run]
-    notes: list[TopicNote] | None = None
+    record_groups: list[RecordGroup]
+    controls: list[TopicControl] | None = None
     repairs: list[bytes] | None = None  # encoded topic frames that are sent again, each after its topic's prefix
 
 
@@ -175,10 +175,10 @@ class BundleFrame(Frame):
 class ReceivedFrame(BundleFrame):
     """A received frame, whose runs may belong to traces."""
 
-    runs: list[RunOfTraces]  # type: ignore[assignment]  # a list is invariant, but nothing is added to this one
+    record_groups: list[MultiTraceRecordGroup]  # type: ignore[assignment]  # a list is invariant, but nothing is added to this one
 
 
-class TopicRun(msgspec.Struct, array_like=True, gc=False):
+class TopicRecordGroup(msgspec.Struct, array_like=True, gc=False):
     """Consecutive messages from one agent to a topic. ``keys`` is None if they have no keys."""
 
     from_agent: _AgentId
@@ -186,13 +186,13 @@ class TopicRun(msgspec.Struct, array_like=True, gc=False):
     keys: list[str] | None = None
 
 
-class TracedTopicRun(TopicRun):
-    """Like ``TracedRun``, for a topic."""
+class TracedTopicRecordGroup(TopicRecordGroup):
+    """Like ``TracedRecordGroup``, for a topic."""
 
     trace: TraceHeaders | None = None
 
 
-class RankedTopicRun(TracedTopicRun):
+class RankedTopicRecordGroup(TracedTopicRecordGroup):
     """A run whose priority may not be NORMAL. All runs of a frame have the same, and earlier versions ignore it."""
 
     priority: _Priority = 1
@@ -206,10 +206,10 @@ class TopicFrame(msgspec.Struct, array_like=True, gc=False):
     incarnation: _Number
     first: Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
     timestamp: _Timestamp
-    runs: list[TopicRun]
+    record_groups: list[TopicRecordGroup]
 
 
-class BroadcastTerms(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class BroadcastOptions(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The fields of a broadcast that its user has set. Without them they are derived from its number and frame."""
 
     message_id: Annotated[str, Meta(min_length=1, max_length=MESSAGE_ID_BYTES)]
@@ -219,14 +219,14 @@ class BroadcastTerms(msgspec.Struct, array_like=True, frozen=True, gc=False):
     ttl_ms: _Ttl
 
 
-class TopicFrameWithTerms(TopicFrame):
+class TopicFrameWithOptions(TopicFrame):
     """A frame with a single message and its terms. Nodes that do not support terms read a plain ``TopicFrame``."""
 
-    terms: BroadcastTerms | None = None
+    options: BroadcastOptions | None = None
 
 
-class ReceivedTopicFrame(TopicFrameWithTerms):
-    runs: list[RankedTopicRun]  # type: ignore[assignment]  # as in ``ReceivedFrame``
+class ReceivedTopicFrame(TopicFrameWithOptions):
+    record_groups: list[RankedTopicRecordGroup]  # type: ignore[assignment]  # as in ``ReceivedFrame``
 
 
 class _Versioned(msgspec.Struct, array_like=True):
@@ -276,8 +276,8 @@ def aged(data: bytes | memoryview, age_ms: int) -> bytes:
     return encode([*elements[:_AGE], min(age_ms, MAX_NUMBER), *elements[_AGE + 1 :]])
 
 
-def run_length(run: Run) -> int:
-    return 1 if run.part is not None else len(run.payloads)
+def record_count(record_group: RecordGroup) -> int:
+    return 1 if record_group.part is not None else len(record_group.payloads)
 
 
 def decode_frame(data: bytes | memoryview) -> ReceivedFrame:
@@ -288,15 +288,20 @@ def decode_frame(data: bytes | memoryview) -> ReceivedFrame:
         raise _undecodable(data, error) from None
     if frame.version != WIRE_VERSION:
         _check_version(frame.version)
-    runs = frame.runs
-    if frame.flags or not runs or not frame.first or frame.bundle is not None:
+    record_groups = frame.record_groups
+    if frame.flags or not record_groups or not frame.first or frame.bundle is not None:
         _check_header(frame)
-    for run in runs:
-        is_plain = run.part is None and run.ids is None and run.timestamps is None and run.parents is None
-        if not (is_plain and run.payloads):
-            _check_columns(run, len(runs))
-        if run.correlations is not None or _HAS_CORRELATIONS[run.kind]:
-            _check_correlations(run)
+    for record_group in record_groups:
+        is_plain = (
+            record_group.part is None
+            and record_group.ids is None
+            and record_group.timestamps is None
+            and record_group.parents is None
+        )
+        if not (is_plain and record_group.payloads):
+            _check_columns(record_group, len(record_groups))
+        if record_group.correlations is not None or _HAS_CORRELATIONS[record_group.kind]:
+            _check_correlations(record_group)
     return frame
 
 
@@ -319,39 +324,41 @@ def _check_version(version: int) -> None:
 def _check_header(frame: ReceivedFrame) -> None:
     if frame.flags & ~KNOWN_FLAGS:
         raise ProtocolViolation("malformed_frame", f"unknown flags {frame.flags:#x}")
-    if bool(frame.runs) == bool(frame.flags & FLAG_PROBE or not frame.first):
+    if bool(frame.record_groups) == bool(frame.flags & FLAG_PROBE or not frame.first):
         raise ProtocolViolation("malformed_frame", "records without a number, or a number without records")
-    if frame.bundle or (frame.runs and frame.bundle is not None):
-        places = [payload for run in frame.runs for payload in run.payloads][: len(frame.bundle)]
+    if frame.bundle or (frame.record_groups and frame.bundle is not None):
+        places = [payload for record_group in frame.record_groups for payload in record_group.payloads][
+            : len(frame.bundle)
+        ]
         if len(places) < len(frame.bundle) or any(places) or not places:
             raise ProtocolViolation("malformed_frame", "a bundle that does not match the records of its frame")
 
 
-def _check_columns(run: RunOfTraces, runs: int) -> None:
-    if run.part is not None:
-        _check_part(run, runs)
-    elif not run.payloads:
+def _check_columns(record_group: MultiTraceRecordGroup, record_groups: int) -> None:
+    if record_group.part is not None:
+        _check_part(record_group, record_groups)
+    elif not record_group.payloads:
         raise ProtocolViolation("malformed_frame", "empty run")
-    for column in (run.ids, run.timestamps, run.parents):
-        if column is not None and len(column) != run_length(run):
+    for column in (record_group.ids, record_group.timestamps, record_group.parents):
+        if column is not None and len(column) != record_count(record_group):
             raise ProtocolViolation("malformed_frame", "columns of unequal length")
 
 
-def _check_correlations(run: Run) -> None:
-    correlations = run.correlations
-    if correlations is None or not _HAS_CORRELATIONS[run.kind]:
+def _check_correlations(record_group: RecordGroup) -> None:
+    correlations = record_group.correlations
+    if correlations is None or not _HAS_CORRELATIONS[record_group.kind]:
         raise ProtocolViolation("malformed_frame", "correlations belong to what concerns requests, and only to that")
-    if len(correlations) != (len(run.payloads) or 1):  # a run without payloads has a part
+    if len(correlations) != (len(record_group.payloads) or 1):  # a run without payloads has a part
         raise ProtocolViolation("malformed_frame", "columns of unequal length")
-    if run.kind is _STREAM and min(correlations) < 0:
+    if record_group.kind is _STREAM and min(correlations) < 0:
         raise ProtocolViolation("malformed_frame", "a stream that begins before its beginning")
 
 
-def _check_part(run: Run, runs: int) -> None:
-    total, offset = run.part or (0, 0)
-    if run.payloads or offset >= total:
+def _check_part(record_group: RecordGroup, record_groups: int) -> None:
+    total, offset = record_group.part or (0, 0)
+    if record_group.payloads or offset >= total:
         raise ProtocolViolation("malformed_frame", "attachment outside of its message")
-    if runs > 1:
+    if record_groups > 1:
         # Each run would get the attachment, so that a small frame could fill the memory.
         raise ProtocolViolation("malformed_frame", "an attachment's run shares its frame")
 
@@ -365,22 +372,22 @@ def decode_topic_frame(data: bytes | memoryview) -> ReceivedTopicFrame:
     if frame.version != WIRE_VERSION:
         _check_version(frame.version)
     count = 0
-    for run in frame.runs:
-        if not run.payloads:
+    for record_group in frame.record_groups:
+        if not record_group.payloads:
             raise ProtocolViolation("malformed_frame", "topic frame without messages")
-        if run.keys is not None and len(run.keys) != len(run.payloads):
+        if record_group.keys is not None and len(record_group.keys) != len(record_group.payloads):
             raise ProtocolViolation("malformed_frame", "columns of unequal length")
-        count += len(run.payloads)
+        count += len(record_group.payloads)
     if not count:
         raise ProtocolViolation("malformed_frame", "topic frame without messages")
-    if frame.terms is not None and count != 1:
+    if frame.options is not None and count != 1:
         raise ProtocolViolation("malformed_frame", "the terms of one message, with several")
     return frame
 
 
-def terms_of(frame: TopicFrame) -> BroadcastTerms | None:
+def options_of(frame: TopicFrame) -> BroadcastOptions | None:
     """The terms of a frame's message, if its user has set any."""
-    return frame.terms if isinstance(frame, TopicFrameWithTerms) else None
+    return frame.options if isinstance(frame, TopicFrameWithOptions) else None
 
 
 def encode_failure(error_type: str, error_text: str, details: bytes = b"") -> bytes:
@@ -411,12 +418,12 @@ def decode_failure(payload: bytes) -> tuple[str, str]:
     return failure.error_type, failure.error_text
 
 
-# The payloads of NODE_NOTE records: notes between nodes about messages (docs/spec/03, section 11). They arrive in
+# The payloads of CONTROL records: notes between nodes about messages (docs/spec/03, section 11). They arrive in
 # order, and none is lost while the session lasts, so no node repeats a question.
 
 MAX_DETAIL_CHARS = 500
 
-_Word = Annotated[str, Meta(max_length=40)]
+_ShortText = Annotated[str, Meta(max_length=40)]
 _NodeName = Annotated[str, Meta(max_length=95)]
 _Detail = Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)]
 # Ids that nodes derive from names, sessions and numbers may be longer than those that users choose.
@@ -431,25 +438,25 @@ class AskOutcome(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
     count: Annotated[int, Meta(ge=0, le=MAX_ASKED)] = 0  # for so many from ``number`` on; earlier versions ignore it
 
 
-class OutcomeNote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
+class OutcomeReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
     """The answer: "handled", "forgotten" if the receiver no longer knows, or the cause of the loss."""
 
     number: _Number
-    outcome: _Word
+    outcome: _ShortText
     detail: _Detail
     count: Annotated[int, Meta(ge=0, le=MAX_ASKED)] = 0  # it is that of so many; only if the question had a count
 
 
-class RefusalNote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):
+class RefusalReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):
     """A full mailbox has dropped ``count`` records of the session in the other direction, from ``number`` on."""
 
     number: _Number
     count: Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
-    outcome: _Word
+    outcome: _ShortText
     detail: _Detail
 
 
-class PaceNote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
+class AllowanceUpdate(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
     """The mailbox of ``agent`` is full: send ``allowance`` more messages with up to this ``priority``, then wait.
 
     If ``allowance`` is None, the mailbox is no longer full.
@@ -471,11 +478,11 @@ class MessageReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
     """A node's knowledge of a message: its state, and the cause if it failed. ``when_ms`` is 0 if unknown."""
 
     ticket: _Number
-    state: _Word
-    cause: _Word
+    state: _ShortText
+    cause: _ShortText
     when_ms: _Timestamp
     detail: _Detail
-    trace_id: _Word = ""  # of the OpenTelemetry trace to which it belongs, if known
+    trace_id: _ShortText = ""  # of the OpenTelemetry trace to which it belongs, if known
 
 
 MAX_REFUSALS: Final = 100  # in one report
@@ -566,19 +573,21 @@ class ActivityReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag
     """The answer, with the names of ``Statistics``. A receiver ignores names that it does not know."""
 
     ticket: _Number
-    numbers: Annotated[dict[_Word, _Number], Meta(max_length=256)]
+    numbers: Annotated[dict[_ShortText, _Number], Meta(max_length=256)]
     # the total in us, and the classes
-    durations: Annotated[dict[_Word, tuple[_Number, list[_Number]]], Meta(max_length=16)]
+    durations: Annotated[dict[_ShortText, tuple[_Number, list[_Number]]], Meta(max_length=16)]
     sent_to: Annotated[dict[_NodeName, _Number], Meta(max_length=MAX_REPORTED)]  # records since the session began
     # For each agent: the messages received, and how many of them are waiting or being handled.
     agents: Annotated[dict[_AgentId, tuple[_Number, _Number]], Meta(max_length=MAX_REPORTED)] = {}
     # Lasting faults: kind, since when, source and reason. None from a node that does not know them.
-    problems: Annotated[list[tuple[_Word, _Timestamp, _Detail, _Detail]], Meta(max_length=MAX_REPORTED)] | None = None
+    problems: Annotated[list[tuple[_ShortText, _Timestamp, _Detail, _Detail]], Meta(max_length=MAX_REPORTED)] | None = (
+        None
+    )
     failures: Annotated[dict[_AgentId, _Number], Meta(max_length=MAX_REPORTED)] = {}
     errors: Annotated[list[tuple[_AgentId, _Timestamp, _Detail]], Meta(max_length=MAX_REPORTED)] = []
 
 
-MAX_TOLD: Final = 1024  # memberships in one note
+MAX_REPORTED_MEMBERS: Final = 1024  # memberships in one note
 
 
 class ReportedMember(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -587,44 +596,44 @@ class ReportedMember(msgspec.Struct, array_like=True, frozen=True, gc=False):
     group: Annotated[str, Meta(min_length=1, max_length=MAX_TOPIC_BYTES)]
     agent_id: _AgentId
     queue: Annotated[str, Meta(max_length=256)] = ""
-    is_lasting: bool = True  # its program has chosen its id, so that it returns with the same one
-    is_there: bool = True
+    has_fixed_id: bool = True  # its program has chosen its id, so that it returns with the same one
+    is_present: bool = True
 
 
 class AskMembers(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=13):
     """Asks which of the receiver's agents are in groups, and for later changes. Only for nodes that have policies."""
 
 
-class MembersNote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=14):
+class MembersReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=14):
     """The answer, in several notes if it is long, and then each change."""
 
-    members: Annotated[list[ReportedMember], Meta(max_length=MAX_TOLD)]
+    members: Annotated[list[ReportedMember], Meta(max_length=MAX_REPORTED_MEMBERS)]
     is_last: bool = True  # of an answer
 
 
 class AskDrain(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
-    """Takes the receiver out of service, with ``patience_ms`` to finish its work, or back into service.
+    """Takes the receiver out of service, with ``timeout_ms`` to finish its work, or back into service.
 
     Only for nodes whose record has ``supports_activity``.
     """
 
     ticket: _Number
     is_on: bool
-    patience_ms: _Number
+    timeout_ms: _Number
 
 
 class DrainReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=16):
     """The answer, when the work is done or the time is over: the rest of the work, with the names of ``Unfinished``."""
 
     ticket: _Number
-    left: Annotated[dict[_Word, _Number], Meta(max_length=16)]
+    left: Annotated[dict[_ShortText, _Number], Meta(max_length=16)]
     refusal: Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)] = ""  # why the node refuses
 
 
 class ReportedLoss(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Messages that were not delivered or not handled, with the fields of ``Loss``."""
 
-    cause: _Word
+    cause: _ShortText
     when_ms: _Timestamp
     message_id: Annotated[str, Meta(max_length=2 * MESSAGE_ID_BYTES)]
     count: _Number
@@ -664,7 +673,7 @@ class AuditReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=20
     ticket: _Number
     entries: Annotated[list[bytes], Meta(max_length=1000)]
     is_last: bool = True
-    trouble: _Detail = ""  # with the last part: why entries are missing
+    error: _Detail = ""  # with the last part: why entries are missing
 
 
 # The next notes are only for nodes whose record has ``supports_rulings``.
@@ -703,34 +712,34 @@ class InventoryPage(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
     refusal: _Detail = ""
 
 
-class InventoryNews(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=26):
+class InventoryChanged(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=26):
     """Tells another holder of the authority that the sender has issued something, so that it asks."""
 
 
-class WantTurns(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=27):
+class SlotRequest(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=27):
     """``from_agent`` can use so many more turns of ``agent``, and gives ``unused`` ones back (docs/spec/14)."""
 
     agent: _AgentId
     from_agent: _AgentId
-    turns: _Number
+    slots: _Number
     priority: _Priority
     unused: _Number
 
 
-class TurnNote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=28):
+class SlotGrant(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=28):
     """``agent`` keeps a place for the next request of ``to_agent``."""
 
     agent: _AgentId
     to_agent: _AgentId
 
 
-NodeNote = (
+ControlMessage = (
     AskOutcome
-    | OutcomeNote
-    | RefusalNote
-    | PaceNote
-    | WantTurns
-    | TurnNote
+    | OutcomeReport
+    | RefusalReport
+    | AllowanceUpdate
+    | SlotRequest
+    | SlotGrant
     | AskMessageReport
     | MessageReport
     | AskPolicy
@@ -742,7 +751,7 @@ NodeNote = (
     | AskActivity
     | ActivityReport
     | AskMembers
-    | MembersNote
+    | MembersReport
     | AskDrain
     | DrainReport
     | AskLosses
@@ -753,42 +762,42 @@ NodeNote = (
     | RulingsReport
     | AskInventory
     | InventoryPage
-    | InventoryNews
+    | InventoryChanged
 )
 
 
-_decoder = LateDecoder(NodeNote)
+_decoder = LateDecoder(ControlMessage)
 
 
-def encode_node_note(note: NodeNote) -> bytes:
-    return encode(note)
+def encode_control(control: ControlMessage) -> bytes:
+    return encode(control)
 
 
-def decode_node_note(data: bytes) -> NodeNote:
-    """Decode the payload of a NODE_NOTE record. Raises only ``ProtocolViolation``."""
+def decode_control(data: bytes) -> ControlMessage:
+    """Decode the payload of a CONTROL record. Raises only ``ProtocolViolation``."""
     try:
-        note: NodeNote = _decoder.decode(data)
+        control: ControlMessage = _decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise ProtocolViolation("malformed_note", str(error)) from None
-    return note
+    return control
 
 
-# The payloads of POST and POST_NOTE records: durable messages between nodes (docs/spec/07-durable.md).
+# The payloads of DURABLE_BATCH and DURABLE_ACK records: durable messages between nodes (docs/spec/07-durable.md).
 
 JOURNAL_ID_BYTES: Final = 16
-MAX_POSTED: Final = 4096  # messages in one Post, streams or messages in one note
+MAX_DURABLE_BATCH: Final = 4096  # messages in one Post, streams or messages in one note
 MAX_ERROR_CHARS: Final = 4096
 
 _JournalId = Annotated[bytes, Meta(min_length=JOURNAL_ID_BYTES, max_length=JOURNAL_ID_BYTES)]
-_PostNumber = Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
+_SequenceNumber = Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
 
 
-class PostedMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class DurableRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """One message. ``ttl_ms`` is its remaining lifetime when the Post is made, 0 for no limit."""
 
     to_agent: _AgentId
     priority: _Priority
-    number: _PostNumber
+    number: _SequenceNumber
     after: _Number  # number of the message before it in its stream that was not given up; 0 if there is none
     from_agent: _AgentId
     message_type: _MessageType
@@ -796,46 +805,46 @@ class PostedMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
     ttl_ms: _Ttl
     message_id: Annotated[str, Meta(max_length=MESSAGE_ID_BYTES)]
     payload: bytes
-    # Earlier versions ignore the following fields, here and in ``PostNote``.
+    # Earlier versions ignore the following fields, here and in ``DurableBatchAck``.
     group: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""  # to which it was published
-    is_shared: bool = False  # the sender keeps it until it is handled, and may give it to another agent
+    is_reassignable: bool = False  # the sender keeps it until it is handled, and may give it to another agent
 
 
-class TracedMessage(PostedMessage, frozen=True):
-    """Like ``TracedRun``, for a durable message."""
+class TracedDurableRecord(DurableRecord, frozen=True):
+    """Like ``TracedRecordGroup``, for a durable message."""
 
     trace: TraceHeaders | None = None
 
 
-MAX_WANTED_CHARS: Final = 4096  # of the text that names a capability or a queue
+MAX_TARGET_CHARS: Final = 4096  # of the text that names a capability or a queue
 
 
-class PostTerms(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class DurableBatchOptions(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """What holds for the messages of a Post from index ``at`` on, until the next terms."""
 
     at: _Number
-    epoch: _Number  # of the process that has numbered them; 0 if it is not known
+    producer_id: _Number  # of the process that has numbered them; 0 if it is not known
     oldest: _Number  # the sender has no message of their stream below this number
-    wanted: Annotated[str, Meta(max_length=MAX_WANTED_CHARS)] = ""  # the capability or the queue of shared messages
+    target: Annotated[str, Meta(max_length=MAX_TARGET_CHARS)] = ""  # the capability or the queue of shared messages
     attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # that each has had at other agents
-    is_suspect: bool = False  # a node was lost while it had them
+    is_poison_candidate: bool = False  # a node was lost while it had them
     origin: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""  # the node whose jobs the sender has taken over
 
 
-class Post(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class DurableBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Messages from one sender's journal, in the order of their streams."""
 
     journal_id: _JournalId
-    messages: Annotated[list[PostedMessage], Meta(min_length=1, max_length=MAX_POSTED)]
-    epoch: _Number = 0  # of the sender's process. Earlier versions omit and ignore this, and the terms
-    terms: Annotated[list[PostTerms], Meta(max_length=MAX_POSTED)] = []
+    messages: Annotated[list[DurableRecord], Meta(min_length=1, max_length=MAX_DURABLE_BATCH)]
+    producer_id: _Number = 0  # of the sender's process. Earlier versions omit and ignore this, and the terms
+    options: Annotated[list[DurableBatchOptions], Meta(max_length=MAX_DURABLE_BATCH)] = []
 
 
-class _ReceivedPost(Post, frozen=True):
-    messages: Annotated[list[TracedMessage], Meta(min_length=1, max_length=MAX_POSTED)]  # type: ignore[assignment]  # as in ``ReceivedFrame``
+class _ReceivedDurableBatch(DurableBatch, frozen=True):
+    messages: Annotated[list[TracedDurableRecord], Meta(min_length=1, max_length=MAX_DURABLE_BATCH)]  # type: ignore[assignment]  # as in ``ReceivedFrame``
 
 
-class StreamNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class SequencePosition(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The state of a stream: the receiver has stored its messages up to the number ``last``."""
 
     to_agent: _AgentId
@@ -843,29 +852,29 @@ class StreamNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
     last: _Number
 
 
-class HandledNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class DurableOutcome(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The outcome of one message; ``outcome`` is "handled", "handler_error" or "expired"."""
 
     to_agent: _AgentId
     priority: _Priority
-    number: _PostNumber
+    number: _SequenceNumber
     outcome: Annotated[str, Meta(max_length=40)]
     error: Annotated[str, Meta(max_length=MAX_ERROR_CHARS)] = ""
-    epoch: _Number = 0  # of the message
+    producer_id: _Number = 0  # of the message
 
 
-class SpanNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class SequenceSpan(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The messages of a stream from ``first`` to ``last`` that were numbered in one epoch."""
 
     to_agent: _AgentId
     priority: _Priority
-    epoch: _Number
+    producer_id: _Number
     first: _Number
     last: _Number
-    attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # in ``PostNote.tried``
+    attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # in ``DurableBatchAck.tried``
 
 
-class SharesNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class AssignmentUpdate(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The messages of a stream, up to ``last``, that the receiver must still handle, as ranges that include their ends.
 
     The sender has given the others to other agents.
@@ -874,57 +883,61 @@ class SharesNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
     to_agent: _AgentId
     priority: _Priority
     last: _Number
-    left: Annotated[list[tuple[_PostNumber, _PostNumber]], Meta(max_length=MAX_POSTED)]
+    left: Annotated[list[tuple[_SequenceNumber, _SequenceNumber]], Meta(max_length=MAX_DURABLE_BATCH)]
     # The epochs that the sender remembers, each with its last number. It says nothing about other messages.
-    known: Annotated[list[tuple[_Number, _Number]], Meta(max_length=MAX_POSTED)] = []
+    known: Annotated[list[tuple[_Number, _Number]], Meta(max_length=MAX_DURABLE_BATCH)] = []
 
 
-class PostNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class DurableBatchAck(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The answer to Posts of a journal, and notes in both directions about shared messages.
 
     It reports up to which number each stream is ``kept``, where messages are missing, and which were handled.
     """
 
     journal_id: _JournalId
-    kept: Annotated[list[StreamNote], Meta(max_length=MAX_POSTED)] = []
-    gaps: Annotated[list[StreamNote], Meta(max_length=MAX_POSTED)] = []
-    handled: Annotated[list[HandledNote], Meta(max_length=MAX_POSTED)] = []
+    acked: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    gaps: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    handled: Annotated[list[DurableOutcome], Meta(max_length=MAX_DURABLE_BATCH)] = []
     # all messages of these streams up to ``last`` have ended
-    ended: Annotated[list[StreamNote], Meta(max_length=MAX_POSTED)] = []
-    asked: Annotated[list[StreamNote], Meta(max_length=MAX_POSTED)] = []  # answered by ``shares`` or ``ended``
-    shares: Annotated[list[SharesNote], Meta(max_length=MAX_POSTED)] = []  # from the sender of the messages
+    ended: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    asked: Annotated[
+        list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)
+    ] = []  # answered by ``shares`` or ``ended``
+    assignments: Annotated[
+        list[AssignmentUpdate], Meta(max_length=MAX_DURABLE_BATCH)
+    ] = []  # from the sender of the messages
     # duplicates up to ``last``, of an earlier epoch: unlike ``kept``, this says nothing about the end of the stream
-    had: Annotated[list[StreamNote], Meta(max_length=MAX_POSTED)] = []
+    duplicates: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
     # the stream has other messages under the numbers from ``first`` to ``last``: the sender must give new ones
-    taken: Annotated[list[SpanNote], Meta(max_length=MAX_POSTED)] = []
-    tried: Annotated[list[SpanNote], Meta(max_length=MAX_POSTED)] = []  # the attempts of shared messages
+    conflicts: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    attempts: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []  # the attempts of shared messages
     # from the sender, who would give messages to other agents: answered by ``gone``, ``tried`` and ``released``
-    recalled: Annotated[list[StreamNote], Meta(max_length=MAX_POSTED)] = []
-    gone: Annotated[list[SpanNote], Meta(max_length=MAX_POSTED)] = []  # have ended here, or were handed on
+    reclaimed: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    gone: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []  # have ended here, or were handed on
     # no message after ``last`` has begun, and none begins before the sender has sent ``shares``
-    released: Annotated[list[StreamNote], Meta(max_length=MAX_POSTED)] = []
+    released: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
 
 
-_post_decoder = LateDecoder(_ReceivedPost)
-_note_decoder = LateDecoder(PostNote)
+_batch_decoder = LateDecoder(_ReceivedDurableBatch)
+_ack_decoder = LateDecoder(DurableBatchAck)
 
 
-def encode_post(post: Post | PostNote) -> bytes:
+def encode_durable(post: DurableBatch | DurableBatchAck) -> bytes:
     return encode(post)
 
 
-def decode_post(data: bytes) -> Post:
-    """Decode the payload of a POST record. Raises only ``ProtocolViolation``."""
+def decode_durable_batch(data: bytes) -> DurableBatch:
+    """Decode the payload of a DURABLE_BATCH record. Raises only ``ProtocolViolation``."""
     try:
-        return _post_decoder.decode(data)
+        return _batch_decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ProtocolViolation("malformed_post", str(error)) from None
 
 
-def decode_post_note(data: bytes) -> PostNote:
-    """Decode the payload of a POST_NOTE record. Raises only ``ProtocolViolation``."""
+def decode_durable_ack(data: bytes) -> DurableBatchAck:
+    """Decode the payload of a DURABLE_ACK record. Raises only ``ProtocolViolation``."""
     try:
-        return _note_decoder.decode(data)
+        return _ack_decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ProtocolViolation("malformed_post", str(error)) from None
 
@@ -947,7 +960,7 @@ class RetainedRecord(msgspec.Struct, array_like=True, gc=False):
 class RetainedPage(msgspec.Struct, array_like=True, gc=False):
     """All retained messages with numbers from ``first`` to below ``until``.
 
-    ``last`` is the count that the RECALL asked for, or 0 in the answer to a RECALL_MORE.
+    ``last`` is the count that the REPLAY asked for, or 0 in the answer to a REPLAY_MORE.
     """
 
     version: int

@@ -69,7 +69,7 @@ class _Entry(Struct):
     ids: tuple[str, ...]  # the ids under which ``find`` looks it up
 
 
-class LossLedger:
+class LossLog:
     """The last ``limit`` losses, and the number of all losses by cause.
 
     Superseded messages have as many entries of their own, so that they replace no others.

@@ -46,7 +46,7 @@ MAX_POSITIONS: Final = 20_001  # in one message: one for each origin that a node
 MAX_SENT_HOPS: Final = 1000
 
 _Number = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
-_Place = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
+_Position = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
 
 
 # Messages. All but ``Gossip`` are sent as MessagePack arrays of their tag and fields (docs/spec/08-broadcast-trees.md).
@@ -79,7 +79,7 @@ class OriginPosition(Struct, array_like=True, frozen=True):
 
     origin: Name
     incarnation: _Number
-    position: _Place
+    position: _Position
     hops: Annotated[int, Meta(ge=0, le=MAX_SENT_HOPS)]
 
 
@@ -88,7 +88,7 @@ class PositionsKind(enum.Enum):
 
     HELLO = 0  # a new neighbour reports its positions, and asks for what it lacks
     ANSWER = 1  # to a HELLO: the positions that its sender lacks
-    NEWS = 2  # new positions of frames that are not pushed to the receiver
+    UPDATE = 2  # new positions of frames that are not pushed to the receiver
     STRANGER = 3  # a HELLO from a node that has just started, and has no positions yet
 
 
@@ -104,7 +104,7 @@ class Graft(Struct, array_like=True, frozen=True, tag=2):
 
     origin: Name
     incarnation: _Number
-    position: _Place
+    position: _Position
 
 
 class Prune(Struct, array_like=True, frozen=True, tag=3):
@@ -119,7 +119,7 @@ class Gone(Struct, array_like=True, frozen=True, tag=4):
 
     origin: Name
     incarnation: _Number
-    position: _Place
+    position: _Position
 
 
 TreeMessage = Gossip | Positions | Graft | Prune | Gone
@@ -273,7 +273,7 @@ class OriginTree:
         if self.parent == neighbour:
             self.parent = None
 
-    def is_news_to(self, neighbour: str) -> bool:
+    def is_behind(self, neighbour: str) -> bool:
         """Whether to announce the position: the neighbour is no child, and has not reported at least the same one."""
         return neighbour not in self.children and self.heard.get(neighbour, (0, 0))[0] < self.expected
 
@@ -293,32 +293,32 @@ class Announcer:
     def __init__(self, neighbours: Neighbours, delay_s: float) -> None:
         self._neighbours = neighbours
         self._delay_s = delay_s
-        self._news: dict[OriginTree, None] = {}
+        self._changed: dict[OriginTree, None] = {}
 
-    def note(self, now: float, tree: OriginTree) -> None:
+    def schedule(self, now: float, tree: OriginTree) -> None:
         """Note that a tree has a new position to announce."""
         if tree.announce_at is None:
             tree.announce_at = now + self._delay_s
-            self._news[tree] = None
+            self._changed[tree] = None
 
     def handle_timeout(self, now: float) -> None:
         """Announce new positions to neighbours that are not children and have not reported them themselves."""
-        due = [tree for tree in self._news if tree.announce_at is None or tree.announce_at <= now]
+        due = [tree for tree in self._changed if tree.announce_at is None or tree.announce_at <= now]
         for tree in due:
-            del self._news[tree]
+            del self._changed[tree]
         due = [tree for tree in due if tree.announce_at is not None]  # the other incarnations have ended
         for tree in due:
             tree.announce_at = None
         for neighbour in self._neighbours.names if due else ():
-            self.tell(neighbour, due)
+            self.announce_to(neighbour, due)
 
     def next_deadline(self) -> float | None:
-        return min((tree.announce_at for tree in self._news if tree.announce_at is not None), default=None)
+        return min((tree.announce_at for tree in self._changed if tree.announce_at is not None), default=None)
 
-    def tell(self, neighbour: str, due: list[OriginTree]) -> None:
-        news = tuple(tree.position for tree in due if tree.is_news_to(neighbour))
-        if news:
-            self._neighbours.send(neighbour, Positions(PositionsKind.NEWS, news))
+    def announce_to(self, neighbour: str, due: list[OriginTree]) -> None:
+        changes = tuple(tree.position for tree in due if tree.is_behind(neighbour))
+        if changes:
+            self._neighbours.send(neighbour, Positions(PositionsKind.UPDATE, changes))
 
 
 class TreeSettings(Struct, frozen=True):
@@ -479,7 +479,7 @@ class TreeRepair:
         self._neighbours.do(LostBroadcasts(tree.origin, tree.incarnation, tree.expected, oldest - tree.expected))
         self._hold.clear(tree)  # held frames must not have a gap
         tree.expected = oldest
-        self._announcer.note(now, tree)
+        self._announcer.schedule(now, tree)
 
 
 class OriginTrees:
@@ -504,7 +504,7 @@ class OriginTrees:
         tree = self._by_origin.get(origin)
         return tree if tree is not None and tree.incarnation == incarnation else None
 
-    def is_news(self, origin: str, incarnation: int) -> bool:
+    def is_newer(self, origin: str, incarnation: int) -> bool:
         """Whether this incarnation is newer than the known one."""
         tree = self._by_origin.get(origin)
         return tree is None or (tree.incarnation < incarnation and tree is not self._own)
@@ -528,7 +528,7 @@ class OriginTrees:
     def adopt(self, origin: str, incarnation: int, position: int) -> None:
         """Note that messages below ``position`` were received by PUB/SUB."""
         tree = self.known(origin, incarnation)
-        if self.is_news(origin, incarnation):
+        if self.is_newer(origin, incarnation):
             tree = self.begin(origin, incarnation, position, ())
             if tree is not None:
                 tree.floods = True
@@ -615,11 +615,11 @@ class Plumtree:
                 tree.pruned.pop(neighbour, None)
                 tree.heard.pop(neighbour, None)
 
-    def go_on(self, neighbour: str) -> list[TreeEffect]:
+    def resume(self, neighbour: str) -> list[TreeEffect]:
         """Continue with a neighbour that has room again. It gets all positions, and requests what it lacks."""
         if neighbour in self.neighbours and not self.neighbours.takes(neighbour):
             self.neighbours.add(neighbour)
-            self.neighbours.send(neighbour, Positions(PositionsKind.NEWS, self.trees.positions()))
+            self.neighbours.send(neighbour, Positions(PositionsKind.UPDATE, self.trees.positions()))
         return self.neighbours.take_effects()
 
     def _drop(self, now: float, neighbour: str) -> None:
@@ -647,7 +647,7 @@ class Plumtree:
 
     def _stream_of(self, origin: str, incarnation: int, sender: str) -> OriginTree | None:
         """The tree for a message of ``sender``; None for an earlier incarnation, or an origin beyond the limit."""
-        if self.trees.is_news(origin, incarnation):
+        if self.trees.is_newer(origin, incarnation):
             before = self.trees.of(origin)
             if before is not None:
                 self._end(before)
@@ -665,7 +665,7 @@ class Plumtree:
             self.neighbours.do(LostBroadcasts(tree.origin, tree.incarnation, tree.expected, missing))
         self.trees.end(tree)
 
-    def renumber(self, incarnation: int) -> None:
+    def set_incarnation(self, incarnation: int) -> None:
         """Give this node a new incarnation. Other nodes see another origin, but the numbers continue."""
         expected = self.own.expected
         self._hold.clear(self.own)
@@ -719,7 +719,7 @@ class Plumtree:
         for child in tree.children:
             if child != sender and tree.heard.get(child, NOTHING)[0] < frame.end:
                 self.neighbours.send(child, gossip)
-        self._announcer.note(now, tree)
+        self._announcer.schedule(now, tree)
         self._repair.progress(now, tree)
 
     # -- the tree ------------------------------------------------------------------------------------------------------
@@ -762,25 +762,25 @@ class Plumtree:
         is_settled = kind in (PositionsKind.HELLO, PositionsKind.ANSWER)
         for entry in positions.entries:
             if is_settled and self.is_new:
-                self._begin_there(now, entry)
+                self._begin_at(now, entry)
             self._take_position(now, sender, entry)
         for tree in orphans:
             self._repair.orphaned(now, tree)
         if is_hello:
-            told = {(entry.origin, entry.incarnation): entry.position for entry in positions.entries}
-            lacks = (p for p in self.trees.positions() if told.get((p.origin, p.incarnation), 0) < p.position)
+            reported = {(entry.origin, entry.incarnation): entry.position for entry in positions.entries}
+            lacks = (p for p in self.trees.positions() if reported.get((p.origin, p.incarnation), 0) < p.position)
             self.neighbours.send(
-                sender, Positions(PositionsKind.NEWS if self.is_new else PositionsKind.ANSWER, tuple(lacks))
+                sender, Positions(PositionsKind.UPDATE if self.is_new else PositionsKind.ANSWER, tuple(lacks))
             )
         if is_settled:
             self.is_new = False
 
-    def _begin_there(self, now: float, entry: OriginPosition) -> None:
+    def _begin_at(self, now: float, entry: OriginPosition) -> None:
         """Begin at the position of an older node, because this node is new."""
-        if self.trees.is_news(entry.origin, entry.incarnation):
+        if self.trees.is_newer(entry.origin, entry.incarnation):
             begun = self.trees.begin(entry.origin, entry.incarnation, entry.position, ())
             if begun is not None:
-                self._announcer.note(now, begun)
+                self._announcer.schedule(now, begun)
 
     def _take_position(self, now: float, sender: str, entry: OriginPosition) -> None:
         origin, incarnation, hops = entry.origin, entry.incarnation, min(entry.hops, MAX_HOPS)
@@ -850,8 +850,8 @@ class Rings:
             del self._names[name], self._unplaced[name]
         elif name in self._names:
             del self._names[name]
-            for ring, place in zip(self._rings, view.places(name), strict=True):
-                del ring[bisect_left(ring, (place, name))]
+            for ring, position in zip(self._rings, view.places(name), strict=True):
+                del ring[bisect_left(ring, (position, name))]
 
     def walks(self, name: str, steps: int) -> Iterator[Iterator[str]]:
         """The other members in both directions from a name's place on each ring, at most ``steps`` each."""
@@ -859,11 +859,11 @@ class Rings:
             ring.extend((view.places(other)[number], other) for other in self._unplaced)
             ring.sort()
         self._unplaced.clear()
-        for ring, place in zip(self._rings, view.places(name), strict=True):
-            at = bisect_left(ring, (place, name))
-            is_there = at < len(ring) and ring[at][1] == name
-            others = len(ring) - is_there
-            for start, direction in ((at + is_there, 1), (at - 1, -1)):
+        for ring, position in zip(self._rings, view.places(name), strict=True):
+            at = bisect_left(ring, (position, name))
+            is_present = at < len(ring) and ring[at][1] == name
+            others = len(ring) - is_present
+            for start, direction in ((at + is_present, 1), (at - 1, -1)):
                 yield (ring[(start + direction * i) % len(ring)][1] for i in range(min(steps, others)))
 
 
@@ -916,11 +916,11 @@ class Overlay:
         may_be: Callable[[str], bool] = lambda name: True,
         *,
         first_try_s: float = TRY_S,
-        least_try_s: float = TRY_S,
+        min_try_s: float = TRY_S,
     ) -> None:
         """``may_be`` tells whether a member can be a neighbour at all. ``first_try_s`` applies until one answers."""
         self.try_s = first_try_s
-        self._least_try_s, self._longest_try_s = least_try_s, max(LONGEST_TRY_S, first_try_s)
+        self._min_try_s, self._longest_try_s = min_try_s, max(LONGEST_TRY_S, first_try_s)
         self.node_id = node_id
         self._rings = rings
         self._may_be = may_be
@@ -953,7 +953,7 @@ class Overlay:
     def _answered(self, now: float, tried: _Candidate) -> None:
         if tried.try_s and not tried.answers:
             needed_s = min(TRY_ANSWERS * (now - tried.at), self._longest_try_s)
-            self.try_s = max(needed_s, TRY_DECAY * self.try_s, self._least_try_s)
+            self.try_s = max(needed_s, TRY_DECAY * self.try_s, self._min_try_s)
         tried.answers = True
         self._due = now
 
@@ -983,7 +983,7 @@ class Overlay:
 
     # -- choosing neighbours -------------------------------------------------------------------------------------------
 
-    def review(self, now: float) -> NeighbourChanges:
+    def reconcile(self, now: float) -> NeighbourChanges:
         """Walk the rings, and return the necessary changes."""
         changes = NeighbourChanges()
         self._due = None
@@ -991,7 +991,7 @@ class Overlay:
         for walk in self._rings.walks(self.node_id, MAX_STEPS):
             self._walk(now, walk, wanted, changes)
         for name, tried in list(self._tried.items()):
-            self._judge(now, name, tried, name in wanted, changes)
+            self._reconcile_candidate(now, name, tried, name in wanted, changes)
         return changes
 
     def next_deadline(self) -> float | None:
@@ -1018,7 +1018,9 @@ class Overlay:
                 is_trying = True
                 self.wait_until(now + self.try_s)
 
-    def _judge(self, now: float, name: str, tried: _Candidate, is_wanted: bool, changes: NeighbourChanges) -> None:
+    def _reconcile_candidate(
+        self, now: float, name: str, tried: _Candidate, is_wanted: bool, changes: NeighbourChanges
+    ) -> None:
         if name not in self._rings:
             del self._tried[name]
             if tried.is_neighbour:

@@ -83,7 +83,7 @@ def _gossip_of(message: _Gossip) -> Gossip:
     if not published.startswith(TREE_TOPIC):
         raise ProtocolViolation("malformed_tree", "a frame of another topic than the broadcast's")
     topic_frame = decode_topic_frame(memoryview(published)[len(TREE_TOPIC) :])
-    count = sum(len(run.payloads) for run in topic_frame.runs)
+    count = sum(len(record_group.payloads) for record_group in topic_frame.record_groups)
     if topic_frame.first + count > MAX_NUMBER:
         raise ProtocolViolation("malformed_tree", "numbers beyond the last")
     data = SignedFrame(published, message.signature, topic_frame)

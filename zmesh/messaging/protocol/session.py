@@ -66,7 +66,7 @@ class Reassembly:
 
 
 ACK_DELAY_S: Final = 0.001  # long enough for a reply to carry the ack, short against any probe
-ACK_SHARE: Final = 8  # once an eighth of the window can be granted again, the ack is sent at once
+ACK_WINDOW_DIVISOR: Final = 8  # once an eighth of the window can be granted again, the ack is sent at once
 
 
 class Verdict(enum.Enum):
@@ -101,7 +101,7 @@ class ReceiveSession:
 
     def __init__(self, window_bytes: int) -> None:
         self.window = window_bytes
-        self._ack_bytes = window_bytes // ACK_SHARE
+        self._ack_bytes = window_bytes // ACK_WINDOW_DIVISOR
         self.expected = 1  # the number the next new record must have; also the cumulative ack
         self.received_bytes = 0
         self.consumed_bytes = 0

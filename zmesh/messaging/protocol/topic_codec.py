@@ -1,4 +1,4 @@
-"""The payloads of PARCEL records: published messages that travel over a link (docs/spec/05-broadcast.md, section 10).
+"""The payloads of UNICAST records: published messages that travel over a link (docs/spec/05-broadcast.md, section 10).
 
 A parcel is a *note*. A large payload is its *body*, a record of its own directly before the note, so that nobody has to
 copy it into the note or out of it.
@@ -16,7 +16,7 @@ from zmesh.base.limits import GROUP_NAME_BYTES, MAX_NUMBER, MAX_TOPIC_BYTES
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.protocol.frames import TraceHeaders
 
-NOTE, BODY = 0, 1  # in the ``message_type`` of a PARCEL run
+HEADER, BODY = 0, 1  # in the ``message_type`` of a UNICAST run
 MAX_ASKED: Final = 64  # subjects in one question: with the longest names and keys, half a frame
 MAX_IN_ROUND: Final = 1024  # messages
 
@@ -37,7 +37,7 @@ class LargeRepair(Struct, array_like=True, frozen=True, gc=False, tag=0):
     head: bytes  # the topic and the frame, with an empty payload
 
 
-class NewestMessage(Struct, array_like=True, frozen=True, gc=False):
+class LatestMessage(Struct, array_like=True, frozen=True, gc=False):
     """A message for members that want only the newest one, with the number under which it was published."""
 
     group: _Group
@@ -50,7 +50,7 @@ class NewestMessage(Struct, array_like=True, frozen=True, gc=False):
     trace: TraceHeaders | None = None
 
 
-class NewestRound(Struct, array_like=True, frozen=True, gc=False, tag=1):
+class ConflatedRound(Struct, array_like=True, frozen=True, gc=False, tag=1):
     """The messages that have waited for a subscription. A body is the payload of the only one.
 
     In the answer to a question, ``covered`` is how many of its subjects have no newer message than those sent.
@@ -60,11 +60,11 @@ class NewestRound(Struct, array_like=True, frozen=True, gc=False, tag=1):
     priority: _Priority
     incarnation: _Number
     sent_ms: _Timestamp
-    messages: Annotated[list[NewestMessage], Meta(max_length=MAX_IN_ROUND)]
+    messages: Annotated[list[LatestMessage], Meta(max_length=MAX_IN_ROUND)]
     covered: _Number = 0
 
 
-class WantNewest(Struct, array_like=True, frozen=True, gc=False, tag=2):
+class RoundRequest(Struct, array_like=True, frozen=True, gc=False, tag=2):
     """Allows one more round. With ``subjects`` it is a question instead: are there newer messages of these?"""
 
     topic: _Topic
@@ -72,22 +72,22 @@ class WantNewest(Struct, array_like=True, frozen=True, gc=False, tag=2):
     subjects: Annotated[list[Subject], Meta(max_length=MAX_ASKED)] = []
 
 
-class WantRetained(Struct, array_like=True, frozen=True, gc=False, tag=3):
+class RetainedRequest(Struct, array_like=True, frozen=True, gc=False, tag=3):
     """Asks for the newest messages among the ``last`` that are retained of each group of a subscription."""
 
     topic: _Topic
     last: _Number
 
 
-Parcel = LargeRepair | NewestRound | WantNewest | WantRetained
+UnicastMessage = LargeRepair | ConflatedRound | RoundRequest | RetainedRequest
 
-_decoder = LateDecoder(Parcel)
+_decoder = LateDecoder(UnicastMessage)
 
 
-def decode_parcel(data: bytes) -> Parcel:
+def decode_unicast(data: bytes) -> UnicastMessage:
     """Decode a note. Raises only ``ProtocolViolation``."""
     try:
-        parcel: Parcel = _decoder.decode(data)
+        message: UnicastMessage = _decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise ProtocolViolation("malformed_note", f"parcel: {error}") from None
-    return parcel
+    return message

@@ -5,7 +5,7 @@ report their position. The publisher holds frames until the slowest subscriber h
 links.
 
 ``TopicPublisher`` and ``TopicSubscriber`` are the two sides. ``PatternIndex`` finds the patterns that match a group's
-name. ``RetainedRecords`` stores the last messages for agents that join late, and ``RecallMachine`` fetches them.
+name. ``RetainedStore`` stores the last messages for agents that join late, and ``ReplayMachine`` fetches them.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ __all__ = [
     "Deliver",
     "LargeFrame",
     "Lost",
+    "NotifySubscriber",
     "Overtaken",
     "PublisherEffect",
+    "ReportPosition",
     "SendRepair",
     "SubscriberEffect",
     "SubscriberLagging",
-    "TellPublisher",
-    "TellSubscriber",
     "TopicPublisher",
     "TopicSubscriber",
 ]
@@ -50,10 +50,10 @@ TAIL_WAIT: Final = Backoff(0.2, 2.0)  # of silence, after which a subscriber is 
 MAX_HELD_FRAMES: Final = 512
 
 
-class PublisherNote(enum.Enum):
+class PublisherSignal(enum.Enum):
     """The kinds of notes to a subscriber.
 
-    ``zmesh.messaging.protocol.frames.TopicNoteKind`` has their numbers on the wire.
+    ``zmesh.messaging.protocol.frames.TopicControlKind`` has their numbers on the wire.
     """
 
     SUBSCRIBED = "subscribed"
@@ -61,11 +61,11 @@ class PublisherNote(enum.Enum):
     GONE = "gone"
 
 
-class TellSubscriber(Struct, frozen=True):
+class NotifySubscriber(Struct, frozen=True):
     """Send a subscriber this note. ``position`` is a message number."""
 
     node_id: str
-    note: PublisherNote
+    signal: PublisherSignal
     position: int
 
 
@@ -94,7 +94,7 @@ class SubscriberLagging(Struct, frozen=True):
     node_id: str
 
 
-PublisherEffect = TellSubscriber | SendRepair | SubscriberLagging
+PublisherEffect = NotifySubscriber | SendRepair | SubscriberLagging
 
 
 class _HeldFrame(Struct, gc=False):
@@ -229,7 +229,7 @@ class TopicPublisher:
             subscriber = self.subscribers[node_id] = _Subscriber(self.next_record, now, now + TAIL_WAIT.first_s)
         subscriber.is_listening = True
         begins_at = subscriber.position if subscriber.is_by_pattern else self.next_record
-        return (TellSubscriber(node_id, PublisherNote.SUBSCRIBED, begins_at),)
+        return (NotifySubscriber(node_id, PublisherSignal.SUBSCRIBED, begins_at),)
 
     def enlist(self, now: float, node_id: str) -> tuple[PublisherEffect, ...]:
         """Subscribe a node whose pattern matches the topic, and which cannot know the topic yet (section 8).
@@ -244,7 +244,7 @@ class TopicPublisher:
             self.subscribers[node_id] = subscriber
             self._is_listened_to &= is_listening
         subscriber.is_by_pattern = True
-        return (TellSubscriber(node_id, PublisherNote.SUBSCRIBED, subscriber.position),)
+        return (NotifySubscriber(node_id, PublisherSignal.SUBSCRIBED, subscriber.position),)
 
     def remove(self, node_id: str) -> None:
         if self.subscribers.pop(node_id, None) is not None:
@@ -275,7 +275,7 @@ class TopicPublisher:
         frames = tuple(held.data for held in self._held if held.first >= position)
         oldest = self._held[0].first if self._held else self.next_record
         if oldest > position:
-            return (TellSubscriber(node_id, PublisherNote.GONE, oldest), SendRepair(node_id, frames))
+            return (NotifySubscriber(node_id, PublisherSignal.GONE, oldest), SendRepair(node_id, frames))
         return (SendRepair(node_id, frames),)
 
     def handle_timeout(self, now: float) -> tuple[PublisherEffect, ...]:
@@ -291,8 +291,8 @@ class TopicPublisher:
                 subscriber.tail_wait_s = TAIL_WAIT.longer(subscriber.tail_wait_s)
                 subscriber.tail_at = now + subscriber.tail_wait_s
                 if subscriber.is_by_pattern:
-                    effects.append(TellSubscriber(node_id, PublisherNote.SUBSCRIBED, subscriber.position))
-                effects.append(TellSubscriber(node_id, PublisherNote.TAIL, self.next_record))
+                    effects.append(NotifySubscriber(node_id, PublisherSignal.SUBSCRIBED, subscriber.position))
+                effects.append(NotifySubscriber(node_id, PublisherSignal.TAIL, self.next_record))
         if effects:
             self.release()
         return tuple(effects)
@@ -333,10 +333,10 @@ GAP_WAIT_S: Final = 0.05  # the data plane may overtake the publish socket, so o
 # between two requests for the same repair; it grows because each request makes a busy publisher send everything again
 REPAIR_WAIT: Final = Backoff(0.5, 2.0)
 POSITION_DELAY_S: Final = 0.002
-POSITION_SHARE: Final = 16  # the position is reported at once after this part of the window
+POSITION_WINDOW_DIVISOR: Final = 16  # the position is reported at once after this part of the window
 ROOM_WINDOWS: Final = 2  # a publisher that waits for this node never fills more than one and a half
 # received after a gap, and at most a window and a frame in all; further ones are dropped and requested again
-MAX_PARKED_FRAMES: Final = 128
+MAX_BUFFERED_FRAMES: Final = 128
 URGENT_BYTES: Final = 256 * 1024  # of urgent messages, which agents get beyond their room
 
 T = TypeVar("T")
@@ -360,22 +360,22 @@ class Overtaken(Struct, frozen=True):
     count: int
 
 
-class TellPublisher(Struct, frozen=True):
+class ReportPosition(Struct, frozen=True):
     """Report this node's position to the publisher; with ``repair``, also ask for everything from there on."""
 
     position: int
     repair: bool
 
 
-SubscriberEffect = Deliver[T] | Lost | Overtaken | TellPublisher
+SubscriberEffect = Deliver[T] | Lost | Overtaken | ReportPosition
 
 
 class TopicSubscriber(Generic[T]):
     """Puts a topic's frames in order, detects gaps, and requests repairs or counts the losses."""
 
     __slots__ = (
-        "_parked",
-        "_parked_bytes",
+        "_buffered",
+        "_buffered_bytes",
         "_position_at",
         "_repair_at",
         "_repair_end",
@@ -395,9 +395,9 @@ class TopicSubscriber(Generic[T]):
         self.handlers = 1  # the number of agents that get each message
         self.held_bytes = 0  # delivered to handlers that have not finished with them
         self.known_end = 0  # the publisher has published everything below this
-        self._parked: dict[int, tuple[int, int, T | None]] = {}  # after a gap, by number; None for one that overtook
+        self._buffered: dict[int, tuple[int, int, T | None]] = {}  # after a gap, by number; None for one that overtook
         self._urgent_bytes = 0  # taken since there was no room
-        self._parked_bytes = 0
+        self._buffered_bytes = 0
         self._repair_at: float | None = None
         self._repair_end = 0  # ``known_end`` at the last request
         self._repair_wait_s = REPAIR_WAIT.first_s
@@ -414,14 +414,14 @@ class TopicSubscriber(Generic[T]):
             return []
         self._urgent_bytes = 0
         if self.expected is None or first > self.expected:
-            self._park(first, count, size, frame)
+            self._buffer(first, count, size, frame)
             self._watch_gap(now)
             return []
         if first < self.expected:
             return []  # a repair has delivered it already
         effects: list[SubscriberEffect[T]] = [Deliver(frame)]
         self._advance(now, first + count, size)
-        self._unpark(now, effects)
+        self._deliver_buffered(now, effects)
         return effects
 
     def take_next(self, now: float, first: int, count: int, size: int) -> bool:
@@ -442,19 +442,19 @@ class TopicSubscriber(Generic[T]):
 
         It is delivered even if the handlers have no room, up to ``URGENT_BYTES``.
         """
-        expected, parked = self.expected, self._parked
-        if expected is None or first < expected or (first in parked and parked[first][2] is None):
+        expected, buffered = self.expected, self._buffered
+        if expected is None or first < expected or (first in buffered and buffered[first][2] is None):
             return self.receive(now, first, count, size, frame)
-        is_next = after < expected or (after in parked and parked[after][2] is None)
+        is_next = after < expected or (after in buffered and buffered[after][2] is None)
         is_over = self._has_no_room and self._urgent_bytes >= URGENT_BYTES
-        if not is_next or is_over or len(parked) >= MAX_PARKED_FRAMES + MAX_HELD_FRAMES:
+        if not is_next or is_over or len(buffered) >= MAX_BUFFERED_FRAMES + MAX_HELD_FRAMES:
             return self.receive(now, first, count, size, frame)
         self._urgent_bytes = self._urgent_bytes + size if self._has_no_room else 0
         self.known_end = max(self.known_end, first + count)
-        self._parked_bytes -= parked[first][1] if first in parked else 0
-        parked[first] = (count, 0, None)
+        self._buffered_bytes -= buffered[first][1] if first in buffered else 0
+        buffered[first] = (count, 0, None)
         effects: list[SubscriberEffect[T]] = [Deliver(frame)]
-        self._unpark(now, effects)
+        self._deliver_buffered(now, effects)
         return effects
 
     def receive_subscribed(self, now: float, position: int) -> list[SubscriberEffect[T]]:
@@ -464,8 +464,8 @@ class TopicSubscriber(Generic[T]):
         """
         effects: list[SubscriberEffect[T]] = []
         if self.expected is None:
-            self.expected = self._begin_of_run(position)
-            self._unpark(now, effects)
+            self.expected = self._start_of_contiguous(position)
+            self._deliver_buffered(now, effects)
         self.receive_position(now, position)
         return effects
 
@@ -480,10 +480,10 @@ class TopicSubscriber(Generic[T]):
         """Count messages below ``position`` as lost: the publisher no longer holds them. Parked frames are not lost."""
         effects: list[SubscriberEffect[T]] = []
         while self.expected is not None and self.expected < position:
-            hole_end = min(position, *self._parked) if self._parked else position
+            hole_end = min(position, *self._buffered) if self._buffered else position
             effects.append(Lost(hole_end - self.expected))
             self._advance(now, hole_end, 0)
-            self._unpark(now, effects)
+            self._deliver_buffered(now, effects)
         return effects
 
     def released(self, now: float, size: int) -> None:
@@ -499,19 +499,19 @@ class TopicSubscriber(Generic[T]):
             is_repeated = self.expected < self._repair_end
             self._repair_wait_s = REPAIR_WAIT.longer(self._repair_wait_s) if is_repeated else REPAIR_WAIT.first_s
             self._repair_at, self._repair_end = now + self._repair_wait_s, self.known_end
-            return [TellPublisher(self.expected, repair=True)]
+            return [ReportPosition(self.expected, repair=True)]
         # No position is reported while handlers hold half of the window, so that the publisher waits: this is the
         # backpressure.
         if self._position_at is not None and now >= self._position_at and not self.is_full:
             self._position_at = None
             self._unreported_bytes = 0
-            return [TellPublisher(self.expected, repair=False)]
+            return [ReportPosition(self.expected, repair=False)]
         return []
 
     @property
     def is_report_due(self) -> bool:
         """Whether so much has arrived that the position must be reported without ``POSITION_DELAY_S``."""
-        return self._unreported_bytes >= self._window // POSITION_SHARE
+        return self._unreported_bytes >= self._window // POSITION_WINDOW_DIVISOR
 
     def take_position(self) -> int:
         """The position to report now, ahead of its time, if nothing else is due or held back. Otherwise 0."""
@@ -548,28 +548,28 @@ class TopicSubscriber(Generic[T]):
     def _advance(self, now: float, expected: int, size: int) -> None:
         self.expected = expected
         self._unreported_bytes += size
-        if self._unreported_bytes >= self._window // POSITION_SHARE:
+        if self._unreported_bytes >= self._window // POSITION_WINDOW_DIVISOR:
             self._position_at = now
         elif self._position_at is None:
             self._position_at = now + POSITION_DELAY_S
 
-    def _begin_of_run(self, end: int) -> int:
+    def _start_of_contiguous(self, end: int) -> int:
         """The first number of the parked frames that reach up to ``end`` without a gap: they can be delivered."""
-        for first in sorted(self._parked, reverse=True):
-            if first + self._parked[first][0] == end:
+        for first in sorted(self._buffered, reverse=True):
+            if first + self._buffered[first][0] == end:
                 end = first
         return end
 
-    def _park(self, first: int, count: int, size: int, frame: T) -> None:
-        has_room = len(self._parked) < MAX_PARKED_FRAMES and self._parked_bytes < self._window
-        if has_room and first not in self._parked:
-            self._parked[first] = (count, size, frame)
-            self._parked_bytes += size
+    def _buffer(self, first: int, count: int, size: int, frame: T) -> None:
+        has_room = len(self._buffered) < MAX_BUFFERED_FRAMES and self._buffered_bytes < self._window
+        if has_room and first not in self._buffered:
+            self._buffered[first] = (count, size, frame)
+            self._buffered_bytes += size
 
-    def _unpark(self, now: float, effects: list[SubscriberEffect[T]]) -> None:
-        while self._parked and (first := min(self._parked)) <= (self.expected or 0):
-            count, size, frame = self._parked.pop(first)
-            self._parked_bytes -= size
+    def _deliver_buffered(self, now: float, effects: list[SubscriberEffect[T]]) -> None:
+        while self._buffered and (first := min(self._buffered)) <= (self.expected or 0):
+            count, size, frame = self._buffered.pop(first)
+            self._buffered_bytes -= size
             if first == self.expected:  # otherwise it overlaps another frame, which no correct publisher sends
                 effects.append(Overtaken(count) if frame is None else Deliver(frame))
                 self._advance(now, first + count, size)
@@ -588,7 +588,7 @@ PAGE_BYTES: Final = 256 * 1024  # of one answer: well below the limit of a part,
 RECORD_BYTES: Final = 200  # overhead of a record beside its payload and key
 
 
-class Record(Struct, frozen=True):
+class RetainedMessage(Struct, frozen=True):
     """A message as it was published. ``timestamp`` is in ms since the epoch; ``key`` is "" if it has none."""
 
     number: int
@@ -602,15 +602,15 @@ class Record(Struct, frozen=True):
         return len(self.payload) + len(self.key) + RECORD_BYTES
 
 
-class RecordPage(Struct, frozen=True):
+class ReplayPage(Struct, frozen=True):
     """All retained messages with numbers from ``first`` to below ``until``, in order."""
 
     first: int
     until: int
-    records: Sequence[Record]
+    records: Sequence[RetainedMessage]
 
 
-class RetainedRecords:
+class RetainedStore:
     """The last ``last`` messages of each key; those without a key share one. Beyond a limit, the oldest are evicted."""
 
     __slots__ = ("_by_key", "_last", "_limit_bytes", "_max_keys", "_records", "evicted", "size")
@@ -619,7 +619,7 @@ class RetainedRecords:
         self._last = last
         self._limit_bytes = limit_bytes
         self._max_keys = max_keys
-        self._records: OrderedDict[int, Record] = OrderedDict()  # in the order of their numbers
+        self._records: OrderedDict[int, RetainedMessage] = OrderedDict()  # in the order of their numbers
         self._by_key: dict[str, deque[int]] = {}
         self.size = 0  # approximate, in bytes
         self.evicted = 0  # records removed because of a limit on bytes or keys
@@ -627,7 +627,7 @@ class RetainedRecords:
     def __len__(self) -> int:
         return len(self._records)
 
-    def add(self, record: Record) -> None:
+    def add(self, record: RetainedMessage) -> None:
         """Add a record, whose number is the highest so far. If its key has too many, the key's oldest is removed."""
         numbers = self._by_key.setdefault(record.key, deque())
         if len(numbers) >= self._last:
@@ -638,21 +638,21 @@ class RetainedRecords:
         while self.size > self._limit_bytes or len(self._by_key) > self._max_keys:
             self._evict_oldest()
 
-    def last_records(self, count: int) -> list[Record]:
+    def last_records(self, count: int) -> list[RetainedMessage]:
         return list(self._records.values())[-count:]
 
-    def page_of_last(self, count: int, end: int) -> RecordPage:
+    def page_of_last(self, count: int, end: int) -> ReplayPage:
         """The first page of the last ``count`` records; ``end`` is the number that the next record will have."""
         numbers = list(self._records)
         return self._page(numbers, max(0, len(numbers) - count), end, None)
 
-    def page_from(self, first: int, end: int) -> RecordPage:
+    def page_from(self, first: int, end: int) -> ReplayPage:
         """A page of the records from number ``first`` on."""
         numbers = list(self._records)
         return self._page(numbers, bisect_left(numbers, first), end, first)
 
-    def _page(self, numbers: Sequence[int], index: int, end: int, first: int | None) -> RecordPage:
-        records: list[Record] = []
+    def _page(self, numbers: Sequence[int], index: int, end: int, first: int | None) -> ReplayPage:
+        records: list[RetainedMessage] = []
         size = 0
         for number in numbers[index:]:
             record = self._records[number]
@@ -663,7 +663,7 @@ class RetainedRecords:
             size += record.size
         if first is None:
             first = records[0].number if records else end
-        return RecordPage(first, end, records)
+        return ReplayPage(first, end, records)
 
     def _evict_oldest(self) -> None:
         _, record = self._records.popitem(last=False)
@@ -682,21 +682,21 @@ class RetainedRecords:
 # ``live_from`` on are skipped, since they also arrive live: so there is no gap, and no message arrives twice.
 #
 # Messages that are published after the agent has joined and before the publisher answers may replace retained ones.
-# They arrive live, and are also the ones that the publisher retains then. ``told_until`` is the number up to which that
+# They arrive live, and are also the ones that the publisher retains then. ``retained_until`` is the number up to which that
 # holds.
 
 ASK_AGAIN: Final = Backoff(0.5, 2.0)  # without an answer
 GIVE_UP_S: Final = 10.0  # without any answer: then the live messages are delivered
 
 
-class RecallRequest(Struct, frozen=True):
+class ReplayRequest(Struct, frozen=True):
     """Ask the publisher for the last ``last`` retained messages, or, if that is 0, for those from ``first`` on."""
 
     last: int
     first: int
 
 
-class RecallMachine:
+class ReplayMachine:
     """Fetches the retained messages of one topic of one publisher, for one agent."""
 
     __slots__ = (
@@ -708,19 +708,19 @@ class RecallMachine:
         "held_bytes",
         "is_done",
         "live_from",
-        "told_until",
-        "wanted_first",
+        "next_first",
+        "retained_until",
     )
 
     def __init__(self, last: int) -> None:
         """``last``: how many messages to fetch, at least one."""
         self._last = last
-        self.wanted_first: int | None = None  # first number of the wanted page; None until the first page has arrived
+        self.next_first: int | None = None  # first number of the wanted page; None until the first page has arrived
         self._ask_at: float | None = None
         self.give_up_at: float | None = None  # set when a page is asked for the first time
         self._wait_s = ASK_AGAIN.first_s
         self.live_from: int | None = None
-        self.told_until = 0  # all messages below this were published before the publisher's first answer
+        self.retained_until = 0  # all messages below this were published before the publisher's first answer
         self.held_bytes = 0  # of retained messages that the handler has not finished
         self.is_done = False
         self.has_failed = False  # done without all messages: the publisher has not answered
@@ -733,14 +733,14 @@ class RecallMachine:
             return
         self._want(now)
 
-    def receive(self, now: float, last: int, page: RecordPage) -> Sequence[Record]:
+    def receive(self, now: float, last: int, page: ReplayPage) -> Sequence[RetainedMessage]:
         """Process a page; ``last`` repeats the request's. Returns the records for the agent."""
-        is_wanted = page.first == self.wanted_first if last == 0 else (self.wanted_first is None and last == self._last)
+        is_wanted = page.first == self.next_first if last == 0 else (self.next_first is None and last == self._last)
         if self.is_done or self.live_from is None or not is_wanted or page.until < page.first:
             return ()
-        if self.wanted_first is None and page.records:
-            self.told_until = page.until
-        self.wanted_first = page.until
+        if self.next_first is None and page.records:
+            self.retained_until = page.until
+        self.next_first = page.until
         if page.until >= self.live_from:
             self.is_done = True
             self._ask_at = None
@@ -751,7 +751,7 @@ class RecallMachine:
     def released(self, size: int) -> None:
         self.held_bytes -= size
 
-    def handle_timeout(self, now: float) -> RecallRequest | None:
+    def handle_timeout(self, now: float) -> ReplayRequest | None:
         """Request the next page when half of the last one is handled, and again while it does not arrive."""
         if self.is_done or self._ask_at is None or now < self._ask_at or self.held_bytes > PAGE_BYTES // 2:
             return None
@@ -762,7 +762,7 @@ class RecallMachine:
             return None
         self._ask_at = now + self._wait_s
         self._wait_s = ASK_AGAIN.longer(self._wait_s)
-        return RecallRequest(self._last, 0) if self.wanted_first is None else RecallRequest(0, self.wanted_first)
+        return ReplayRequest(self._last, 0) if self.next_first is None else ReplayRequest(0, self.next_first)
 
     def next_deadline(self) -> float | None:
         return None if self.held_bytes > PAGE_BYTES // 2 else self._ask_at

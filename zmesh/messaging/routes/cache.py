@@ -15,11 +15,11 @@ from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.outbox import Label, Route
 from zmesh.messaging.protocol.frames import Kind, TraceHeaders
 from zmesh.messaging.routes.router import COUNTED, KEYED, Destination, Router
-from zmesh.messaging.validation import check_destination, check_terms
+from zmesh.messaging.validation import check_destination, check_options
 
 MESSAGE: Final = Kind.MESSAGE  # looked up once: it is on the hot path
 MAX_CAPABILITY_ROUTES: Final = 1024  # capabilities, each with its key, whose routes one agent remembers
-MAX_STRETCH: Final = 64  # messages in a row to one agent
+MAX_STREAK: Final = 64  # messages in a row to one agent
 EVENNESS: Final = 4  # a stretch is at most a quarter of what each agent has had without a pause, and one message
 PAUSE_S: Final = 0.1  # longer than a wait for credit takes
 UNENDING: Final = 1 << 30  # the key alone decides
@@ -28,10 +28,10 @@ UNENDING: Final = 1 << 30  # the key alone decides
 class MessageRoutes:
     """The routes of one agent, or those of ``AgentNetwork.send_message``, until the mesh changes."""
 
-    __slots__ = ("_others", "by_agent", "by_capability", "most_bytes")
+    __slots__ = ("_others", "by_agent", "by_capability", "max_bytes")
 
     def __init__(self, max_message_bytes: int) -> None:
-        self.most_bytes = min(max_message_bytes, INLINE_BYTES)  # of a message that is sent at once
+        self.max_bytes = min(max_message_bytes, INLINE_BYTES)  # of a message that is sent at once
         # ``Agent.send`` appends to these without a further look, so none has a trace or leads to a full mailbox.
         self.by_agent: dict[object, Route] = {}
         self._others: dict[object, Route] = {}  # those that do
@@ -57,10 +57,10 @@ class MessageRoutes:
             found = self.by_capability.get(to)
             return None if found is None else found.send(payload, priority, ttl_ms, message_type, trace)
         route = (self.by_agent.get(to) if trace is None else None) or self._others.get(to)
-        if route is None or type(payload) is not bytes or len(payload) > self.most_bytes:
+        if route is None or type(payload) is not bytes or len(payload) > self.max_bytes:
             return None
         outbox = route.outbox
-        route = on_terms(route, from_agent, priority, ttl_ms, message_type, trace)
+        route = with_options(route, from_agent, priority, ttl_ms, message_type, trace)
         if (outbox.budget <= 0 or outbox.full_mailboxes) and not take_room(route):
             return None
         (self.by_agent if trace is None and to not in outbox.full_mailboxes else self._others)[to] = route
@@ -78,7 +78,7 @@ class MessageRoutes:
         if to not in self.by_capability:
             if len(self.by_capability) >= MAX_CAPABILITY_ROUTES:
                 self.by_capability.clear()  # most are probably for sessions, each with its own key
-            self.by_capability[to] = CapabilityRoute(router, from_agent, to, self.most_bytes)
+            self.by_capability[to] = CapabilityRoute(router, from_agent, to, self.max_bytes)
 
     def forget(self, to: int) -> None:
         """Discard the route to an agent, and those of all capabilities."""
@@ -97,11 +97,11 @@ def take_room(route: Route) -> bool:
     outbox = route.outbox
     if outbox.budget <= 0 and outbox.closed is None:
         outbox.flush()  # perhaps only the frame is full, and there is credit
-    paced = outbox.full_mailboxes.get(route.to_agent)
-    return outbox.budget > 0 and (paced is None or paced.may_send(route.priority))
+    full_mailbox = outbox.full_mailboxes.get(route.to_agent)
+    return outbox.budget > 0 and (full_mailbox is None or full_mailbox.may_send(route.priority))
 
 
-def on_terms(
+def with_options(
     route: Route,
     from_agent: int,
     priority: MessagePriority,
@@ -119,7 +119,7 @@ def on_terms(
     if is_alike and ttl_ms == route.ttl_ms and trace is route.trace:
         return route
     if not (is_alike and 0 <= ttl_ms <= MAX_TTL_MS):
-        check_terms(from_agent, message_type, priority, ttl_ms)
+        check_options(from_agent, message_type, priority, ttl_ms)
     return Route(route.outbox, MESSAGE, route.to_agent, from_agent, message_type, priority, ttl_ms, trace)
 
 
@@ -128,7 +128,7 @@ class CapabilityRoute:
 
     Successive messages to one agent share a run in the frame, which costs several times less than a run for each. So
     the longer an agent sends without a pause, the more messages in a row go to the same destination: one at a time at
-    first, and later up to a quarter of what each destination has had, at most ``MAX_STRETCH``. A message with other
+    first, and later up to a quarter of what each destination has had, at most ``MAX_STREAK``. A message with other
     terms ends such a stretch. A change of the mesh ends this object, and the next send makes another.
     """
 
@@ -139,16 +139,16 @@ class CapabilityRoute:
         "_from_agent",
         "_is_counted",
         "_left",
-        "_most_bytes",
+        "_max_bytes",
         "_route",
         "_router",
         "_routes",
         "_sent",
-        "_stretch",
+        "_streak",
     )
 
-    def __init__(self, router: Router, from_agent: int, capability: Capability, most_bytes: int) -> None:
-        self._most_bytes = most_bytes
+    def __init__(self, router: Router, from_agent: int, capability: Capability, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
         self._router = router
         self._from_agent = from_agent
         self._capability = capability
@@ -156,7 +156,7 @@ class CapabilityRoute:
         self._routes: dict[Destination, Route] = {}
         self._destination: Destination | None = None
         self._route: Route | None = None
-        self._stretch = self._left = 0  # messages in a row for the chosen agent, and how many are left to send
+        self._streak = self._left = 0  # messages in a row for the chosen agent, and how many are left to send
         self._sent = 0  # since the last pause, before those in a row
         self._chosen_at = 0.0
 
@@ -169,7 +169,7 @@ class CapabilityRoute:
         trace: TraceHeaders | None,
     ) -> Receipt | None:
         """As ``MessageRoutes.set_no_delay``, to the chosen agent."""
-        if type(payload) is not bytes or (size := len(payload)) > self._most_bytes:
+        if type(payload) is not bytes or (size := len(payload)) > self._max_bytes:
             return None
         route = self._route
         if (
@@ -188,7 +188,7 @@ class CapabilityRoute:
         self._left -= 1
         payloads = route.payloads
         if payloads is None:
-            payloads = outbox.open_run(route)
+            payloads = outbox.open_record_group(route)
         payloads.append(payload)
         outbox.budget -= size + RECORD_OVERHEAD_BYTES
         number = outbox.next_record
@@ -198,31 +198,31 @@ class CapabilityRoute:
     def _choose(
         self, priority: MessagePriority, ttl_ms: int, message_type: MessageType, trace: TraceHeaders | None
     ) -> Route:
-        self._end_stretch()
+        self._end_streak()
         from_agent = self._from_agent
         destination, outbox = self._router.choose_open(self._capability, from_agent)
         route = self._routes.get(destination)
         if route is None or route.outbox is not outbox:
-            check_terms(from_agent, message_type, priority, ttl_ms)
+            check_options(from_agent, message_type, priority, ttl_ms)
             route = Route(outbox, MESSAGE, destination.agent_id, from_agent, message_type, priority, ttl_ms, trace)
         else:
-            route = on_terms(route, from_agent, priority, ttl_ms, message_type, trace)
+            route = with_options(route, from_agent, priority, ttl_ms, message_type, trace)
         self._destination, self._route, self._routes[destination] = destination, route, route
         if self._capability.choice in KEYED:
-            self._stretch = UNENDING
+            self._streak = UNENDING
         else:
             now = self._router.clock()
             if now - self._chosen_at > PAUSE_S:
                 self._sent = 0
             self._chosen_at = now
-            self._stretch = min(1 + self._sent // (EVENNESS * len(self._routes)), MAX_STRETCH)
-        self._left = self._stretch
+            self._streak = min(1 + self._sent // (EVENNESS * len(self._routes)), MAX_STREAK)
+        self._left = self._streak
         return route
 
-    def _end_stretch(self) -> None:
+    def _end_streak(self) -> None:
         """Count what was sent since the last choice as outstanding, until it is acknowledged."""
-        destination, route, count = self._destination, self._route, self._stretch - self._left
+        destination, route, count = self._destination, self._route, self._streak - self._left
         self._sent += count
         if self._is_counted and count and destination is not None and route is not None:
             self._router.sent(destination, route.outbox, route.outbox.next_record - 1, count)
-        self._stretch = self._left = 0
+        self._streak = self._left = 0

@@ -8,14 +8,14 @@ from math import inf
 from typing import Final, Protocol
 
 from zmesh.base.records import MAX_LOAD, MAX_LOADS
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
 from zmesh.transport.interfaces import Loads
 
 LOADS_INTERVAL_S: Final = 0.1  # heartbeats leave every 0.1 s at most
 
 
-class LoadCarrier(Protocol):
+class LoadChannel(Protocol):
     """The control plane, whose heartbeats carry the reports."""
 
     def report_loads(self, loads: Loads) -> None:
@@ -29,24 +29,24 @@ class LoadReports:
     """Reports this node's busiest agents ten times a second while it works, and knows the reports of other nodes."""
 
     def __init__(
-        self, runtime: NodeRuntime, mailboxes: Mailboxes, control: LoadCarrier, choosable: Callable[[], Iterable[int]]
+        self, runtime: NodeContext, mailboxes: Mailboxes, control: LoadChannel, choosable: Callable[[], Iterable[int]]
     ) -> None:
         """``choosable`` returns the agents of this node that have a capability."""
         self._node_id = runtime.node_id
         self._mailboxes = mailboxes
         self._control = control
         self._choosable = choosable
-        self._said: Loads = ()
-        runtime.timers.add(self._look, LOADS_INTERVAL_S)
+        self._reported: Loads = ()
+        runtime.timers.add(self._report, LOADS_INTERVAL_S)
 
-    def _look(self, now: float) -> float:
+    def _report(self, now: float) -> float:
         loads = ((agent_id, self.load_of(agent_id, self._node_id)) for agent_id in self._choosable())
         busiest = nlargest(MAX_LOADS, loads, key=lambda one: (one[1], -one[0]))
-        said = tuple((agent_id, min(load, MAX_LOAD)) for agent_id, load in busiest if load)
-        if said != self._said:
-            self._said = said
-            self._control.report_loads(said)
-        return now if said else inf
+        current = tuple((agent_id, min(load, MAX_LOAD)) for agent_id, load in busiest if load)
+        if current != self._reported:
+            self._reported = current
+            self._control.report_loads(current)
+        return now if current else inf
 
     def report_of(self, node_id: str) -> Loads:
         """The loads in a node's last heartbeat. Unless it is empty, each heartbeat brings another object."""

@@ -18,12 +18,12 @@ import msgspec
 
 from zmesh.base.model import Capability, Choice
 from zmesh.errors import NetworkError, UnknownAgent, UsageError
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.link import LinkTable
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.balancing import Chooser, Target
 from zmesh.messaging.routes.load_reports import LOADS_INTERVAL_S, LoadReports
-from zmesh.messaging.routes.slow_peers import LateLinks
+from zmesh.messaging.routes.slow_peers import SlowPeerDetector
 from zmesh.messaging.validation import checked_capability
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.rules import Act
@@ -32,7 +32,7 @@ from zmesh.transport.interfaces import Loads
 logger = logging.getLogger("zmesh.messaging.routing")
 
 
-MOST_WAITED_FOR: Final = 64  # links whose credit one sender waits for at once
+MAX_AWAITED_LINKS: Final = 64  # links whose credit one sender waits for at once
 CONCURRENCY_KEY: Final = "function.concurrency"  # in the metadata of an agent that gives turns
 LOAD_PULSES: Final = 3  # then a load counts as 0: else an agent that is avoided, and so never answers, stays avoided
 KEYED: Final = (Choice.RENDEZVOUS, Choice.STICKY)
@@ -76,18 +76,18 @@ class _Pool:
 
     __slots__ = ("admitted", "candidates", "chooser", "punctual")
 
-    def __init__(self, chance: Random) -> None:
+    def __init__(self, rng: Random) -> None:
         self.candidates: Sequence[Destination] | None = None
         self.admitted: Sequence[Destination] = ()
         self.punctual: Sequence[Destination] = ()
-        self.chooser: Chooser[Destination] = Chooser(chance)
+        self.chooser: Chooser[Destination] = Chooser(rng)
 
 
 class Router:
     """Chooses among the agents of the mesh."""
 
     def __init__(
-        self, runtime: NodeRuntime, links: LinkTable, registry: Registry, local: Outbox, loads: LoadReports
+        self, runtime: NodeContext, links: LinkTable, registry: Registry, local: Outbox, loads: LoadReports
     ) -> None:
         self._runtime = runtime
         self._links = links
@@ -99,17 +99,17 @@ class Router:
         self._statistics = runtime.statistics
         self._access = runtime.access
         # Seeded: each start draws other numbers, and a simulation that is repeated draws the same.
-        self._chance = Random(f"{runtime.node_id} {runtime.incarnation}")
+        self._rng = Random(f"{runtime.node_id} {runtime.incarnation}")
         self._pools: dict[str | tuple[str, str], _Pool] = {}  # by capability, or by group and queue
         self._destinations: dict[tuple[int, str], Destination] = {}
         self._sending: dict[Destination, None] = {}  # with messages not known to be acknowledged
         self._broken: dict[Destination, None] = {}  # whose breaker is not closed
-        self.late = LateLinks(runtime, links)
+        self.slow_peers = SlowPeerDetector(runtime, links)
         self._timers = runtime.timers
-        runtime.timers.add(self._look)
+        runtime.timers.add(self._check_slow_peers)
 
-    def _look(self, now: float) -> float:
-        return self.late.look(now) if self._destinations or self.late.nodes else inf
+    def _check_slow_peers(self, now: float) -> float:
+        return self.slow_peers.check(now) if self._destinations or self.slow_peers.nodes else inf
 
     # -- choosing ----------------------------------------------------------------------------------------------------
 
@@ -129,9 +129,11 @@ class Router:
             candidates = [candidate for candidate in candidates if candidate not in excluding]
             if not candidates:
                 raise UnknownAgent(f"every active agent with the capability {capability.name!r} has been tried")
-        if self.late.nodes and (excluding or choice not in KEYED):  # a key stays with its agent through a short delay
+        if self.slow_peers.nodes and (
+            excluding or choice not in KEYED
+        ):  # a key stays with its agent through a short delay
             candidates = self._punctual(pool, candidates)
-            if choice == Choice.STICKY and any(tried.node_id in self.late.nodes for tried in excluding):
+            if choice == Choice.STICKY and any(tried.node_id in self.slow_peers.nodes for tried in excluding):
                 choice = Choice.LEAST_OUTSTANDING
         if not self._timers.is_awake:
             self._timers.wake()
@@ -155,10 +157,10 @@ class Router:
     def choose_punctual(self, capability: Capability, from_agent: int) -> int | None:
         """An agent with the capability whose node is not late; None if there is none."""
         try:
-            chosen = self.choose(capability, from_agent, self.on_nodes(self.late.nodes))
+            chosen = self.choose(capability, from_agent, self.on_nodes(self.slow_peers.nodes))
         except NetworkError:
             return None
-        return None if chosen.node_id in self.late.nodes else chosen.agent_id
+        return None if chosen.node_id in self.slow_peers.nodes else chosen.agent_id
 
     def on_nodes(self, nodes: Collection[str]) -> list[Destination]:
         """The known agents of these nodes."""
@@ -182,7 +184,9 @@ class Router:
             left = [one for one in left if one not in excluding and one is not publisher]
         if not left:
             raise UnknownAgent(f"no member is left in the queue {queue[1]!r} of group {queue[0]!r}")
-        return pool.chooser.choose(self._punctual(pool, left) if self.late.nodes else left, Choice.LEAST_OUTSTANDING)
+        return pool.chooser.choose(
+            self._punctual(pool, left) if self.slow_peers.nodes else left, Choice.LEAST_OUTSTANDING
+        )
 
     def _capable(self, capability: str) -> list[tuple[int, str, int]]:
         """The active agents with a capability, on nodes that may offer it."""
@@ -212,9 +216,9 @@ class Router:
         """Wait until the link to one of the candidates has credit. Returns False if all their mailboxes are full."""
         candidates: Sequence[Destination] = (self.choose(capability, from_agent),)
         if capability.choice not in KEYED:
-            candidates = (self._pools[capability.name].candidates or candidates)[:MOST_WAITED_FOR]
-        ways = [(self.outbox_to(candidate), candidate.agent_id) for candidate in candidates]
-        outboxes = dict.fromkeys(outbox for outbox, agent_id in ways if agent_id not in outbox.full_mailboxes)
+            candidates = (self._pools[capability.name].candidates or candidates)[:MAX_AWAITED_LINKS]
+        paths = [(self.outbox_to(candidate), candidate.agent_id) for candidate in candidates]
+        outboxes = dict.fromkeys(outbox for outbox, agent_id in paths if agent_id not in outbox.full_mailboxes)
         waits = [asyncio.ensure_future(outbox.wait_for_room(size)) for outbox in outboxes]
         try:
             if waits:
@@ -241,7 +245,7 @@ class Router:
     def _pool(self, name: str | tuple[str, str]) -> _Pool:
         pool = self._pools.get(name)
         if pool is None:
-            pool = self._pools[name] = _Pool(self._chance)
+            pool = self._pools[name] = _Pool(self._rng)
         return pool
 
     def _found(self, listed: Iterable[tuple[int, str, int]]) -> list[Destination]:
@@ -272,7 +276,7 @@ class Router:
 
     def _punctual(self, pool: _Pool, candidates: Sequence[Destination]) -> Sequence[Destination]:
         """The candidates whose node is not late, or all if there is none."""
-        punctual = [candidate for candidate in candidates if candidate.node_id not in self.late.nodes]
+        punctual = [candidate for candidate in candidates if candidate.node_id not in self.slow_peers.nodes]
         if not punctual:
             return candidates
         if punctual != pool.punctual:
@@ -293,7 +297,7 @@ class Router:
         if has_failed is False:
             destination.loaded_at = now
             destination.load = (destination.outbox or self.outbox_to(destination)).loads.get(destination.agent_id, 0)
-        jitter = self._chance.random() if has_failed else 0.0
+        jitter = self._rng.random() if has_failed else 0.0
         if not breaker.ended(now, has_failed, was_probe=was_probe, jitter=jitter):
             return
         where = f"agent {destination.agent_id} on node {destination.node_id}"

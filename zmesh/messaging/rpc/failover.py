@@ -1,4 +1,4 @@
-"""``Attempts``: an idempotent request to a capability, which goes to another agent if the first is lost or slow."""
+"""``HedgedRequest``: an idempotent request to a capability, which goes to another agent if the first is lost or slow."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ AskOne = Callable[[Destination, float], Coroutine[Any, Any, AgentMessage]]  # wi
 Choose = Callable[[Sequence[Destination]], Destination]  # given the agents that were tried, returns another
 
 
-class Attempts:
+class HedgedRequest:
     """One request that may go to several agents, as its ``RequestPlan`` says.
 
     The caller's own task makes the first attempt, so a request that is answered in time costs no task. Each further
@@ -49,14 +49,14 @@ class Attempts:
 
     async def run(self, first: Destination) -> AgentMessage:
         """Return the answer. In any case, all other attempts are cancelled."""
-        watchers, now = self._router.late.watchers, self._clock()
+        watchers, now = self._router.slow_peers.watchers, self._clock()
         caller = asyncio.current_task()
         if caller is None:
             raise UsageError("a request is awaited in a task of asyncio")
         self._plan.begin(now)
-        self._note(0, first)
+        self._record_attempt(0, first)
         self._waiting, cancellations = caller, caller.cancelling()
-        watchers[self._look] = None
+        watchers[self._check_late] = None
         try:
             self._set_timer(now)
             end: AgentMessage | BaseException
@@ -79,16 +79,16 @@ class Attempts:
                 await self._waiting
             return self._result()
         finally:
-            del watchers[self._look]
+            del watchers[self._check_late]
             self._waiting = None
             if self._timer is not None:
                 self._timer.cancel()
             while self._tasks:
                 self._tasks.popitem()[1].cancel()
 
-    def _look(self) -> None:
+    def _check_late(self) -> None:
         """Ask one more agent if the nodes of all that have the request are late."""
-        is_late = self._router.late.is_late
+        is_late = self._router.slow_peers.is_late
         if self._decisive is not None or not all(is_late(*sent) for sent in self._open.values()):
             return
         failed = [attempt for attempt, end in self._ends.items() if isinstance(end, HandlerFailed)]
@@ -120,7 +120,7 @@ class Attempts:
 
     def _begin(self, attempt: int) -> None:
         router = self._router
-        late = [tried.node_id for tried in self._tried if tried.node_id in router.late.nodes]
+        late = [tried.node_id for tried in self._tried if tried.node_id in router.slow_peers.nodes]
         try:
             destination = self._choose(self._tried + router.on_nodes(late) if late and self._open else self._tried)
         except NetworkError:
@@ -132,13 +132,13 @@ class Attempts:
             self._statistics.requests_hedged += 1
         else:
             self._statistics.requests_failed_over += 1
-        self._note(attempt, destination)
+        self._record_attempt(attempt, destination)
         answer = self._ask(destination, self._deadline - now)
         self._tasks[attempt] = asyncio.get_running_loop().create_task(answer, context=self._context.copy())
         self._tasks[attempt].add_done_callback(partial(self._task_ended, attempt))
         self._set_timer(now)
 
-    def _note(self, attempt: int, destination: Destination) -> None:
+    def _record_attempt(self, attempt: int, destination: Destination) -> None:
         outbox = self._router.outbox_to(destination)
         self._tried.append(destination)
         self._open[attempt] = outbox, outbox.next_record

@@ -1,6 +1,6 @@
 """The one way of a request, whatever its options and its destination.
 
-``Terms`` are the options as one value, checked once. ``Requester.ask`` sends a request to one agent, by the route that
+``RequestSettings`` are the options as one value, checked once. ``Requester.ask`` sends a request to one agent, by the route that
 is cached for this agent and these terms. ``Requester.ask_any`` chooses an agent by its capability, and calls ``ask``.
 """
 
@@ -23,14 +23,14 @@ from zmesh.messaging.pending_requests import FollowedRequest, OnProgress, is_cal
 from zmesh.messaging.protocol.balancing import MAX_ATTEMPTS, RequestPlan
 from zmesh.messaging.protocol.frames import Kind
 from zmesh.messaging.routes.router import Destination, Router
-from zmesh.messaging.rpc.failover import Attempts
-from zmesh.messaging.rpc.slot_requests import ANY_AGENT, Turns
-from zmesh.messaging.validation import check_hedge, check_seconds, check_terms
+from zmesh.messaging.rpc.failover import HedgedRequest
+from zmesh.messaging.rpc.slot_requests import ANY_AGENT, SlotRequester
+from zmesh.messaging.validation import check_hedge, check_options, check_seconds
 from zmesh.registry.initial_sync import InitialSync
 
-MAX_TERMS: Final = 256  # combinations of options that a process remembers as checked
+MAX_SETTINGS: Final = 256  # combinations of options that a process remembers as checked
 MAX_ROUTES: Final = 4096  # that one agent remembers for its requests
-LEAST_TIMEOUT_S: Final = 0.001  # of a request whose agent became known, or was chosen, only as its timeout ran out
+MIN_TIMEOUT_S: Final = 0.001  # of a request whose agent became known, or was chosen, only as its timeout ran out
 
 
 class RequestOptions(TypedDict, total=False):
@@ -51,7 +51,7 @@ class RequestOptions(TypedDict, total=False):
     """Called with a ``zmesh.Progress`` for each ``message.progress`` of the handler."""
 
 
-class Terms(Struct, frozen=True, cache_hash=True, gc=False):
+class RequestSettings(Struct, frozen=True, cache_hash=True, gc=False):
     """The options that many requests share. A timeout and ``on_progress`` often differ from one to the next."""
 
     kind: Kind = Kind.REQUEST
@@ -61,25 +61,25 @@ class Terms(Struct, frozen=True, cache_hash=True, gc=False):
     hedge_after_s: float | None = None
 
 
-def terms_of(kind: Kind, priority: MessagePriority, options: RequestOptions) -> Terms:
+def settings_of(kind: Kind, priority: MessagePriority, options: RequestOptions) -> RequestSettings:
     """Raises ``UsageError``, and ``TypeError`` for an unknown option."""
     try:
-        return _checked_terms(kind, priority, **options)
+        return _checked_settings(kind, priority, **options)
     except TypeError:
         pass  # if a value has no hash, the checks say what is wrong with it
-    return _checked_terms.__wrapped__(kind, priority, **options)
+    return _checked_settings.__wrapped__(kind, priority, **options)
 
 
-@lru_cache(MAX_TERMS, typed=True)
-def _checked_terms(kind: Kind, priority: MessagePriority, /, **options: Any) -> Terms:
+@lru_cache(MAX_SETTINGS, typed=True)
+def _checked_settings(kind: Kind, priority: MessagePriority, /, **options: Any) -> RequestSettings:
     for name in options:
         if name not in RequestOptions.__annotations__:
             raise TypeError(f"request() got an unexpected keyword argument {name!r}")
     idle_s, hedge_after_s = options.get("idle_timeout_s"), options.get("hedge_after_s")
-    check_terms(0, MessageType.QUERY, priority, 0)
+    check_options(0, MessageType.QUERY, priority, 0)
     check_seconds(idle_timeout_s=idle_s)
     check_hedge(idempotent := options.get("idempotent", False), hedge_after_s)
-    return Terms(kind, priority, idle_s or inf, idempotent, hedge_after_s)
+    return RequestSettings(kind, priority, idle_s or inf, idempotent, hedge_after_s)
 
 
 # While the node starts, waits until the destination is known, for at most so many seconds. Returns how long it waited.
@@ -94,7 +94,7 @@ class Requester:
         agent_id: int,
         plane: DataPlane,
         router: Router,
-        turns: Turns,
+        slot_requester: SlotRequester,
         peers: InitialSync,
         check_open: Callable[[], None],
         until_known: UntilKnown,
@@ -102,11 +102,13 @@ class Requester:
     ) -> None:
         """``outbox_to`` finds the way to an agent whose node is alive, and sees to it that ``routes`` gets emptied."""
         self.agent_id = agent_id
-        self.routes: dict[tuple[int, Terms, int], Route] = {}  # by agent, terms and ttl; until the mesh changes
+        self.routes: dict[
+            tuple[int, RequestSettings, int], Route
+        ] = {}  # by agent, terms and ttl; until the mesh changes
         self.runtime = plane.runtime
         self.requests = plane.requests
         self.router = router
-        self.turns = turns
+        self.slot_requester = slot_requester
         self.until_known = until_known
         self._tracing = plane.runtime.tracing
         self._full_mailboxes = plane.dispatcher.full_mailboxes
@@ -121,20 +123,20 @@ class Requester:
         self,
         to: int,
         data: bytes,
-        terms: Terms,
+        settings: RequestSettings,
         timeout_s: float,
         on_progress: OnProgress | None,
         chosen: Destination | None = None,
     ) -> AgentMessage:
         """The answer of an agent. If the router has ``chosen`` it, the router hears how the request has ended."""
         followed = request = has_failed = None
-        if on_progress is not None or terms.idle_s < inf:
-            followed = FollowedRequest(self.requests.clock() + timeout_s, terms.idle_s, on_progress, None, timeout_s)
+        if on_progress is not None or settings.idle_s < inf:
+            followed = FollowedRequest(self.requests.clock() + timeout_s, settings.idle_s, on_progress, None, timeout_s)
         was_probe = chosen is not None and self.router.begin(chosen)
         try:
-            request = self.open_at_once(to, data, terms, timeout_s, followed)
+            request = self.open_at_once(to, data, settings, timeout_s, followed)
             if request is None:
-                request = await self.open(to, data, terms, timeout_s, followed)
+                request = await self.open(to, data, settings, timeout_s, followed)
             answer = await request.future
             has_failed = False
         except CancelledError:
@@ -152,12 +154,12 @@ class Requester:
         return answer
 
     def open_at_once(
-        self, to: int, data: bytes, terms: Terms, timeout_s: float, followed: FollowedRequest | None = None
+        self, to: int, data: bytes, settings: RequestSettings, timeout_s: float, followed: FollowedRequest | None = None
     ) -> OpenRequest | None:
         """What ``open`` does if the route is cached and nothing makes the request wait; else None."""
-        ttl_ms, least_s, most_s = self._ttl
-        route = self.routes.get((to, terms, ttl_ms))
-        if route is None or not least_s < timeout_s <= most_s or (self._tracing.is_on and self._tracing.applies()):
+        ttl_ms, min_s, max_s = self._ttl
+        route = self.routes.get((to, settings, ttl_ms))
+        if route is None or not min_s < timeout_s <= max_s or (self._tracing.is_on and self._tracing.applies()):
             return None
         outbox = route.outbox
         if outbox.budget <= 0 or outbox.full_mailboxes or len(data) > INLINE_BYTES:
@@ -167,19 +169,19 @@ class Requester:
         return request
 
     async def open(
-        self, to: int, data: bytes, terms: Terms, timeout_s: float, followed: FollowedRequest | None
+        self, to: int, data: bytes, settings: RequestSettings, timeout_s: float, followed: FollowedRequest | None
     ) -> OpenRequest:
         """Send a request as soon as its agent is known and has room for it. Raises as ``Agent.request`` does."""
-        requests, patience_s, number = self.requests, min(timeout_s, terms.idle_s), None
+        requests, wait_s, number = self.requests, min(timeout_s, settings.idle_s), None
         began = requests.clock()
         if not self._peers.is_synced:
             self._check_open()
-            patience_s -= await self.until_known(to, patience_s)
-        route = self._route(to, terms, timeout_s)
+            wait_s -= await self.until_known(to, wait_s)
+        route = self._route(to, settings, timeout_s)
         outbox = route.outbox
         if outbox.budget <= 0 or to in outbox.full_mailboxes or len(data) > INLINE_BYTES:
             offset = None if followed is None else followed.offset
-            number = await requests.begin(route, self._wait_for_room(route, data, offset), patience_s)
+            number = await requests.begin(route, self._wait_for_room(route, data, offset), wait_s)
         request = requests.expect(route, timeout_s, followed, requests.clock() - began)
         if number is None:
             outbox.add_request(request, data)
@@ -189,14 +191,14 @@ class Requester:
             self._tracing.request_sent(f"{outbox.receipt_prefix}{outbox.number_of(request):x}")
         return request
 
-    def _route(self, to: int, terms: Terms, timeout_s: float) -> Route:
+    def _route(self, to: int, settings: RequestSettings, timeout_s: float) -> Route:
         self._ttl = ttl_of(timeout_s)
-        key, trace = (to, terms, self._ttl[0]), self._tracing.headers()
+        key, trace = (to, settings, self._ttl[0]), self._tracing.headers()
         route = self.routes.get(key)
         if route is None or route.outbox.closed is not None or trace is not None:
             self._check_open()
-            outbox, priority = self._outbox_to(to), int(terms.priority)
-            route = Route(outbox, terms.kind, to, self.agent_id, int(MessageType.QUERY), priority, key[2], trace)
+            outbox, priority = self._outbox_to(to), int(settings.priority)
+            route = Route(outbox, settings.kind, to, self.agent_id, int(MessageType.QUERY), priority, key[2], trace)
             if len(self.routes) >= MAX_ROUTES:
                 self.routes.clear()
             if trace is None:
@@ -220,7 +222,7 @@ class Requester:
     # -- to any agent with a capability --------------------------------------------------------------------------------
 
     async def ask_any(
-        self, to: Capability, data: bytes, terms: Terms, timeout_s: float, on_progress: OnProgress | None
+        self, to: Capability, data: bytes, settings: RequestSettings, timeout_s: float, on_progress: OnProgress | None
     ) -> AgentMessage:
         """Like ``ask``. If the chosen agent was closed before it could begin, another one gets the request."""
         if not self.routes:  # a closed agent has none
@@ -235,16 +237,18 @@ class Requester:
             try:
                 chosen = router.choose(to, self.agent_id, tried)
                 if chosen.limit and to.choice in ANY_AGENT:
-                    chosen, timeout_s = await self.turns.wait(to, self.agent_id, terms.priority, timeout_s, tried)
+                    chosen, timeout_s = await self.slot_requester.wait(
+                        to, self.agent_id, settings.priority, timeout_s, tried
+                    )
                     deadline = clock() + timeout_s
             except UnknownAgent as error:
                 raise closed or error from None
-            if terms.idempotent:
-                plan, choose = RequestPlan(terms.hedge_after_s), partial(router.choose, to, self.agent_id)
-                ask = partial(self._ask_chosen, data, terms, on_progress)
-                return await Attempts(router, self.runtime.statistics, plan, choose, ask, deadline).run(chosen)
+            if settings.idempotent:
+                plan, choose = RequestPlan(settings.hedge_after_s), partial(router.choose, to, self.agent_id)
+                ask = partial(self._ask_chosen, data, settings, on_progress)
+                return await HedgedRequest(router, self.runtime.statistics, plan, choose, ask, deadline).run(chosen)
             try:
-                return await self._ask_chosen(data, terms, on_progress, chosen, timeout_s)
+                return await self._ask_chosen(data, settings, on_progress, chosen, timeout_s)
             except UnknownAgent as error:
                 tried.append(chosen)
                 if len(tried) == MAX_ATTEMPTS:
@@ -253,8 +257,13 @@ class Requester:
             self.runtime.statistics.requests_failed_over += 1
 
     def _ask_chosen(
-        self, data: bytes, terms: Terms, on_progress: OnProgress | None, chosen: Destination, timeout_s: float
+        self,
+        data: bytes,
+        settings: RequestSettings,
+        on_progress: OnProgress | None,
+        chosen: Destination,
+        timeout_s: float,
     ) -> Coroutine[Any, Any, AgentMessage]:
         to = chosen.agent_id
-        answer = self.ask(to, data, terms, timeout_s if timeout_s > 0 else LEAST_TIMEOUT_S, on_progress, chosen)
+        answer = self.ask(to, data, settings, timeout_s if timeout_s > 0 else MIN_TIMEOUT_S, on_progress, chosen)
         return self.traced(to, data, answer) if self._tracing.has_spans else answer

@@ -17,9 +17,9 @@ from typing import Final, NamedTuple
 from zmesh.base.model import MessagePriority
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.outbox import Outbox, ReceivedMessage
-from zmesh.messaging.protocol.frames import TurnNote, WantTurns
+from zmesh.messaging.protocol.frames import SlotGrant, SlotRequest
 
-KEPT_S: Final = 0.5  # how long a place stays free for a call that does not come: its caller may be frozen
+RESERVATION_S: Final = 0.5  # how long a place stays free for a call that does not come: its caller may be frozen
 MAX_CALLERS: Final = 4096  # that wait for the turns of one agent; the others are heard when they ask again
 
 Caller = tuple[str, int]  # a node, and its agent
@@ -28,12 +28,12 @@ Rank = tuple[int, int]  # the negative priority, and a number that grows: the le
 
 class _Want(NamedTuple):
     rank: Rank
-    turns: int
+    slots: int
     outbox: Outbox
-    turn: TurnNote
+    grant: SlotGrant
 
 
-class Places:
+class Slots:
     """The places of one agent."""
 
     def __init__(self, limit: int, clock: Callable[[], float]) -> None:
@@ -43,7 +43,7 @@ class Places:
         self._calls: list[tuple[Rank, asyncio.Future[None]]] = []  # a heap of those that wait here
         self._cancelled = 0  # since the heap was last cleaned
         self._wants: dict[Caller, _Want] = {}
-        self._kept: dict[Caller, deque[float]] = {}  # until when each place is kept
+        self._reserved: dict[Caller, deque[float]] = {}  # until when each place is kept
 
     async def enter(self, message: ReceivedMessage) -> None:
         """Wait for a place. ``leave`` must follow."""
@@ -75,24 +75,24 @@ class Places:
         if self._claim((message.sender_node or "", message.from_agent)):
             self.leave()
 
-    def take_note(self, outbox: Outbox, note: WantTurns) -> None:
-        caller = outbox.origin.node_id, note.from_agent
-        for _ in range(min(note.unused, self._limit)):
+    def receive_request(self, outbox: Outbox, control: SlotRequest) -> None:
+        caller = outbox.origin.node_id, control.from_agent
+        for _ in range(min(control.unused, self._limit)):
             self._free += self._claim(caller)
         known = self._wants.pop(caller, None)
-        if note.turns and len(self._wants) < MAX_CALLERS:
+        if control.slots and len(self._wants) < MAX_CALLERS:
             number = next(self._numbers) if known is None else known.rank[1]
-            turn = TurnNote(note.agent, note.from_agent)
-            self._wants[caller] = _Want((-note.priority, number), min(note.turns, self._limit), outbox, turn)
+            grant = SlotGrant(control.agent, control.from_agent)
+            self._wants[caller] = _Want((-control.priority, number), min(control.slots, self._limit), outbox, grant)
         self._hand_out()
 
     def expire(self, now: float) -> float:
         """Free the places whose calls have not come: their callers must ask again. Returns when the next is due."""
-        for caller in [caller for caller, kept in self._kept.items() if kept[0] <= now]:
-            self._free += len(self._kept.pop(caller))
+        for caller in [caller for caller, reserved in self._reserved.items() if reserved[0] <= now]:
+            self._free += len(self._reserved.pop(caller))
             self._wants.pop(caller, None)
             self._hand_out()
-        return min((kept[0] for kept in self._kept.values()), default=inf)
+        return min((reserved[0] for reserved in self._reserved.values()), default=inf)
 
     def close(self) -> None:
         """Give no more turns. Calls that are here still get their places."""
@@ -100,12 +100,12 @@ class Places:
         self.expire(inf)
 
     def _claim(self, caller: Caller) -> bool:
-        kept = self._kept.get(caller)
-        if kept is not None:
-            kept.popleft()
-            if not kept:
-                del self._kept[caller]
-        return kept is not None
+        reserved = self._reserved.get(caller)
+        if reserved is not None:
+            reserved.popleft()
+            if not reserved:
+                del self._reserved[caller]
+        return reserved is not None
 
     def _forget_call(self) -> None:
         self._cancelled += 1
@@ -117,48 +117,48 @@ class Places:
         while self._free and (self._calls or self._wants):
             caller = min(self._wants, key=lambda caller: self._wants[caller].rank, default=None)
             if caller is not None and not (self._calls and self._calls[0][0] < self._wants[caller].rank):
-                self._keep_for(caller)
+                self._reserve_for(caller)
             elif not (future := heappop(self._calls)[1]).done():
                 self._free -= 1
                 future.set_result(None)
 
-    def _keep_for(self, caller: Caller) -> None:
+    def _reserve_for(self, caller: Caller) -> None:
         """Give a caller a turn, and move it behind the others."""
-        rank, turns, outbox, turn = self._wants.pop(caller)
+        rank, slots, outbox, grant = self._wants.pop(caller)
         if outbox.closed is not None:
             return
-        if turns > 1:
-            self._wants[caller] = _Want((rank[0], next(self._numbers)), turns - 1, outbox, turn)
+        if slots > 1:
+            self._wants[caller] = _Want((rank[0], next(self._numbers)), slots - 1, outbox, grant)
         self._free -= 1
-        self._kept.setdefault(caller, deque()).append(self._clock() + KEPT_S)
-        outbox.tell(turn)
+        self._reserved.setdefault(caller, deque()).append(self._clock() + RESERVATION_S)
+        outbox.send_control(grant)
 
 
-class PlacesByAgent:
+class SlotServer:
     """The agents of this node that give turns."""
 
     def __init__(self, plane: DataPlane) -> None:
         self._runtime = plane.runtime
-        self._places: dict[int, Places] = {}
-        plane.dispatcher.register_note(WantTurns, self._take_note)
+        self._slots: dict[int, Slots] = {}
+        plane.dispatcher.register_control(SlotRequest, self._receive_request)
         plane.runtime.timers.add(self._expire)
 
-    def add(self, agent_id: int, places: Places) -> None:
+    def add(self, agent_id: int, slots: Slots) -> None:
         """The agent's metadata must have ``CONCURRENCY_KEY``."""
-        self._places[agent_id] = places
+        self._slots[agent_id] = slots
 
     def close(self, agent_id: int) -> None:
-        if (places := self._places.pop(agent_id, None)) is not None:
-            places.close()
+        if (slots := self._slots.pop(agent_id, None)) is not None:
+            slots.close()
 
-    def _take_note(self, outbox: Outbox, note: WantTurns) -> None:
-        places, node_id, own = self._places.get(note.agent), outbox.origin.node_id, self._runtime.node_id
-        if places is None:  # it was closed, as the caller soon learns
+    def _receive_request(self, outbox: Outbox, control: SlotRequest) -> None:
+        slots, node_id, own = self._slots.get(control.agent), outbox.origin.node_id, self._runtime.node_id
+        if slots is None:  # it was closed, as the caller soon learns
             return
-        if node_id == own or self._runtime.access.would_admit(node_id, note.from_agent, own, note.agent, ""):
-            places.take_note(outbox, note)
-        elif note.turns:  # no place is kept: the call comes, and gets its refusal
-            outbox.tell(TurnNote(note.agent, note.from_agent))
+        if node_id == own or self._runtime.access.would_admit(node_id, control.from_agent, own, control.agent, ""):
+            slots.receive_request(outbox, control)
+        elif control.slots:  # no place is kept: the call comes, and gets its refusal
+            outbox.send_control(SlotGrant(control.agent, control.from_agent))
 
     def _expire(self, now: float) -> float:
-        return min((places.expire(now) for places in self._places.values()), default=inf)
+        return min((slots.expire(now) for slots in self._slots.values()), default=inf)

@@ -18,7 +18,7 @@ from zmesh.messaging.pending_requests import FollowedRequest, OnProgress
 from zmesh.messaging.protocol.frames import Kind, encode_credit
 from zmesh.messaging.protocol.streams import StreamSink
 from zmesh.messaging.routes.router import Destination
-from zmesh.messaging.rpc.requester import LEAST_TIMEOUT_S, Requester, Terms
+from zmesh.messaging.rpc.requester import MIN_TIMEOUT_S, Requester, RequestSettings
 from zmesh.messaging.rpc.slot_requests import ANY_AGENT
 from zmesh.messaging.validation import check_destination
 
@@ -47,7 +47,7 @@ class Stream:
         requester: Requester,
         to: int | Capability,
         payload: bytes,
-        terms: Terms,
+        terms: RequestSettings,
         timeout_s: float | None,
         on_progress: OnProgress | None,
         *,
@@ -60,7 +60,7 @@ class Stream:
         self._thread = LoopThread(requester.runtime.loop)
         self._to = to
         self._payload = payload
-        self._terms = terms
+        self._settings = terms
         sink = StreamSink(ahead, WINDOW_BYTES)
         self._followed = FollowedRequest(requests.until(timeout_s), terms.idle_s, on_progress, sink, timeout_s)
         self._resume = resume
@@ -97,7 +97,7 @@ class Stream:
             if followed.items and followed.until < inf and self._runtime.clock() >= followed.until:
                 raise self._requests.silence(self._agent_id, followed)
             while not followed.items:
-                await self._go_on()
+                await self._advance()
                 followed = self._followed
         except BaseException as error:
             self._close(error)
@@ -109,7 +109,7 @@ class Stream:
             route.outbox.append_about(Kind.CREDIT, route, self._opened.number, credit)
         return item
 
-    async def _go_on(self) -> None:
+    async def _advance(self) -> None:
         """Wait for an item or the end, and open the stream if it is not open. Raises what ends the stream."""
         opened = self._opened
         if opened is None:
@@ -124,33 +124,33 @@ class Stream:
             if error is None:
                 self._is_over = True
                 raise StopAsyncIteration
-            self._opened = await self._go_on_after(error)
+            self._opened = await self._recover_from(error)
 
     async def _wait(self) -> None:
         followed, earlier = self._followed, self._earlier
         if self._opened is not None and self._opened.future.done():
             return
-        watchers = self._requester.router.late.watchers if self._detour is not None else {}
+        watchers = self._requester.router.slow_peers.watchers if self._detour is not None else {}
         followed.waiter = self._runtime.loop.create_future()
         if earlier is not None:
             earlier.followed.waiter = followed.waiter
-        watchers[self._look] = None
+        watchers[self._check_late] = None
         try:
             await followed.waiter
         finally:
-            del watchers[self._look]
+            del watchers[self._check_late]
             followed.waiter = None
             if earlier is not None:
                 earlier.followed.waiter = None
 
     # -- a node that is late -------------------------------------------------------------------------------------------
 
-    def _look(self) -> None:
+    def _check_late(self) -> None:
         opened, detour = self._opened, self._detour
         if opened is None or detour is None or (self._came and not self._resume) or self._next_agent is not None:
             return
         router, outbox = self._requester.router, opened.route.outbox
-        if router.late.is_late(outbox, outbox.number_of(opened)):
+        if router.slow_peers.is_late(outbox, outbox.number_of(opened)):
             self._next_agent = router.choose_punctual(detour, self._requester.agent_id)
             if self._next_agent is not None:
                 self._followed.wake()
@@ -217,13 +217,13 @@ class Stream:
     async def _choose(self, to: Capability) -> int:
         """Another agent with each call, until all have been asked. Raises ``UnknownAgent``."""
         requester, now = self._requester, self._runtime.clock()
-        await requester.until_known(to, max(self._followed.deadline(now) - now, LEAST_TIMEOUT_S))
+        await requester.until_known(to, max(self._followed.deadline(now) - now, MIN_TIMEOUT_S))
         try:
             chosen = requester.router.choose(to, requester.agent_id, self._tried)
             if chosen.limit and to.choice in ANY_AGENT:
                 left_s = self._followed.until - self._runtime.clock()
-                chosen, left_s = await requester.turns.wait(
-                    to, requester.agent_id, self._terms.priority, left_s, self._tried
+                chosen, left_s = await requester.slot_requester.wait(
+                    to, requester.agent_id, self._settings.priority, left_s, self._tried
                 )
                 self._followed.until = self._runtime.clock() + left_s
         except UnknownAgent:
@@ -237,14 +237,14 @@ class Stream:
         left_s = followed.until - self._runtime.clock()
         if left_s <= 0:
             raise self._requests.silence(agent_id, followed)
-        opened = await self._requester.open(agent_id, self._payload, self._terms, left_s, followed)
+        opened = await self._requester.open(agent_id, self._payload, self._settings, left_s, followed)
         opened.future.add_done_callback(followed.wake)
         return opened
 
-    async def _go_on_after(self, error: BaseException) -> OpenRequest:
+    async def _recover_from(self, error: BaseException) -> OpenRequest:
         """Continue with another agent, or with the same one once it is back. Raises the error if neither is allowed."""
         # An agent that was closed before it got to the request has not begun it, so another agent may always have it.
-        may_move = isinstance(self._to, Capability) and (self._terms.idempotent or isinstance(error, UnknownAgent))
+        may_move = isinstance(self._to, Capability) and (self._settings.idempotent or isinstance(error, UnknownAgent))
         while may_move and not self._came and isinstance(error, PeerLost | UnknownAgent):
             try:
                 return await self._open()

@@ -60,8 +60,8 @@ class MeshActivity:
         self._links, self._mailboxes = plane.links, plane.mailboxes
         self._registry, self._rpc, self._statistics = registry, rpc, statistics
         self._runtime = plane.runtime
-        plane.dispatcher.register_note(AskActivity, self._asked)
-        plane.dispatcher.register_note(AskLosses, self._asked_for_losses)
+        plane.dispatcher.register_control(AskActivity, self._asked)
+        plane.dispatcher.register_control(AskLosses, self._asked_for_losses)
 
     async def of(self, node_id: str, timeout_s: float) -> NodeActivity:
         """See ``AgentNetwork.activity``."""
@@ -104,7 +104,7 @@ class MeshActivity:
                 numbers[name] = int(value)
         report = ActivityReport(note.ticket, numbers, durations, self._sent_to(), self._agents(), [], self._failures())
         if outbox.closed is None:
-            outbox.append_note(self._with_trouble(report, outbox.origin.node_id))
+            outbox.append_control(self._with_trouble(report, outbox.origin.node_id))
 
     def _with_trouble(self, report: ActivityReport, asker: str) -> ActivityReport:
         """Add problems and errors, as many as fit. Their texts are for those who administer the mesh."""
@@ -138,7 +138,7 @@ class MeshActivity:
             ]
             for each in sorted(unreached, key=lambda each: each.node_id):
                 on_unreached(each)
-        own = self._runtime.losses.ledger.losses()[-MAX_REPORTED:]
+        own = self._runtime.losses.log.losses()[-MAX_REPORTED:]
         found = (loss for losses in (own, *told) if isinstance(losses, list) for loss in losses)
         return sorted(found, key=lambda loss: loss.when_ms)
 
@@ -162,10 +162,10 @@ class MeshActivity:
     def _asked_for_losses(self, outbox: Outbox, note: AskLosses) -> None:
         told: list[ReportedLoss] = []
         if self._runtime.access.may(outbox.origin.node_id, Act.ADMINISTER):
-            losses = reversed(self._runtime.losses.ledger.losses()[-MAX_REPORTED:])
+            losses = reversed(self._runtime.losses.log.losses()[-MAX_REPORTED:])
             told = _fitting((ReportedLoss(*astuple(loss)) for loss in losses), REPORT_BYTES)
         if outbox.closed is None:
-            outbox.append_note(LossReport(note.ticket, told))
+            outbox.append_control(LossReport(note.ticket, told))
 
     def _sent_to(self) -> dict[str, int]:
         busiest = nlargest(MAX_REPORTED, self._links.all(), key=lambda link: link.next_record)

@@ -51,7 +51,7 @@ class AuditSearch:
         self._expected = expected
         self._runtime, self._registry, self._files, self._rpc = plane.runtime, registry, files, rpc
         self._searching = asyncio.Lock()  # one search at a time, since it may take a second of processor time
-        plane.dispatcher.register_note(AskAudit, self._asked)
+        plane.dispatcher.register_control(AskAudit, self._asked)
 
     async def find(self, query: AuditQuery, timeout_s: float) -> list[AuditFindings]:
         """See ``AgentNetwork.search_audit_logs``."""
@@ -99,7 +99,7 @@ class AuditSearch:
         try:
             async with asyncio.timeout(timeout_s):
                 last = await self._rpc.call_multipart(node_id, make_request, AuditReport, collect)
-                return entries, last.trouble
+                return entries, last.error
         except TimeoutError:
             return entries, f"{SILENT} within {timeout_s:g} s"
         except NetworkError as error:
@@ -118,8 +118,8 @@ class AuditSearch:
             entries, trouble = [], explain_refusal(outbox.origin.node_id, Act.ADMINISTER, "")
         if outbox.closed is None:
             for part in _parts(entries):
-                outbox.append_note(AuditReport(note.ticket, part, is_last=False))
-            outbox.append_note(AuditReport(note.ticket, [], trouble=trouble[:MAX_DETAIL_CHARS]))
+                outbox.append_control(AuditReport(note.ticket, part, is_last=False))
+            outbox.append_control(AuditReport(note.ticket, [], error=trouble[:MAX_DETAIL_CHARS]))
 
     async def _search(self, query: AuditQuery) -> tuple[list[bytes], str]:
         """The matching entries of this machine, the newest first, and the reason if some are missing, or ""."""

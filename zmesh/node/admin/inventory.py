@@ -21,7 +21,7 @@ from zmesh.errors import KeystoreError, NetworkError, UsageError
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, AskInventory, InventoryNews, InventoryPage
+from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, AskInventory, InventoryChanged, InventoryPage
 from zmesh.node.environment import NodeHome
 from zmesh.registry.control_events import ControlNotice, PeerNotice
 from zmesh.registry.registry import Registry
@@ -51,8 +51,8 @@ class MeshInventory:
         self._to_ask: set[str] = set()  # holders of the authority that have news
         self._answering = 0
         self._news = plane.runtime.timers.wake_event()
-        plane.dispatcher.register_note(AskInventory, self._asked)
-        plane.dispatcher.register_note(InventoryNews, lambda outbox, _: self._to_ask.add(outbox.origin.node_id))
+        plane.dispatcher.register_control(AskInventory, self._asked)
+        plane.dispatcher.register_control(InventoryChanged, lambda outbox, _: self._to_ask.add(outbox.origin.node_id))
 
     async def listing(self, timeout_s: float) -> InventoryListing:
         """See ``AgentNetwork.inventory``."""
@@ -206,7 +206,7 @@ class MeshInventory:
         for record in others:
             if record.supports_rulings:
                 with suppress(NetworkError):  # it asks when it is back
-                    self._rpc.notify(record.node_id, InventoryNews())
+                    self._rpc.notify(record.node_id, InventoryChanged())
 
     async def _fetch(self, record: NodeRecord, timeout_s: float) -> Unreached | None:
         """Store the entries of a holder."""
@@ -232,7 +232,7 @@ class MeshInventory:
 
     def _asked(self, outbox: Outbox, note: AskInventory) -> None:
         if self._answering >= MAX_ANSWERING:
-            outbox.append_note(InventoryPage(note.ticket, refusal="too many nodes ask it at once: try again"))
+            outbox.append_control(InventoryPage(note.ticket, refusal="too many nodes ask it at once: try again"))
             return
         self._answering += 1
         self._runtime.tasks.spawn(self._answer(outbox, note))
@@ -255,7 +255,7 @@ class MeshInventory:
         finally:
             self._answering -= 1
         if outbox.closed is None:
-            outbox.append_note(answer)
+            outbox.append_control(answer)
 
 
 def _directory_of(record: NodeRecord) -> tuple[bool, str]:

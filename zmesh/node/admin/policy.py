@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.threads import in_thread
 from zmesh.errors import NetworkError, ProtocolViolation, UsageError
-from zmesh.messaging.agent import Messenger
+from zmesh.messaging.agent import AgentManager
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
@@ -73,7 +73,7 @@ class MeshPolicy:
         self,
         plane: DataPlane,
         registry: Registry,
-        messenger: Messenger,
+        messenger: AgentManager,
         rpc: NodeRpc,
         rulings: Callable[[], Rulings],
     ) -> None:
@@ -85,8 +85,8 @@ class MeshPolicy:
         self._order: PolicyOrder | None = None
         self._texts = b"", b""  # of the policy in force, and of the observed one
         self._to_read: PolicyOrder | None = None  # the newest order, while one is being read
-        plane.dispatcher.register_note(AskPolicy, self._asked)
-        plane.dispatcher.register_note(RefusalsLeft, self._inherit)
+        plane.dispatcher.register_control(AskPolicy, self._asked)
+        plane.dispatcher.register_control(RefusalsLeft, self._inherit)
         self._access.on_policy.append(self._rights_changed)
 
     async def start(self, order: PolicyOrder | None) -> None:
@@ -215,7 +215,7 @@ class MeshPolicy:
 
     async def _report_of(self, node_id: str, question: Callable[[int], AskPolicy]) -> PolicyReport | None:
         try:
-            async with asyncio.timeout(self._runtime.patient(ANSWER_S)):
+            async with asyncio.timeout(self._runtime.with_min_wait(ANSWER_S)):
                 return await self._rpc.call(node_id, question, PolicyReport)
         except (TimeoutError, NetworkError):
             return None
@@ -229,7 +229,7 @@ class MeshPolicy:
         shown = _by_kind(self._access.refusals() if is_administrator else [])
         refused, refuses, allows = ([(one.node, _short(one), one.count) for one in each] for each in shown)
         if outbox.closed is None:
-            outbox.append_note(PolicyReport(note.ticket, order.number if order else 0, refused, refuses, allows))
+            outbox.append_control(PolicyReport(note.ticket, order.number if order else 0, refused, refuses, allows))
 
     def _administers(self, node_id: str, order: PolicyOrder) -> bool:
         """Whether a node may see the refusals: it is an administrator, or on the machine that signed the policy."""
@@ -269,7 +269,7 @@ class MeshPolicy:
         with suppress(NetworkError):  # the files cannot be read: other machines are asked too
             numbers, wanted = await in_thread(read)
             if outbox.closed is None:
-                outbox.append_note(PolicyReport(note.ticket, self._own().number, history=numbers, wanted=wanted))
+                outbox.append_control(PolicyReport(note.ticket, self._own().number, history=numbers, wanted=wanted))
 
     # -- refusals of programs that end ---------------------------------------------------------------------------------
 

@@ -51,7 +51,7 @@ class ReachCheck:
         self._rpc, self._problems, self._revocation_of = rpc, problems, revocation_of
         self._stored: Rulings | None = None  # it learns only from the disk
         self._answering: dict[Outbox, list[int]] = {}  # the tickets that wait for an answer
-        plane.dispatcher.register_note(AskRulings, self._asked)
+        plane.dispatcher.register_control(AskRulings, self._asked)
 
     async def wait(
         self, timeout_s: float, *, concerns: Callable[[str], bool] = lambda machine: True, ignored: str = ""
@@ -70,7 +70,7 @@ class ReachCheck:
         ]
         until = self._runtime.clock() + timeout_s
         try:
-            async with asyncio.timeout(self._runtime.patient(OWN_S)):
+            async with asyncio.timeout(self._runtime.with_min_wait(OWN_S)):
                 await self._until_own_applied()
         except TimeoutError:
             return Reach((), (Unreached(own, "silent", "it has not read the decision yet, and has told nobody"),))
@@ -183,4 +183,4 @@ class ReachCheck:
             tickets = self._answering.pop(outbox)
         if outbox.closed is None:
             for ticket in tickets:
-                outbox.append_note(RulingsReport(ticket, own.digest, own.stored, own.cannot_store))
+                outbox.append_control(RulingsReport(ticket, own.digest, own.stored, own.cannot_store))

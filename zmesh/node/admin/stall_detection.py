@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 
 from zmesh.base.incidents import IncidentKind
-from zmesh.messaging.context import NodeRuntime
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.groups.local_members import BROADCAST_TOPIC
 from zmesh.messaging.groups.subscriber import Subscriptions, TopicFeed
 from zmesh.messaging.links.data_plane import DataPlane
@@ -83,8 +83,8 @@ class _Stall(Struct):
 class LinkWatch:
     """Finds peers that live, and acknowledge nothing. It does not matter which transport or direction fails."""
 
-    def __init__(self, runtime: NodeRuntime, links: LinkTable, registry: Registry) -> None:
-        self._incidents, self._limit_s = runtime.incidents, runtime.patient(STALLED_S)
+    def __init__(self, runtime: NodeContext, links: LinkTable, registry: Registry) -> None:
+        self._incidents, self._limit_s = runtime.incidents, runtime.with_min_wait(STALLED_S)
         self._links, self._registry = links, registry
         self._stalls: dict[str, _Stall] = {}  # by peer, because a link that cannot connect is replaced
 
@@ -107,7 +107,7 @@ class LinkWatch:
         link = self._links.link_to_node(node_id)
         if link.session != stall.session:
             stall.session, stall.acked = link.session, 1
-            link.ask_after(0)  # what waited was given up, which proves nothing: this must be acknowledged instead
+            link.request_outcome(0)  # what waited was given up, which proves nothing: this must be acknowledged instead
         return link.sending.acked == stall.acked
 
     def _wait(self, node_id: str, stall: _Stall) -> None:
@@ -138,8 +138,8 @@ class _Gaps(Struct):
 class FeedWatch:
     """Finds peers whose messages to groups do not arrive. These have a port of their own, and no acknowledgements."""
 
-    def __init__(self, runtime: NodeRuntime, subscriptions: Subscriptions, registry: Registry) -> None:
-        self._runtime, self._limit_s = runtime, runtime.patient(STALLED_S)
+    def __init__(self, runtime: NodeContext, subscriptions: Subscriptions, registry: Registry) -> None:
+        self._runtime, self._limit_s = runtime, runtime.with_min_wait(STALLED_S)
         self._subscriptions, self._registry = subscriptions, registry
         self._lacking: dict[TopicFeed, int | None] = {}  # the first missing message, at the last look
         self._gaps: dict[str, _Gaps] = {}
@@ -197,9 +197,9 @@ LOOKS_IN_BLOCK: Final = 8  # meanwhile, within that length: more would add to th
 class LoopWatch:
     """Finds an event loop that is blocked again and again, each time for a moment."""
 
-    def __init__(self, runtime: NodeRuntime) -> None:
+    def __init__(self, runtime: NodeContext) -> None:
         self._runtime = runtime
-        self._limit_s = runtime.patient(BLOCKED_SHARE * LOOP_WINDOW_S)
+        self._limit_s = runtime.with_min_wait(BLOCKED_SHARE * LOOP_WINDOW_S)
         self._blocks: deque[tuple[float, float]] = deque()  # when each ended, and how long it took
         self._look_at = 0.0
 
@@ -281,7 +281,7 @@ class _AgentHistory:
 class AgentWatch:
     """Finds agents whose handlers raise, or in which requests time out."""
 
-    def __init__(self, runtime: NodeRuntime, mailboxes: Mailboxes, registry: Registry) -> None:
+    def __init__(self, runtime: NodeContext, mailboxes: Mailboxes, registry: Registry) -> None:
         self._runtime, self._mailboxes, self._registry = runtime, mailboxes, registry
         self._histories: dict[Mailbox, _AgentHistory] = {}
         self._delivered: dict[Mailbox, int] = {}  # at the last look, for agents that have never failed

@@ -25,7 +25,7 @@ from zmesh.messaging.protocol.frames import (
     AskCheckpoints,
     AskCountersignature,
     CheckpointReport,
-    NodeNote,
+    ControlMessage,
 )
 from zmesh.node.environment import NodeHome
 from zmesh.registry.registry import Registry
@@ -77,8 +77,8 @@ class Witness:
         self._signed: SignedLogs | None = None
         self._signed_at: dict[str, float] = {}
         self._signing, self._loading = asyncio.Lock(), asyncio.Lock()
-        plane.dispatcher.register_note(AskCountersignature, self._asked_to_sign)
-        plane.dispatcher.register_note(AskCheckpoints, self._asked)
+        plane.dispatcher.register_control(AskCountersignature, self._asked_to_sign)
+        plane.dispatcher.register_control(AskCheckpoints, self._asked)
 
     # -- this node's log -----------------------------------------------------------------------------------------------
 
@@ -180,11 +180,11 @@ class Witness:
         return found
 
     async def _ask(
-        self, node_id: str, question: Callable[[int], NodeNote], timeout_s: float = ANSWER_S
+        self, node_id: str, question: Callable[[int], ControlMessage], timeout_s: float = ANSWER_S
     ) -> CheckpointReport | None:
         """None if the node does not answer."""
         try:
-            async with asyncio.timeout(self._runtime.patient(timeout_s)):
+            async with asyncio.timeout(self._runtime.with_min_wait(timeout_s)):
                 return await self._rpc.call(node_id, question, CheckpointReport)
         except (TimeoutError, NetworkError):
             return None
@@ -208,7 +208,7 @@ class Witness:
                 key = self._registry.table.fingerprint_of(node_id)
                 proofs = signed.proofs(node_id, key) if end is None else self._countersign(signed, node_id, key, end)
         if outbox.closed is None:
-            outbox.append_note(CheckpointReport(ticket, proofs, refusal))
+            outbox.append_control(CheckpointReport(ticket, proofs, refusal))
 
     async def _hear(self, proof: bytes, sender: str) -> str:
         """Act on a new beginning of a log, if an administrator has signed it. Returns why not, or ""."""

@@ -14,7 +14,7 @@ from zmesh.errors import InternalError, InvalidArguments, NetworkError, NotJoine
 from zmesh.functions.remote import BaseRemote, CallOptions, NamedRemote, RemoteStream, remote_for
 from zmesh.functions.service import FunctionService
 from zmesh.functions.signatures import FunctionInfo
-from zmesh.messaging.rpc.slot_requests import IS_PATIENT
+from zmesh.messaging.rpc.slot_requests import RESTARTS_TIMEOUT
 from zmesh.node.blocking.bridge import MAX_ITEMS, Bridge, Errand, StreamErrand, Waiter
 from zmesh.node.network import AgentNetwork
 
@@ -355,7 +355,7 @@ async def among_others(network: AgentNetwork, work: Callable[..., Awaitable[R]],
 
 async def _in_line(network: AgentNetwork, remote: BaseRemote, payload: bytes) -> Any:
     """One call of a ``map``."""
-    IS_PATIENT.set(True)
+    RESTARTS_TIMEOUT.set(True)
     return await among_others(network, remote._collect, remote._to, payload, {})
 
 

@@ -16,7 +16,7 @@ from tests.support.processes import start
 from tests.support.real_meshes import PATIENCE_S, USUAL_WAITS, Mesh, agents, in_loop, node_of, until
 from zmesh.messaging.durable.service import MemberCopy
 from zmesh.messaging.durable.tables import InboxTable
-from zmesh.messaging.protocol.frames import PostNote, StreamNote
+from zmesh.messaging.protocol.frames import DurableBatchAck, SequencePosition
 
 GROUP = "jobs"
 
@@ -214,7 +214,7 @@ async def test_only_the_node_of_an_agent_says_what_that_has_done(home: Path) -> 
         outbox = node_of(a).durable.outbox
         assert outbox is not None
         number = int(sent.message_id.rpartition(":")[2], 16)
-        ended = PostNote(b"", ended=[StreamNote(9, int(zmesh.MessagePriority.NORMAL), number)])
+        ended = DurableBatchAck(b"", ended=[SequencePosition(9, int(zmesh.MessagePriority.NORMAL), number)])
         for node_id, state in (("c", zmesh.MessageState.DELIVERED), ("b", None)):
             outbox.receive_note(node_id, ended)
             assert outbox.state_of(sent.message_id) is state

@@ -13,7 +13,7 @@ from tests.messaging.groups.real.test_groups import Ear
 from tests.registry.real.test_wide_meshes import WideMesh, heard_by, wide_mesh
 from tests.support.real_meshes import PATIENCE_S, in_loop, link_of, near_size, node_of, until
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees, NeighbourLink
-from zmesh.messaging.protocol.frames import TopicFrame, TopicRun, encode
+from zmesh.messaging.protocol.frames import TopicFrame, TopicRecordGroup, encode
 from zmesh.messaging.protocol.plumtree import BroadcastFrame, Gossip
 from zmesh.messaging.protocol.plumtree_codec import TREE_TOPIC, SignedFrame, encode_tree
 from zmesh.testing import inspect_node
@@ -107,9 +107,9 @@ async def _pass_on_a_forgery(mesh: WideMesh) -> tuple[Ear, zmesh.AgentNetwork]:
         ear.heard.clear()
     victim = next(name for name in liar.neighbours if name != "n3")
     incarnation = _incarnation(mesh, 3)
-    topic_frame = TopicFrame(1, incarnation, 1, 0, [TopicRun(3, [b"send money"])])
+    topic_frame = TopicFrame(1, incarnation, 1, 0, [TopicRecordGroup(3, [b"send money"])])
     published = TREE_TOPIC + encode(topic_frame)
-    data = SignedFrame(published, liar.seal.sign(published), topic_frame)
+    data = SignedFrame(published, liar.signer.sign(published), topic_frame)
     frame = BroadcastFrame("n3", incarnation, 1, 1, len(published), data)
     way = NeighbourLink(node_of(mesh.nodes[1]).plane.runtime, link_of(mesh.nodes[1], victim))
     way.push(encode_tree(Gossip(frame, 1)), None, None)

@@ -24,13 +24,13 @@ async def publish(agent: zmesh.Agent, group: str, *values: tuple[str, bytes]) ->
 
 def publishers_ignore_recalls(monkeypatch: pytest.MonkeyPatch) -> None:
     """From now on, no publisher answers who asks for retained messages."""
-    receive = Publisher.receive_note
+    receive = Publisher.receive_control
 
     def deaf(self: Publisher, node_id: str, note: Any) -> None:
-        if not note.kind.name.startswith("RECALL"):
+        if not note.kind.name.startswith("REPLAY"):
             receive(self, node_id, note)
 
-    monkeypatch.setattr(Publisher, "receive_note", deaf)
+    monkeypatch.setattr(Publisher, "receive_control", deaf)
 
 
 def values_of(ear: Ear) -> list[tuple[str, bytes, bool]]:
@@ -251,7 +251,7 @@ async def test_an_agent_that_is_closed_or_leaves_meanwhile_blocks_nothing(
         agents = [await b.register_agent(10, handler=leaving), await b.register_agent(11, handler=closing)]
         joining = [asyncio.create_task(agent.join_group("log", last=1)) for agent in agents]
         subscriptions = groups_at(b).subscriptions
-        await until(lambda: len(subscriptions.recalls.of(10) + subscriptions.recalls.of(11)) == 2, "both have asked")
+        await until(lambda: len(subscriptions.replays.of(10) + subscriptions.replays.of(11)) == 2, "both have asked")
         feed = subscriptions.feed("a", topic_of("log"))
         await until(lambda: groups_at(a).publisher.topic("log").machine.is_subscribed("b"), "it hears the group")
         await publish(publisher, "log", ("", b"live"))

@@ -23,7 +23,7 @@ from tests.support.real_meshes import (
 from zmesh.base.records import NodeRecord
 from zmesh.messaging.groups.publisher import Groups, PublishedTopic
 from zmesh.messaging.groups.subscriber import topic_of
-from zmesh.messaging.protocol.topics import PublisherEffect, TellSubscriber
+from zmesh.messaging.protocol.topics import NotifySubscriber, PublisherEffect
 from zmesh.transport.connections import NodeTransports
 from zmesh.transport.interfaces import PeerAddress
 from zmesh.transport.zeromq import NoMoreFiles, SubSocket
@@ -64,12 +64,12 @@ async def test_groups_are_heard_although_a_file_was_missing_for_the_connection(
 async def test_joining_stops_waiting_for_a_node_that_leaves(
     home: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tell = PublishedTopic.tell_subscribers
+    tell = PublishedTopic.notify_subscribers
 
     def silent_at_b(self: PublishedTopic, effects: Iterable[PublisherEffect]) -> None:
         tell(self, () if self.origin.node_id == "b" else effects)
 
-    monkeypatch.setattr(PublishedTopic, "tell_subscribers", silent_at_b)
+    monkeypatch.setattr(PublishedTopic, "notify_subscribers", silent_at_b)
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         seven, _ = await agents(a, b)
@@ -89,17 +89,17 @@ async def test_a_lost_answer_is_asked_for_again(
         a, b = await mesh.pair()
         ear = Ear()
         seven, nine = await agents(a, b, b_handler=ear)
-        tell, lost = PublishedTopic.tell_subscribers, []
+        tell, lost = PublishedTopic.notify_subscribers, []
 
         def losing_the_first(topic: PublishedTopic, effects: Iterable[PublisherEffect]) -> None:
             effects, is_lab = list(effects), (topic.origin.node_id, topic.topic) == ("a", topic_of("lab"))
-            if not lost and is_lab and any(isinstance(e, TellSubscriber) for e in effects):
+            if not lost and is_lab and any(isinstance(e, NotifySubscriber) for e in effects):
                 lost.append(effects)
                 topic.machine.remove("b")  # as when the restart of b becomes known only now
             else:
                 tell(topic, effects)
 
-        monkeypatch.setattr(PublishedTopic, "tell_subscribers", losing_the_first)
+        monkeypatch.setattr(PublishedTopic, "notify_subscribers", losing_the_first)
         await nine.join_group("lab")
         assert len(lost) == 1
         assert "did not confirm" not in caplog.text
@@ -125,10 +125,10 @@ async def test_a_restarted_subscriber_is_not_told_of_where_the_one_before_had_co
         for payload in (b"1", b"2"):
             await (await agent.publish("rooms.hall", payload)).sent()
             publisher.subscribed("late", topic_of("rooms.*"))
-        assert {note.position for note in link.notes if note.topic == topic_of("rooms.hall")} == {2}
+        assert {note.position for note in link.controls if note.topic == topic_of("rooms.hall")} == {2}
         publisher.forget_peer("late")
         publisher.subscribed("late", topic_of("rooms.*"))
-        assert {note.position for note in link.notes if note.topic == topic_of("rooms.hall")} == {3}
+        assert {note.position for note in link.controls if note.topic == topic_of("rooms.hall")} == {3}
 
 
 @in_loop

@@ -15,7 +15,7 @@ from tests.messaging.groups.real.test_subscriptions import groups_at
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, link_of, until
 from zmesh.messaging.groups.publisher import PatternSubscribers, Publisher
 from zmesh.messaging.groups.subscriber import LocalMembers, Subscriptions, topic_of
-from zmesh.messaging.protocol.frames import TopicNote, TopicNoteKind
+from zmesh.messaging.protocol.frames import TopicControl, TopicControlKind
 from zmesh.messaging.protocol.topics import TopicPublisher
 
 
@@ -247,10 +247,10 @@ async def test_a_name_that_was_forgotten_too_early_is_remembered(home: Path) -> 
         a, b = await mesh.pair()
         await member(b, 10, "lab")
         publisher, incarnation = groups_at(a).publisher, a.info().incarnation
-        publisher.receive_note("b", TopicNote(TopicNoteKind.UNSUBSCRIBED, topic_of("lab"), incarnation, 0))
+        publisher.receive_control("b", TopicControl(TopicControlKind.UNSUBSCRIBED, topic_of("lab"), incarnation, 0))
         publisher.forget_idle()
         assert not publisher.has_topic("lab")
-        publisher.receive_note("b", TopicNote(TopicNoteKind.POSITION, topic_of("lab"), incarnation, 1))
+        publisher.receive_control("b", TopicControl(TopicControlKind.POSITION, topic_of("lab"), incarnation, 1))
         assert publisher.topic("lab").machine.is_subscribed("b")
 
 
@@ -295,8 +295,8 @@ async def hears_after_a_note_came_late(home: Path) -> bool:
         publisher = await a.register_agent(1)
         await publish(publisher, "rooms.zero")
         await until(lambda: b"rooms.zero" in ear.heard, "a has heard it")
-        late = TopicNote(TopicNoteKind.UNSUBSCRIBED, topic_of("rooms.*"), a.info().incarnation, 0)
-        groups_at(a).publisher.receive_note("b", late)
+        late = TopicControl(TopicControlKind.UNSUBSCRIBED, topic_of("rooms.*"), a.info().incarnation, 0)
+        groups_at(a).publisher.receive_control("b", late)
         link_of(b, "a").connected()  # as on a new connection, after which all is said
         await publish(publisher, "end")
         await until(lambda: b"end" in ear.heard, "what was asked for by name is heard")

@@ -10,7 +10,7 @@ from itertools import count, pairwise
 import pytest
 
 from zmesh import AgentMessage, MissedMessages, Retention
-from zmesh.messaging.groups.subscriber import Recall
+from zmesh.messaging.groups.subscriber import RetainedReplay
 from zmesh.testing import Draw, Place, Simulation, direct
 
 NAMES = ("rooms.hall", "rooms.roof")
@@ -118,7 +118,7 @@ def test_who_finds_its_publisher_later_has_what_is_retained_first(pause_s: float
 def test_what_took_the_place_of_what_was_retained_would_come_as_if_it_were_new(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Recall, "retained_until", 0)
+    monkeypatch.setattr(RetainedReplay, "retained_until", 0)
     assert any("nothing retained" in wrong for seed in range(10) for wrong in wrongs_of(meet(seed, 0.5, Retention())))
 
 

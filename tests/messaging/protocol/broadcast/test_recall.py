@@ -13,26 +13,26 @@ from zmesh.messaging.protocol.topics import (
     GIVE_UP_S,
     PAGE_BYTES,
     RECORD_BYTES,
-    RecallMachine,
-    RecallRequest,
-    Record,
-    RecordPage,
-    RetainedRecords,
+    ReplayMachine,
+    ReplayPage,
+    ReplayRequest,
+    RetainedMessage,
+    RetainedStore,
 )
 
 MIB = 1024 * 1024
 
 
-def record(number: int, key: str = "", size: int = 1) -> Record:
-    return Record(number, 1_700_000_000_000, 7, key, bytes(size))
+def record(number: int, key: str = "", size: int = 1) -> RetainedMessage:
+    return RetainedMessage(number, 1_700_000_000_000, 7, key, bytes(size))
 
 
-def numbers(page: RecordPage) -> list[int]:
+def numbers(page: ReplayPage) -> list[int]:
     return [r.number for r in page.records]
 
 
-def retained(last: int, count: int, keys: Sequence[str] = ("",), **limits: int) -> RetainedRecords:
-    records = RetainedRecords(last, **{"limit_bytes": MIB, "max_keys": 100} | limits)
+def retained(last: int, count: int, keys: Sequence[str] = ("",), **limits: int) -> RetainedStore:
+    records = RetainedStore(last, **{"limit_bytes": MIB, "max_keys": 100} | limits)
     for number in range(1, count + 1):
         records.add(record(number, keys[number % len(keys)]))
     return records
@@ -57,7 +57,7 @@ def test_over_the_limit_of_bytes_the_oldest_go_and_are_counted() -> None:
 
 
 def test_over_the_limit_of_keys_the_oldest_go_and_are_counted() -> None:
-    records = RetainedRecords(2, MIB, max_keys=2)
+    records = RetainedStore(2, MIB, max_keys=2)
     for number, key in enumerate("aabcc", 1):
         records.add(record(number, key))
     assert numbers(records.page_from(1, 6)) == [3, 4, 5]
@@ -66,14 +66,14 @@ def test_over_the_limit_of_keys_the_oldest_go_and_are_counted() -> None:
 
 def test_the_last_of_all_are_asked_for_by_their_count() -> None:
     records = retained(100, 10)
-    assert records.page_of_last(3, 11) == RecordPage(8, 11, [record(8), record(9), record(10)])
+    assert records.page_of_last(3, 11) == ReplayPage(8, 11, [record(8), record(9), record(10)])
     assert numbers(records.page_of_last(50, 11)) == list(range(1, 11))
-    assert RetainedRecords(1, MIB, 1).page_of_last(3, 11) == RecordPage(11, 11, [])
+    assert RetainedStore(1, MIB, 1).page_of_last(3, 11) == ReplayPage(11, 11, [])
     assert [r.number for r in records.last_records(4)] == [7, 8, 9, 10]
 
 
 def test_a_page_ends_before_it_is_too_large_and_the_next_goes_on_there() -> None:
-    records = RetainedRecords(100, 4 * MIB, 1)
+    records = RetainedStore(100, 4 * MIB, 1)
     for number in range(1, 6):
         records.add(record(number, size=PAGE_BYTES // 2))
     first = records.page_of_last(5, 6)
@@ -87,13 +87,13 @@ def test_a_page_ends_before_it_is_too_large_and_the_next_goes_on_there() -> None
 
 
 def test_it_asks_at_once_and_again_later_each_time_and_gives_up() -> None:
-    recall = RecallMachine(5)
+    recall = ReplayMachine(5)
     assert recall.handle_timeout(0.0) is None
     assert recall.next_deadline() is None
     recall.begin(0.0, 9)
     asked = []
     while (at := recall.next_deadline()) is not None and not recall.is_done:
-        if recall.handle_timeout(at) == RecallRequest(5, 0):
+        if recall.handle_timeout(at) == ReplayRequest(5, 0):
             asked.append(at)
     assert asked == [0.0, 0.5, 1.5, 3.5, 5.5, 7.5, 9.5]
     assert (recall.is_done, recall.has_failed) == (True, True)
@@ -101,21 +101,21 @@ def test_it_asks_at_once_and_again_later_each_time_and_gives_up() -> None:
 
 
 def test_nothing_is_asked_for_where_live_ones_begin_with_the_first() -> None:
-    recall = RecallMachine(5)
+    recall = ReplayMachine(5)
     recall.begin(0.0, 1)
     assert (recall.is_done, recall.has_failed, recall.next_deadline()) == (True, False, None)
 
 
 def test_a_page_is_taken_once_and_only_in_its_turn() -> None:
-    recall = RecallMachine(5)
+    recall = ReplayMachine(5)
     recall.begin(0.0, 9)
-    assert recall.receive(0.0, 7, RecordPage(1, 9, [record(1)])) == (), "of another's asking"
-    assert recall.receive(0.0, 0, RecordPage(1, 9, [record(1)])) == (), "nobody has said where to begin"
-    assert recall.receive(0.0, 5, RecordPage(2, 5, [record(2), record(4)])) == [record(2), record(4)]
-    assert recall.receive(0.0, 5, RecordPage(2, 5, [record(2), record(4)])) == ()
-    assert recall.receive(0.0, 0, RecordPage(6, 9, [record(6)])) == ()
-    assert recall.handle_timeout(0.0) == RecallRequest(0, 5)
-    assert recall.receive(0.0, 0, RecordPage(5, 12, [record(8), record(9), record(11)])) == [record(8)], (
+    assert recall.receive(0.0, 7, ReplayPage(1, 9, [record(1)])) == (), "of another's asking"
+    assert recall.receive(0.0, 0, ReplayPage(1, 9, [record(1)])) == (), "nobody has said where to begin"
+    assert recall.receive(0.0, 5, ReplayPage(2, 5, [record(2), record(4)])) == [record(2), record(4)]
+    assert recall.receive(0.0, 5, ReplayPage(2, 5, [record(2), record(4)])) == ()
+    assert recall.receive(0.0, 0, ReplayPage(6, 9, [record(6)])) == ()
+    assert recall.handle_timeout(0.0) == ReplayRequest(0, 5)
+    assert recall.receive(0.0, 0, ReplayPage(5, 12, [record(8), record(9), record(11)])) == [record(8)], (
         "9 and 11 come live"
     )
     assert recall.is_done
@@ -124,29 +124,29 @@ def test_a_page_is_taken_once_and_only_in_its_turn() -> None:
 
 def test_it_says_up_to_where_all_was_published_before_the_answer() -> None:
     first = {
-        "replaced": RecordPage(11, 12, [record(11)]),
-        "none": RecordPage(12, 12, []),
-        "many": RecordPage(2, 5, [record(2)]),
+        "replaced": ReplayPage(11, 12, [record(11)]),
+        "none": ReplayPage(12, 12, []),
+        "many": ReplayPage(2, 5, [record(2)]),
     }
     told = {}
     for what, page in first.items():
-        recall = RecallMachine(5)
+        recall = ReplayMachine(5)
         recall.begin(0.0, 9)
         recall.receive(0.0, 5, page)
-        recall.receive(0.0, 0, RecordPage(5, 14, [record(13)]))
-        told[what] = (recall.is_done, recall.told_until)
+        recall.receive(0.0, 0, ReplayPage(5, 14, [record(13)]))
+        told[what] = (recall.is_done, recall.retained_until)
     assert told == {"replaced": (True, 12), "none": (True, 0), "many": (True, 5)}
 
 
 def test_the_next_page_waits_for_the_handler() -> None:
-    recall = RecallMachine(5)
+    recall = ReplayMachine(5)
     recall.begin(0.0, 9)
-    recall.receive(0.0, 5, RecordPage(2, 5, [record(2)]))
+    recall.receive(0.0, 5, ReplayPage(2, 5, [record(2)]))
     recall.held_bytes = PAGE_BYTES
     assert recall.next_deadline() is None
     assert recall.handle_timeout(2 * GIVE_UP_S) is None
     recall.released(PAGE_BYTES // 2)
-    assert recall.handle_timeout(3 * GIVE_UP_S) == RecallRequest(0, 5), (
+    assert recall.handle_timeout(3 * GIVE_UP_S) == ReplayRequest(0, 5), (
         "and that it took its time is not held against it"
     )
     assert not recall.has_failed
@@ -158,15 +158,15 @@ def test_the_next_page_waits_for_the_handler() -> None:
 class Meeting:
     """A publisher that retains, and a joiner; asks and pages get lost, come late, twice and in any order."""
 
-    def __init__(self, recall: RecallMachine, last: int, per_key: int) -> None:
-        self.retained = RetainedRecords(per_key, MIB, 100)
+    def __init__(self, recall: ReplayMachine, last: int, per_key: int) -> None:
+        self.retained = RetainedStore(per_key, MIB, 100)
         self.recall = recall
         self.last = last
         self.end = 1
         self.values: dict[str, int] = {}  # the last number of each key, as published
         self.got: list[int] = []
         self.waiting: list[int] = []  # live ones, until the recall is done
-        self.pages: list[tuple[int, RecordPage]] = []
+        self.pages: list[tuple[int, ReplayPage]] = []
         self.now = 0.0
         self.has_joined = self.is_ending = False
 
@@ -233,7 +233,7 @@ STEPS = st.lists(
 )
 
 
-def meet(recall: RecallMachine, last: int, per_key: int, steps: list[tuple[str, Any]]) -> None:
+def meet(recall: ReplayMachine, last: int, per_key: int, steps: list[tuple[str, Any]]) -> None:
     meeting = Meeting(recall, last, per_key)
     key_of: dict[int, str] = {}
     for what, argument in steps:
@@ -254,22 +254,22 @@ def meet(recall: RecallMachine, last: int, per_key: int, steps: list[tuple[str, 
 def test_no_gap_and_nothing_twice_between_what_is_retained_and_what_is_live(
     last: int, per_key: int, steps: list[tuple[str, Any]]
 ) -> None:
-    meet(RecallMachine(last), last, per_key, steps)
+    meet(ReplayMachine(last), last, per_key, steps)
 
 
-class TakesWhatComesLive(RecallMachine):
-    def receive(self, now: float, last: int, page: RecordPage) -> Sequence[Record]:
+class TakesWhatComesLive(ReplayMachine):
+    def receive(self, now: float, last: int, page: ReplayPage) -> Sequence[RetainedMessage]:
         return page.records if super().receive(now, last, page) or self.is_done else ()
 
 
-class TakesAnyPage(RecallMachine):
-    def receive(self, now: float, last: int, page: RecordPage) -> Sequence[Record]:
-        self.wanted_first, last = page.first, 0
+class TakesAnyPage(ReplayMachine):
+    def receive(self, now: float, last: int, page: ReplayPage) -> Sequence[RetainedMessage]:
+        self.next_first, last = page.first, 0
         return super().receive(now, last, page)
 
 
-class IsDoneAfterOnePage(RecallMachine):
-    def receive(self, now: float, last: int, page: RecordPage) -> Sequence[Record]:
+class IsDoneAfterOnePage(ReplayMachine):
+    def receive(self, now: float, last: int, page: ReplayPage) -> Sequence[RetainedMessage]:
         records = super().receive(now, last, page)
         self.is_done |= bool(records)
         return records
@@ -288,8 +288,8 @@ ASKED = [("ask", False), ("answer", (0, True))]
     ],
 )
 def test_it_notices_when_a_rule_is_missing(
-    recall: type[RecallMachine], steps: list[tuple[str, Any]], complaint: str
+    recall: type[ReplayMachine], steps: list[tuple[str, Any]], complaint: str
 ) -> None:
-    meet(RecallMachine(1000), 1000, 2, steps)
+    meet(ReplayMachine(1000), 1000, 2, steps)
     with pytest.raises(AssertionError, match=complaint):
         meet(recall(1000), 1000, 2, steps)

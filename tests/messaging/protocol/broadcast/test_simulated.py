@@ -9,9 +9,9 @@ import pytest
 from tests.subjects.broadcast import BroadcastSubject, Published, PublisherProcess, SubscriberProcess
 from zmesh.messaging.protocol.topics import (
     Lost,
+    NotifySubscriber,
     PublisherEffect,
     SubscriberEffect,
-    TellSubscriber,
     TopicPublisher,
     TopicSubscriber,
 )
@@ -60,7 +60,7 @@ class NeverRepairs(TopicPublisher):
 class NeverSaysGone(TopicPublisher):
     def receive_repair_request(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
         effects = super().receive_repair_request(now, node_id, position)
-        return tuple(effect for effect in effects if not isinstance(effect, TellSubscriber))
+        return tuple(effect for effect in effects if not isinstance(effect, NotifySubscriber))
 
 
 class WaitsForEver(TopicPublisher):

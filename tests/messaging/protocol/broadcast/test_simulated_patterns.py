@@ -9,10 +9,10 @@ from msgspec.structs import replace
 
 from tests.subjects.broadcast import NamedPublisherProcess, PatternSubject
 from zmesh.messaging.protocol.topics import (
+    NotifySubscriber,
     PublisherEffect,
-    PublisherNote,
+    PublisherSignal,
     SubscriberLagging,
-    TellSubscriber,
     TopicPublisher,
 )
 from zmesh.testing import assert_holds
@@ -65,11 +65,13 @@ class TellsTheBeginningOnce(TopicPublisher):
 
     def handle_timeout(self, now: float) -> tuple[PublisherEffect, ...]:
         effects = super().handle_timeout(now)
-        return tuple(e for e in effects if not (isinstance(e, TellSubscriber) and e.note is PublisherNote.SUBSCRIBED))
+        return tuple(
+            e for e in effects if not (isinstance(e, NotifySubscriber) and e.signal is PublisherSignal.SUBSCRIBED)
+        )
 
     def subscribe(self, now: float, node_id: str) -> tuple[PublisherEffect, ...]:
         super().subscribe(now, node_id)
-        return (TellSubscriber(node_id, PublisherNote.SUBSCRIBED, self.next_record),)
+        return (NotifySubscriber(node_id, PublisherSignal.SUBSCRIBED, self.next_record),)
 
 
 class TakesItForKnown(TopicPublisher):

@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 
-from zmesh.messaging.protocol.topics import MAX_PARKED_FRAMES, Deliver, Lost, TellPublisher, TopicSubscriber
+from zmesh.messaging.protocol.topics import MAX_BUFFERED_FRAMES, Deliver, Lost, ReportPosition, TopicSubscriber
 
 WINDOW = 1600
 SIXTEENTH = WINDOW // 16
@@ -73,10 +73,10 @@ def test_a_frame_received_twice_is_dropped(started: TopicSubscriber[str]) -> Non
 
 
 def test_only_so_many_frames_are_parked(started: TopicSubscriber[str]) -> None:
-    for first in range(3, 3 + MAX_PARKED_FRAMES + 5):
+    for first in range(3, 3 + MAX_BUFFERED_FRAMES + 5):
         started.receive(1.0, first, 1, 1, str(first))
-    assert len(started.receive(1.0, 2, 1, 1, "two")) == 1 + MAX_PARKED_FRAMES
-    assert started.expected == 3 + MAX_PARKED_FRAMES
+    assert len(started.receive(1.0, 2, 1, 1, "two")) == 1 + MAX_BUFFERED_FRAMES
+    assert started.expected == 3 + MAX_BUFFERED_FRAMES
 
 
 def test_only_a_window_and_one_frame_are_parked(started: TopicSubscriber[str]) -> None:
@@ -110,22 +110,22 @@ def test_a_gap_that_lasts_50_ms_is_asked_for_and_again_after_500(started: TopicS
         at = started.next_deadline()
         assert at is not None
         asked += [(round(at, 3), effect) for effect in started.handle_timeout(at)]
-    repair = TellPublisher(2, repair=True)
+    repair = ReportPosition(2, repair=True)
     assert asked == [(10.05, repair), (10.55, repair), (11.55, repair)]
 
 
 def test_a_gap_that_closes_by_itself_is_not_asked_for(started: TopicSubscriber[str]) -> None:
     started.receive(10.0, 3, 1, 1, "three")
     started.receive(10.04, 2, 1, 1, "two")
-    assert started.handle_timeout(10.06) == [TellPublisher(4, repair=False)]
+    assert started.handle_timeout(10.06) == [ReportPosition(4, repair=False)]
     assert started.next_deadline() is None
 
 
 def test_the_tail_shows_a_gap_at_the_end(started: TopicSubscriber[str]) -> None:
     started.receive_position(10.0, 3)
-    assert started.handle_timeout(10.0) == [TellPublisher(2, repair=False)]
+    assert started.handle_timeout(10.0) == [ReportPosition(2, repair=False)]
     assert started.next_deadline() == pytest.approx(10.05)
-    assert started.handle_timeout(10.05) == [TellPublisher(2, repair=True)]
+    assert started.handle_timeout(10.05) == [ReportPosition(2, repair=True)]
 
 
 def test_messages_that_are_gone_are_counted(started: TopicSubscriber[str]) -> None:
@@ -158,7 +158,7 @@ def test_a_position_is_told_2_ms_after_progress(started: TopicSubscriber[str]) -
     started.receive(10.001, 3, 1, 1, "three")
     assert started.handle_timeout(10.001) == []
     assert started.next_deadline() == pytest.approx(10.002)
-    assert started.handle_timeout(10.002) == [TellPublisher(4, repair=False)]
+    assert started.handle_timeout(10.002) == [ReportPosition(4, repair=False)]
     assert started.next_deadline() is None
 
 
@@ -166,12 +166,12 @@ def test_a_position_is_told_at_once_after_a_sixteenth_of_the_window(started: Top
     started.receive(10.0, 2, 1, SIXTEENTH - 1, "two")
     assert started.handle_timeout(10.0) == []
     started.receive(10.0, 3, 1, 1, "three")
-    assert started.handle_timeout(10.0) == [TellPublisher(4, repair=False)]
+    assert started.handle_timeout(10.0) == [ReportPosition(4, repair=False)]
 
 
 def test_a_position_is_told_at_once_when_the_publisher_asks(started: TopicSubscriber[str]) -> None:
     started.receive_position(10.0, 2)
-    assert started.handle_timeout(10.0) == [TellPublisher(2, repair=False)]
+    assert started.handle_timeout(10.0) == [ReportPosition(2, repair=False)]
 
 
 def test_while_handlers_hold_half_of_the_window_no_position_is_told(started: TopicSubscriber[str]) -> None:
@@ -182,19 +182,19 @@ def test_while_handlers_hold_half_of_the_window_no_position_is_told(started: Top
     started.receive_position(20.0, 3)
     assert started.handle_timeout(21.0) == []
     started.released(30.0, 1)
-    assert started.handle_timeout(30.0) == [TellPublisher(3, repair=False)]
+    assert started.handle_timeout(30.0) == [ReportPosition(3, repair=False)]
 
 
 def test_letting_go_is_a_reason_to_tell(started: TopicSubscriber[str]) -> None:
     started.held_bytes = 10
     started.released(30.0, 10)
-    assert started.handle_timeout(30.0) == [TellPublisher(2, repair=False)]
+    assert started.handle_timeout(30.0) == [ReportPosition(2, repair=False)]
 
 
 def test_a_repair_is_asked_for_even_while_handlers_hold_half_of_the_window(started: TopicSubscriber[str]) -> None:
     started.held_bytes = WINDOW
     started.receive(10.0, 3, 1, 1, "three")
-    assert started.handle_timeout(10.05) == [TellPublisher(2, repair=True)]
+    assert started.handle_timeout(10.05) == [ReportPosition(2, repair=True)]
 
 
 def test_beyond_two_windows_in_hand_nothing_is_taken(started: TopicSubscriber[str]) -> None:
@@ -204,7 +204,7 @@ def test_beyond_two_windows_in_hand_nothing_is_taken(started: TopicSubscriber[st
     assert started.handle_timeout(9.0) == []
     started.released(9.0, 1)
     assert started.next_deadline() == 2.05
-    assert started.handle_timeout(9.0) == [TellPublisher(2, repair=True)]
+    assert started.handle_timeout(9.0) == [ReportPosition(2, repair=True)]
     assert started.receive(9.0, 2, 1, 1, "two") == [Deliver("two")]
 
 

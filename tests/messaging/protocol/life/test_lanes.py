@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zmesh.messaging.protocol.backpressure import SHARE, PriorityQueue, TicketQueue
+from zmesh.messaging.protocol.backpressure import FAIRNESS_INTERVAL, PriorityQueue, TicketQueue
 
 PRIORITY = st.integers(0, 3)
 
@@ -88,7 +88,7 @@ RIVALS = st.lists(PRIORITY, max_size=5)
 
 @given(PRIORITY, RIVALS)
 def test_nobody_waits_for_ever_whatever_comes(waiting: int, rivals: list[int]) -> None:
-    assert turns_until_taken(waiting, rivals) <= 3 * SHARE
+    assert turns_until_taken(waiting, rivals) <= 3 * FAIRNESS_INTERVAL
 
 
 def _without_shares(lanes: PriorityQueue[int]) -> int:

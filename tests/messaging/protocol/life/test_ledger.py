@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zmesh.messaging.protocol.loss_log import Loss, LossCause, LossLedger
+from zmesh.messaging.protocol.loss_log import Loss, LossCause, LossLog
 
 
 def loss(message_id: str, count: int = 1, cause: LossCause = LossCause.EXPIRED) -> Loss:
@@ -13,7 +13,7 @@ def loss(message_id: str, count: int = 1, cause: LossCause = LossCause.EXPIRED) 
 
 
 def test_one_message_is_found_by_its_number_and_by_the_id_its_user_gave_it() -> None:
-    ledger = LossLedger()
+    ledger = LossLog()
     lost = loss("order-17")
     ledger.add(lost, "a:1:b:", 0x2A, ["order-17"])
     assert ledger.find("a:1:b:", 0x2A) is lost
@@ -23,7 +23,7 @@ def test_one_message_is_found_by_its_number_and_by_the_id_its_user_gave_it() -> 
 
 
 def test_each_message_of_a_range_is_found_and_its_neighbours_are_not() -> None:
-    ledger = LossLedger()
+    ledger = LossLog()
     lost = loss("a:1:b:a", 5)
     ledger.add(lost, "a:1:b:", 10)
     assert [number for number in range(20) if ledger.find("a:1:b:", number)] == [10, 11, 12, 13, 14]
@@ -36,7 +36,7 @@ def test_each_message_of_a_range_is_found_and_its_neighbours_are_not() -> None:
 def test_it_finds_what_a_list_of_the_last_ones_finds_and_knows_what_it_has_forgotten(
     added: list[tuple[str, int, int]], limit: int
 ) -> None:
-    ledger = LossLedger(limit)
+    ledger = LossLog(limit)
     for prefix, first, count in added:
         ledger.add(loss(f"{prefix}{first}", count), prefix, first)
     kept, gone = added[-limit:], added[:-limit]

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zmesh.messaging.protocol.backpressure import FullMailbox, MailboxPressure, SenderPace
+from zmesh.messaging.protocol.backpressure import FullMailbox, MailboxBackpressure, SenderAllowance
 
 LIMIT = 20
 WINDOW = 15  # messages that one sender can have under way
@@ -32,12 +32,12 @@ class Sender:
 
     paced: FullMailbox[One] | None = None
     under_way: int = 0
-    told: deque[SenderPace[int]] = field(default_factory=deque)
+    updates: deque[SenderAllowance[int]] = field(default_factory=deque)
     sent: int = 0
     waits: One | None = None
 
     def hear(self) -> None:
-        pace = self.told.popleft()
+        pace = self.updates.popleft()
         if pace.allowance is None:
             self._go(self.paced.free() if self.paced else [])
             self.paced = None
@@ -67,15 +67,15 @@ class Sender:
 
 class World:
     def __init__(self, senders: int, seed: int) -> None:
-        self.pressure: MailboxPressure[int] = MailboxPressure(LIMIT, BIG)
+        self.pressure: MailboxBackpressure[int] = MailboxBackpressure(LIMIT, BIG)
         self.senders = [Sender() for _ in range(senders)]
         self.random = random.Random(seed)
         self.most = 0
         self.handled = 0
 
-    def tell(self, paces: list[SenderPace[int]]) -> None:
+    def tell(self, paces: list[SenderAllowance[int]]) -> None:
         for pace in paces:
-            self.senders[pace.source].told.append(pace)
+            self.senders[pace.source].updates.append(pace)
 
     def step(self, handles: float) -> None:
         number = self.random.randrange(len(self.senders))
@@ -90,7 +90,7 @@ class World:
         elif what < handles + (1 - handles) * 2 / 3 and sender.under_way:
             sender.under_way -= 1
             self.tell(self.pressure.arrived(number, 1, 1))
-        elif sender.told:
+        elif sender.updates:
             sender.hear()
         self.most = max(self.most, self.pressure.queued)
 
@@ -148,14 +148,14 @@ def runs_dry(world: World) -> bool:
 
 
 def _takes_all(
-    self: MailboxPressure[int], source: int | None, count: int, size: int, priority: int = 1
-) -> list[SenderPace[int]]:
+    self: MailboxBackpressure[int], source: int | None, count: int, size: int, priority: int = 1
+) -> list[SenderAllowance[int]]:
     self.queued += count
     self.queued_bytes += size
     return []
 
 
-def _never(*_arguments: object) -> list[SenderPace[int]]:
+def _never(*_arguments: object) -> list[SenderAllowance[int]]:
     return []
 
 
@@ -163,14 +163,14 @@ def _never(*_arguments: object) -> list[SenderPace[int]]:
     ("rule", "without", "notices"),
     [
         pytest.param("arrived", _takes_all, bound_broken, id="hold"),
-        pytest.param("share_out", _never, runs_dry, id="go on at the half"),
+        pytest.param("allot_room", _never, runs_dry, id="go on at the half"),
     ],
 )
 def test_each_rule_is_needed(
     monkeypatch: pytest.MonkeyPatch, rule: str, without: object, notices: Callable[[World], bool]
 ) -> None:
     assert not notices(World(3, 1))
-    monkeypatch.setattr(MailboxPressure, rule, without)
+    monkeypatch.setattr(MailboxBackpressure, rule, without)
     assert notices(World(3, 1))
 
 
@@ -186,36 +186,36 @@ def dry_turns(world: World) -> int:
 
 
 def test_urgent_messages_are_held_only_where_they_fill_the_mailbox_themselves() -> None:
-    pressure: MailboxPressure[str] = MailboxPressure(8, BIG)
+    pressure: MailboxBackpressure[str] = MailboxBackpressure(8, BIG)
     assert pressure.arrived("a", 7, 7) == []
-    assert pressure.arrived("a", 1, 1) == [SenderPace("a", 1, 0)]
+    assert pressure.arrived("a", 1, 1) == [SenderAllowance("a", 1, 0)]
     assert pressure.arrived("a", 20, 20) == []
     assert pressure.arrived("a", 1, 1, 2) == []
-    assert pressure.arrived("a", 1, 1, 3) == [SenderPace("a", 3, 0)]
+    assert pressure.arrived("a", 1, 1, 3) == [SenderAllowance("a", 3, 0)]
     assert pressure.departed(2, 2, 3) == []
     assert pressure.departed(23, 23) == []
-    assert pressure.departed(1, 1) == [SenderPace("a", 1, 4)]
-    assert pressure.departed(4, 4) == [SenderPace("a", 1, 4)]
+    assert pressure.departed(1, 1) == [SenderAllowance("a", 1, 4)]
+    assert pressure.departed(4, 4) == [SenderAllowance("a", 1, 4)]
     assert pressure.is_held("a")
     assert pressure.arrived("a", 1, 1) == []
-    assert pressure.departed(1, 1) == [SenderPace("a", 3, None)], "it has not used half of its share"
+    assert pressure.departed(1, 1) == [SenderAllowance("a", 3, None)], "it has not used half of its share"
     assert not pressure.is_held("a")
 
 
 def test_bytes_fill_a_mailbox_as_well() -> None:
-    pressure: MailboxPressure[str] = MailboxPressure(1000, 100)
-    assert pressure.arrived("a", 2, 100) == [SenderPace("a", 1, 0)]
-    assert pressure.arrived("b", 1, 50) == [SenderPace("b", 1, 0)]
-    assert pressure.departed(2, 100) == [SenderPace("a", 1, 1), SenderPace("b", 1, 1)]
+    pressure: MailboxBackpressure[str] = MailboxBackpressure(1000, 100)
+    assert pressure.arrived("a", 2, 100) == [SenderAllowance("a", 1, 0)]
+    assert pressure.arrived("b", 1, 50) == [SenderAllowance("b", 1, 0)]
+    assert pressure.departed(2, 100) == [SenderAllowance("a", 1, 1), SenderAllowance("b", 1, 1)]
     pressure.forget("a")
-    assert pressure.departed(1, 50) == [SenderPace("b", 1, 1)]
-    assert pressure.free() == [SenderPace("b", 3, None)]
+    assert pressure.departed(1, 50) == [SenderAllowance("b", 1, 1)]
+    assert pressure.free() == [SenderAllowance("b", 3, None)]
 
 
 def test_an_emptied_mailbox_allows_only_as_many_messages_as_it_has_room_for() -> None:
-    pressure: MailboxPressure[str] = MailboxPressure(1000, 100)
+    pressure: MailboxBackpressure[str] = MailboxBackpressure(1000, 100)
     pressure.arrived("a", 2, 100)
-    assert pressure.departed(2, 100) == [SenderPace("a", 1, 2)]
+    assert pressure.departed(2, 100) == [SenderAllowance("a", 1, 2)]
 
 
 def test_who_passes_a_hold_and_who_takes_the_place_of_one_that_has_gone() -> None:
@@ -235,11 +235,11 @@ def test_who_passes_a_hold_and_who_takes_the_place_of_one_that_has_gone() -> Non
 
 
 def test_who_is_held_is_told_more_where_its_messages_do_not_wait() -> None:
-    pressure: MailboxPressure[str] = MailboxPressure(4, BIG)
+    pressure: MailboxBackpressure[str] = MailboxBackpressure(4, BIG)
     for _ in range(4):
         pressure.arrived("a", 1, 1)
-    told = [pace for _ in range(4) for pace in pressure.departed(1, 1)]
-    left = sum(pace.allowance or 0 for pace in told)
+    updates = [pace for _ in range(4) for pace in pressure.departed(1, 1)]
+    left = sum(pace.allowance or 0 for pace in updates)
     assert pressure.is_held("a")
     for _ in range(20):
         assert left > 0, "it would wait for ever"

@@ -34,7 +34,7 @@ def frame(first: int, count: int = 1, origin: str = "o", incarnation: int = 7) -
     return BroadcastFrame(origin, incarnation, first, count, 10, first)
 
 
-def told(position: int, hops: int = 1, origin: str = "o", kind: PositionsKind = PositionsKind.NEWS) -> Positions:
+def told(position: int, hops: int = 1, origin: str = "o", kind: PositionsKind = PositionsKind.UPDATE) -> Positions:
     return Positions(kind, (OriginPosition(origin, 7, position, hops),))
 
 
@@ -258,7 +258,7 @@ def test_a_new_node_gets_everything_that_other_new_nodes_have() -> None:
     assert machine.add(0.0, "a") == [SendTo("a", Positions(PositionsKind.STRANGER, ()))]
     assert machine.receive(0.0, "a", told(3, kind=PositionsKind.STRANGER)) == [
         SendTo("a", Graft("o", 7, 1)),
-        SendTo("a", Positions(PositionsKind.NEWS, ())),
+        SendTo("a", Positions(PositionsKind.UPDATE, ())),
     ]
     assert machine.is_new
 
@@ -282,7 +282,7 @@ def test_a_neighbour_that_is_held_back_gets_nothing_and_then_all_positions() -> 
     assert push(machine, "a", 2) == [DeliverBroadcast(frame(2))]
     assert machine.receive(1.0, "b", Graft("o", 7, 1)) == []
     assert run(machine, 5.0) == []
-    assert machine.go_on("b") == [SendTo("b", told(3))]
+    assert machine.resume("b") == [SendTo("b", told(3))]
     assert machine.receive(6.0, "b", Graft("o", 7, 2)) == [SendTo("b", Gossip(frame(2), 2))]
 
 

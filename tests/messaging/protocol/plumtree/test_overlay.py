@@ -22,7 +22,7 @@ def alive_of(name: str) -> Alive:
 def answer_all(overlay: Overlay, now: float, dead: frozenset[str] = frozenset()) -> list[str]:
     """Review until nothing changes; whom it has greeted."""
     greeted: list[str] = []
-    while changes := overlay.review(now).greet:
+    while changes := overlay.reconcile(now).greet:
         greeted += changes
         for name in changes:
             if name not in dead:
@@ -57,16 +57,16 @@ def test_rings_that_have_changed_equal_new_ones(steps: list[tuple[bool, str]]) -
 
 def test_a_member_that_does_not_answer_is_skipped_after_half_a_second_and_tried_again_after_five() -> None:
     overlay = Overlay("n0", Rings(NAMES[:3]))
-    first = overlay.review(0.0).greet
+    first = overlay.reconcile(0.0).greet
     assert len(first) >= 1
     assert overlay.next_deadline() == TRY_S
     silent = first[0]
     for name in first[1:]:
         overlay.heard(0.1, name)
-    changes = overlay.review(TRY_S)
+    changes = overlay.reconcile(TRY_S)
     assert changes.drop == changes.leave == [silent]
-    overlay.review(RETRY_S - 0.1)
-    assert silent in overlay.review(RETRY_S).greet
+    overlay.reconcile(RETRY_S - 0.1)
+    assert silent in overlay.reconcile(RETRY_S).greet
 
 
 def test_the_living_find_each_other_where_most_are_dead() -> None:
@@ -87,10 +87,10 @@ def test_two_are_neighbours_while_one_wants_the_other() -> None:
     assert overlay.greeted(0.0, "n1")
     assert not overlay.greeted(0.0, "n1")
     overlay = Overlay("n0", Rings(("n0", "n1")))
-    assert overlay.review(0.0).greet == ["n1"]
+    assert overlay.reconcile(0.0).greet == ["n1"]
     assert not overlay.greeted(0.0, "n1")
     assert not overlay.left(1.0, "n1"), "we want it"
-    assert overlay.review(1.0) == NeighbourChanges()
+    assert overlay.reconcile(1.0) == NeighbourChanges()
 
 
 def test_a_guest_that_says_goodbye_is_none_any_more() -> None:
@@ -105,7 +105,7 @@ def test_a_neighbour_that_is_not_needed_any_more_is_told() -> None:
     near, far = "n0", NAMES[1:]
     rings = Rings((near, *far))
     overlay = Overlay(near, rings)
-    nearest = overlay.review(0.0).greet
+    nearest = overlay.reconcile(0.0).greet
     for name in nearest:
         overlay.heard(0.0, name)
     for name in nearest:
@@ -114,30 +114,30 @@ def test_a_neighbour_that_is_not_needed_any_more_is_told() -> None:
     assert not set(others) & set(nearest)
     for name in nearest:
         assert overlay.heard(2.0, name), "it was given up, and lives after all"
-    changes = overlay.review(2.0)
+    changes = overlay.reconcile(2.0)
     assert set(changes.leave) == set(changes.drop) == set(others) - set(nearest)
 
 
 def test_a_neighbour_that_is_no_member_any_more_is_dropped() -> None:
     rings = Rings(("n0", "n1"))
     overlay = Overlay("n0", rings)
-    overlay.review(0.0)
+    overlay.reconcile(0.0)
     rings.discard("n1")
     overlay.changed(0.0)
     assert overlay.next_deadline() == 0.0
-    assert overlay.review(0.0).drop == ["n1"]
+    assert overlay.reconcile(0.0).drop == ["n1"]
 
 
 def test_some_members_are_nobodys_choice() -> None:
     overlay = Overlay("n0", Rings(NAMES), lambda name: name == "n7")
-    assert overlay.review(0.0).greet == ["n7"]
+    assert overlay.reconcile(0.0).greet == ["n7"]
 
 
 def test_where_answers_are_slow_further_members_are_not_tried_as_soon() -> None:
     overlay = Overlay("n0", Rings(NAMES), first_try_s=4 * TRY_S)
-    first, *others = overlay.review(0.0).greet
+    first, *others = overlay.reconcile(0.0).greet
     overlay.heard(3 * TRY_S, first)
-    assert (overlay.review(3 * TRY_S).greet, overlay.try_s) == ([], 9 * TRY_S)
+    assert (overlay.reconcile(3 * TRY_S).greet, overlay.try_s) == ([], 9 * TRY_S)
     for name in others:
         overlay.heard(3 * TRY_S, name)
-    assert overlay.review(10 * TRY_S) == NeighbourChanges()
+    assert overlay.reconcile(10 * TRY_S) == NeighbourChanges()

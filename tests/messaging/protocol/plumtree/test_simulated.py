@@ -43,7 +43,7 @@ def test_every_message_is_delivered_once_or_counted_as_lost(seed: int) -> None:
 
 
 class SilentAnnouncer(Announcer):
-    def tell(self, neighbour: str, due: list[OriginTree]) -> None:
+    def announce_to(self, neighbour: str, due: list[OriginTree]) -> None:
         """Nothing."""
 
 

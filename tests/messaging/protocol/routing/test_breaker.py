@@ -10,7 +10,7 @@ from zmesh.messaging.protocol.balancing import (
     COOL_DOWN,
     FAILURES_IN_A_ROW,
     JITTER,
-    LEAST_OUTCOMES,
+    MIN_OUTCOMES,
     WINDOW_S,
     Breaker,
     BreakerState,
@@ -45,14 +45,14 @@ def test_one_success_between_starts_the_row_anew() -> None:
 
 def test_half_of_many_open_it_though_never_in_a_row() -> None:
     breaker = Breaker()
-    changes = [breaker.ended(0.1 * n, n % 2 == 1, was_probe=False) for n in range(LEAST_OUTCOMES)]
-    assert changes == [*[False] * (LEAST_OUTCOMES - 1), True]
+    changes = [breaker.ended(0.1 * n, n % 2 == 1, was_probe=False) for n in range(MIN_OUTCOMES)]
+    assert changes == [*[False] * (MIN_OUTCOMES - 1), True]
 
 
 def test_what_is_long_ago_does_not_count() -> None:
     breaker = Breaker()
-    for n in range(10 * LEAST_OUTCOMES):
-        assert not breaker.ended(n * WINDOW_S / (LEAST_OUTCOMES - 2), n % 2 == 1, was_probe=False)
+    for n in range(10 * MIN_OUTCOMES):
+        assert not breaker.ended(n * WINDOW_S / (MIN_OUTCOMES - 2), n % 2 == 1, was_probe=False)
 
 
 def test_after_the_cool_down_one_may_try() -> None:

@@ -117,8 +117,8 @@ class Bench:
 
     def complaint(self) -> str:
         """What does not hold."""
-        most_items, most_bytes = self.windows
-        if len(self.held) > most_items or sum(size for _, size in self.held) >= most_bytes + 51:
+        most_items, max_bytes = self.windows
+        if len(self.held) > most_items or sum(size for _, size in self.held) >= max_bytes + 51:
             return "more is held than there is room for"
         return "" if self.taken == list(range(len(self.taken))) else "not once and in order"
 

@@ -17,17 +17,17 @@ from zmesh.messaging.protocol.frames import (
     FLAG_REWIND,
     Frame,
     Kind,
-    Run,
+    RecordGroup,
+    TopicControl,
+    TopicControlKind,
     TopicFrame,
-    TopicNote,
-    TopicNoteKind,
-    TopicRun,
+    TopicRecordGroup,
     decode_failure,
     decode_frame,
     decode_topic_frame,
     encode,
     encode_failure,
-    run_length,
+    record_count,
 )
 
 NUMBERS = st.one_of(st.integers(0, 300), st.integers(0, MAX_NUMBER))
@@ -37,14 +37,14 @@ PAYLOADS = st.lists(st.binary(max_size=40), min_size=1, max_size=5)
 
 
 @st.composite
-def runs(draw: st.DrawFn) -> Run:
+def runs(draw: st.DrawFn) -> RecordGroup:
     kind, payloads = draw(st.sampled_from(Kind)), draw(PAYLOADS)
     count = len(payloads)
 
     def column(of: st.SearchStrategy[object]) -> st.SearchStrategy[list[object]]:
         return st.lists(of, min_size=count, max_size=count)
 
-    return Run(
+    return RecordGroup(
         kind,
         draw(AGENTS),
         draw(AGENTS),
@@ -59,7 +59,11 @@ def runs(draw: st.DrawFn) -> Run:
 
 
 NOTES = st.builds(
-    TopicNote, st.sampled_from(TopicNoteKind), st.binary(min_size=2, max_size=GROUP_NAME_BYTES + 2), NUMBERS, NUMBERS
+    TopicControl,
+    st.sampled_from(TopicControlKind),
+    st.binary(min_size=2, max_size=GROUP_NAME_BYTES + 2),
+    NUMBERS,
+    NUMBERS,
 )
 
 
@@ -91,7 +95,7 @@ def test_every_frame_comes_back(frame: Frame) -> None:
     assert msgpack.packb(msgpack.unpackb(data)) == data
 
 
-TOPIC_RUNS = st.lists(st.builds(TopicRun, AGENTS, PAYLOADS), min_size=1, max_size=4)
+TOPIC_RUNS = st.lists(st.builds(TopicRecordGroup, AGENTS, PAYLOADS), min_size=1, max_size=4)
 
 
 @settings(max_examples=40)
@@ -102,17 +106,17 @@ def test_every_topic_frame_comes_back(frame: TopicFrame) -> None:
     assert msgpack.packb(msgpack.unpackb(data)) == data
 
 
-def frame_of(*carried: Run, first: int = 1, flags: int = 0) -> bytes:
+def frame_of(*carried: RecordGroup, first: int = 1, flags: int = 0) -> bytes:
     return encode(Frame(1, 10, 11, first, 1, 1000, 0, flags, list(carried)))
 
 
-def plain_run(*payloads: bytes, part: tuple[int, int] | None = None) -> Run:
-    return Run(Kind.MESSAGE, 9, 7, 1, 1, 0, list(payloads), part=part)
+def plain_run(*payloads: bytes, part: tuple[int, int] | None = None) -> RecordGroup:
+    return RecordGroup(Kind.MESSAGE, 9, 7, 1, 1, 0, list(payloads), part=part)
 
 
 def test_a_run_is_as_long_as_its_payloads_and_an_attachment_counts_one() -> None:
-    assert run_length(plain_run(b"a", b"", b"b")) == 3
-    assert run_length(plain_run(part=(10, 0))) == 1
+    assert record_count(plain_run(b"a", b"", b"b")) == 3
+    assert record_count(plain_run(part=(10, 0))) == 1
 
 
 def test_a_small_message_costs_two_bytes_more_than_its_payload() -> None:
@@ -122,8 +126,8 @@ def test_a_small_message_costs_two_bytes_more_than_its_payload() -> None:
 
 def test_numbers_on_the_wire_are_those_of_the_types() -> None:
     assert [int(kind) for kind in Kind] == [*range(14), 15, 16, 17]
-    names = ["SUBSCRIBED", "POSITION", "REPAIR", "TAIL", "GONE", "UNSUBSCRIBED", "RECALL", "RECALL_MORE"]
-    assert [kind.name for kind in TopicNoteKind] == names
+    names = ["SUBSCRIBED", "POSITION", "REPAIR", "TAIL", "GONE", "UNSUBSCRIBED", "REPLAY", "REPLAY_MORE"]
+    assert [kind.name for kind in TopicControlKind] == names
     assert [int(kind) for kind in MessageType] == [0, 1, 2, 3, 4, 5]
     assert [int(priority) for priority in MessagePriority] == [0, 1, 2, 3]
     assert (FLAG_PROBE, FLAG_REWIND, FLAG_ACK_NOW) == (1, 2, 4)
@@ -131,7 +135,7 @@ def test_numbers_on_the_wire_are_those_of_the_types() -> None:
 
 def test_an_attachment_is_alone_in_its_frame() -> None:
     chunk = plain_run(part=(10, 0))
-    assert frame_as_sent(decode_frame(frame_of(chunk))).runs == [chunk]
+    assert frame_as_sent(decode_frame(frame_of(chunk))).record_groups == [chunk]
     for neighbours in ([chunk, chunk], [chunk, plain_run(b"a")], [plain_run(b"a"), chunk]):
         with pytest.raises(ProtocolViolation, match="shares its frame"):
             decode_frame(frame_of(*neighbours))
@@ -146,7 +150,7 @@ def test_a_part_lies_inside_its_message(part: tuple[int, int]) -> None:
 
 @pytest.mark.parametrize("topic", [b"", b"*", bytes(GROUP_NAME_BYTES + 3)])
 def test_a_note_names_a_topic_that_can_be(topic: bytes) -> None:
-    frame = Frame(1, 10, 11, 0, 1, 1000, 0, 0, [], [TopicNote(TopicNoteKind.TAIL, topic, 1, 1)])
+    frame = Frame(1, 10, 11, 0, 1, 1000, 0, 0, [], [TopicControl(TopicControlKind.TAIL, topic, 1, 1)])
     with pytest.raises(ProtocolViolation):
         decode_frame(encode(frame))
 

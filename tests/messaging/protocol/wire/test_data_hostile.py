@@ -13,15 +13,15 @@ from hypothesis import strategies as st
 from zmesh.base.limits import MAX_PART_BYTES
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.protocol.frames import (
-    BroadcastTerms,
+    BroadcastOptions,
     Frame,
     Kind,
-    Run,
+    RecordGroup,
+    TopicControl,
+    TopicControlKind,
     TopicFrame,
-    TopicFrameWithTerms,
-    TopicNote,
-    TopicNoteKind,
-    TopicRun,
+    TopicFrameWithOptions,
+    TopicRecordGroup,
     decode_failure,
     decode_frame,
     decode_topic_frame,
@@ -35,27 +35,55 @@ WHOLE: dict[str, tuple[Decoder, bytes]] = {
     "messages": (
         decode_frame,
         encode(
-            Frame(1, 10, 11, 5, 3, 1 << 22, 99, 4, [Run(Kind.MESSAGE, 9, 7, 1, 1, 0, [b"a", b"bc"], None, ["i", "j"])])
+            Frame(
+                1,
+                10,
+                11,
+                5,
+                3,
+                1 << 22,
+                99,
+                4,
+                [RecordGroup(Kind.MESSAGE, 9, 7, 1, 1, 0, [b"a", b"bc"], None, ["i", "j"])],
+            )
         ),
     ),
     "reply": (
         decode_frame,
-        encode(Frame(1, 10, 11, 5, 3, 1 << 22, 99, 0, [Run(Kind.REPLY, 9, 7, 3, 1, 0, [b"a"], [4])])),
+        encode(Frame(1, 10, 11, 5, 3, 1 << 22, 99, 0, [RecordGroup(Kind.REPLY, 9, 7, 3, 1, 0, [b"a"], [4])])),
     ),
     "chunk": (
         decode_frame,
-        encode(Frame(1, 10, 11, 5, 3, 1 << 22, 99, 0, [Run(Kind.REQUEST, 9, 7, 2, 1, 0, [], part=(1 << 21, 1 << 20))])),
+        encode(
+            Frame(
+                1, 10, 11, 5, 3, 1 << 22, 99, 0, [RecordGroup(Kind.REQUEST, 9, 7, 2, 1, 0, [], part=(1 << 21, 1 << 20))]
+            )
+        ),
     ),
     "notes": (
         decode_frame,
         encode(
-            Frame(1, 10, 11, 0, 3, 1 << 22, 99, 2, [], [TopicNote(TopicNoteKind.GONE, b"glab\0", 10, 4)], [b"glab\0"])
+            Frame(
+                1,
+                10,
+                11,
+                0,
+                3,
+                1 << 22,
+                99,
+                2,
+                [],
+                [TopicControl(TopicControlKind.GONE, b"glab\0", 10, 4)],
+                [b"glab\0"],
+            )
         ),
     ),
-    "topic": (decode_topic_frame, encode(TopicFrame(1, 10, 5, 99, [TopicRun(7, [b"a", b"bc"])]))),
+    "topic": (decode_topic_frame, encode(TopicFrame(1, 10, 5, 99, [TopicRecordGroup(7, [b"a", b"bc"])]))),
     "terms": (
         decode_topic_frame,
-        encode(TopicFrameWithTerms(1, 10, 5, 99, [TopicRun(7, [b"a"])], BroadcastTerms("x", 98, 5, 3, 1000))),
+        encode(
+            TopicFrameWithOptions(1, 10, 5, 99, [TopicRecordGroup(7, [b"a"])], BroadcastOptions("x", 98, 5, 3, 1000))
+        ),
     ),
     "failure": (decode_failure, encode_failure("ValueError", "no")),
 }
@@ -174,7 +202,7 @@ def test_a_bomb_in_any_place_is_refused(name: str, bomb: bytes) -> None:
 def test_the_largest_part_of_nothing_but_records_is_decoded() -> None:
     """As many records as fit: a receiver's work is bounded by the part's size."""
     payloads = [b""] * ((MAX_PART_BYTES - 100) // 2)
-    frame = encode(Frame(1, 10, 11, 5, 3, 1 << 22, 99, 0, [Run(Kind.MESSAGE, 9, 7, 1, 1, 0, payloads)]))
+    frame = encode(Frame(1, 10, 11, 5, 3, 1 << 22, 99, 0, [RecordGroup(Kind.MESSAGE, 9, 7, 1, 1, 0, payloads)]))
     assert len(frame) <= MAX_PART_BYTES
     decoded = decode_frame(frame)
-    assert len(decoded.runs[0].payloads) == len(payloads)
+    assert len(decoded.record_groups[0].payloads) == len(payloads)

@@ -26,7 +26,7 @@ from zmesh.messaging.protocol.frames import (
     encode_failure,
     encode_retained,
 )
-from zmesh.messaging.protocol.topic_codec import decode_parcel
+from zmesh.messaging.protocol.topic_codec import decode_unicast
 
 ONLY_OTHERS_SEND = {"short", "longer"}
 
@@ -89,20 +89,20 @@ def test_a_node_that_knows_no_traces_reads_the_same_records() -> None:
     data, meaning = FRAMES["traced"]
     *known, trace = meaning[8][0]
     assert trace
-    (run,) = msgspec.msgpack.decode(data, type=Frame).runs
+    (run,) = msgspec.msgpack.decode(data, type=Frame).record_groups
     assert _lists(msgspec.to_builtins(run, builtin_types=[bytes])) == known
 
 
 @pytest.mark.parametrize("name", sorted(ONLY_OTHERS_SEND))
 def test_what_others_may_send_means_the_same_as_what_we_would(name: str) -> None:
     ours, theirs = decode_frame(FRAMES["two-runs"][0]), decode_frame(FRAMES[name][0])
-    assert (theirs.first, theirs.ack, theirs.notes, theirs.repairs) == (ours.first, ours.ack, None, None)
-    assert theirs.runs[0].payloads == [b"a", b"b"]
-    assert theirs.runs[0].part is None
+    assert (theirs.first, theirs.ack, theirs.controls, theirs.repairs) == (ours.first, ours.ack, None, None)
+    assert theirs.record_groups[0].payloads == [b"a", b"b"]
+    assert theirs.record_groups[0].part is None
 
 
 def test_a_chunk_is_what_the_page_says() -> None:
-    (run,) = decode_frame(FRAMES["chunk"][0]).runs
+    (run,) = decode_frame(FRAMES["chunk"][0]).record_groups
     assert run.part == (1_572_864, 1_048_576)
 
 
@@ -111,7 +111,7 @@ def test_the_failure_payload_is_made_again() -> None:
     assert msgpack.unpackb(data) == meaning
     assert encode_failure("ValueError", "no") == data
     assert decode_failure(data) == tuple(meaning)
-    (run,) = decode_frame(FRAMES["failure"][0]).runs
+    (run,) = decode_frame(FRAMES["failure"][0]).record_groups
     assert run.payloads == [data]
 
 
@@ -141,10 +141,10 @@ def test_a_retained_part_is_its_name_and_a_page() -> None:
 
 def test_parcels_are_read_and_made_as_the_page_says() -> None:
     for data, meaning in accepted("05-broadcast", of="parcel").values():
-        assert msgpack.packb(meaning) == data == encode(decode_parcel(data))
+        assert msgpack.packb(meaning) == data == encode(decode_unicast(data))
     for data, reason in refused("05-broadcast", of="parcel").values():
         with pytest.raises(ProtocolViolation) as refusal:
-            decode_parcel(data)
+            decode_unicast(data)
         assert refusal.value.reason == reason
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from zmesh.base import limits
-from zmesh.messaging.protocol.frames import Frame, Kind, Run, TopicFrame, TopicRun, encode
+from zmesh.messaging.protocol.frames import Frame, Kind, RecordGroup, TopicFrame, TopicRecordGroup, encode
 
 SPEC = (Path(__file__).parents[4] / "docs" / "spec" / "03-data-plane.md").read_text(encoding="utf-8")
 CURVE_BYTES = 64  # more than the 33 that CURVE takes of ZMQ_MAXMSGSIZE
@@ -43,7 +43,7 @@ def test_every_limit_has_its_reason_beside_it() -> None:
 
 
 def _encoded(payloads: list[bytes]) -> int:
-    run = Run(Kind.REPLY, GREATEST, GREATEST, 5, 3, limits.MAX_TTL_MS, payloads, [GREATEST] * len(payloads))
+    run = RecordGroup(Kind.REPLY, GREATEST, GREATEST, 5, 3, limits.MAX_TTL_MS, payloads, [GREATEST] * len(payloads))
     return len(encode(Frame(1, *[GREATEST] * 6, 7, [run])))
 
 
@@ -66,7 +66,7 @@ def test_a_chunk_is_a_part() -> None:
 
 def test_a_published_frame_that_its_last_payload_overfills_is_a_part_and_so_is_its_repair() -> None:
     payloads = [bytes(100)] * (limits.FRAME_BYTES // (100 + limits.RECORD_OVERHEAD_BYTES))
-    runs = [TopicRun(GREATEST, payloads), TopicRun(GREATEST, [bytes(limits.ATTACHMENT_BYTES)])]
+    runs = [TopicRecordGroup(GREATEST, payloads), TopicRecordGroup(GREATEST, [bytes(limits.ATTACHMENT_BYTES)])]
     topic = b"g" + bytes(limits.GROUP_NAME_BYTES) + b"\0"
     assert len(topic) == limits.MAX_TOPIC_BYTES
     published = topic + encode(TopicFrame(1, GREATEST, GREATEST, GREATEST, runs))

@@ -11,31 +11,31 @@ from hypothesis import strategies as st
 
 from tests.support.wire.vectors import accepted
 from zmesh.errors import ProtocolViolation
-from zmesh.messaging.protocol.frames import NodeNote, decode_node_note, encode_node_note
+from zmesh.messaging.protocol.frames import ControlMessage, decode_control, encode_control
 
 NOTES = accepted("03-data-plane", of="node note")
 
 
 def test_there_is_a_vector_of_each_kind() -> None:
-    assert {meaning[0] for _, meaning in NOTES.values()} == set(range(len(NodeNote.__args__)))
+    assert {meaning[0] for _, meaning in NOTES.values()} == set(range(len(ControlMessage.__args__)))
 
 
 @pytest.mark.parametrize("name", NOTES)
 def test_a_note_is_what_the_page_says(name: str) -> None:
     data, meaning = NOTES[name]
     assert msgpack.unpackb(data) == meaning
-    note = decode_node_note(data)
+    note = decode_control(data)
     assert type(note).__struct_config__.tag == meaning[0]
     if name == "doing, of a node that tells no problems":  # only earlier versions write it
         assert note.problems is None
     elif name.endswith("of an earlier version"):
         assert note.count == 0
     else:
-        assert encode_node_note(note) == data
+        assert encode_control(note) == data
 
 
 def test_what_a_later_node_may_add_is_ignored() -> None:
-    assert decode_node_note(msgpack.packb([0, 5, 0, "later"])) == decode_node_note(msgpack.packb([0, 5]))
+    assert decode_control(msgpack.packb([0, 5, 0, "later"])) == decode_control(msgpack.packb([0, 5]))
 
 
 WRONG: list[Any] = [
@@ -65,14 +65,14 @@ WRONG: list[Any] = [
 @pytest.mark.parametrize("wrong", WRONG)
 def test_anything_else_is_refused(wrong: Any) -> None:
     with pytest.raises(ProtocolViolation) as refused:
-        decode_node_note(msgpack.packb(wrong))
+        decode_control(msgpack.packb(wrong))
     assert refused.value.reason == "malformed_note"
 
 
 @given(st.binary(max_size=60))
 def test_no_bytes_raise_anything_else(data: bytes) -> None:
     try:
-        note = decode_node_note(data)
+        note = decode_control(data)
     except ProtocolViolation:
         return
-    assert decode_node_note(encode_node_note(note)) == note
+    assert decode_control(encode_control(note)) == note

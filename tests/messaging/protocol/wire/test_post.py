@@ -1,4 +1,4 @@
-"""Payloads of POST and POST_NOTE records: the vectors of its page, and what is refused."""
+"""Payloads of DURABLE_BATCH and DURABLE_ACK records: the vectors of its page, and what is refused."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from tests.support.wire.sent import post_as_sent
 from tests.support.wire.vectors import accepted
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.protocol.frames import (
-    HandledNote,
-    Post,
-    PostedMessage,
-    PostNote,
-    StreamNote,
-    decode_post,
-    decode_post_note,
-    encode_post,
+    DurableBatch,
+    DurableBatchAck,
+    DurableOutcome,
+    DurableRecord,
+    SequencePosition,
+    decode_durable_ack,
+    decode_durable_batch,
+    encode_durable,
 )
 
 JOURNAL = bytes(range(16))
-DECODERS = {"post": decode_post, "note": decode_post_note}
+DECODERS = {"post": decode_durable_batch, "note": decode_durable_ack}
 
 NUMBERS = st.integers(1, (1 << 63) - 1)
 AGENTS = st.integers(0, (1 << 64) - 1)
 MESSAGES = st.builds(
-    PostedMessage,
+    DurableRecord,
     AGENTS,
     st.integers(0, 3),
     NUMBERS,
@@ -40,7 +40,7 @@ MESSAGES = st.builds(
     st.text(st.characters(codec="utf-8"), max_size=200),
     st.binary(max_size=100),
 )
-STREAMS = st.lists(st.builds(StreamNote, AGENTS, st.integers(0, 3), st.integers(0, (1 << 63) - 1)), max_size=4)
+STREAMS = st.lists(st.builds(SequencePosition, AGENTS, st.integers(0, 3), st.integers(0, (1 << 63) - 1)), max_size=4)
 
 
 VECTORS = accepted("07-durable")
@@ -56,39 +56,41 @@ def test_vectors(name: str) -> None:
     assert msgpack.unpackb(data) == meaning
     assert msgpack.packb(meaning) == data
     said = DECODERS[name](data)
-    said = post_as_sent(said) if isinstance(said, Post) else said
+    said = post_as_sent(said) if isinstance(said, DurableBatch) else said
     assert msgpack.unpackb(msgpack.packb(msgspec.to_builtins(said, builtin_types=(bytes,)))) == meaning
-    assert encode_post(said) == data
+    assert encode_durable(said) == data
 
 
 @given(st.lists(MESSAGES, min_size=1, max_size=5))
-def test_every_post_comes_back(messages: list[PostedMessage]) -> None:
-    post = Post(JOURNAL, messages)
-    assert post_as_sent(decode_post(encode_post(post))) == post
+def test_every_post_comes_back(messages: list[DurableRecord]) -> None:
+    post = DurableBatch(JOURNAL, messages)
+    assert post_as_sent(decode_durable_batch(encode_durable(post))) == post
 
 
-@given(STREAMS, STREAMS, st.lists(st.builds(HandledNote, AGENTS, st.integers(0, 3), NUMBERS, st.just("handled"))))
-def test_every_note_comes_back(kept: list[StreamNote], gaps: list[StreamNote], handled: list[HandledNote]) -> None:
-    note = PostNote(JOURNAL, kept, gaps, handled)
-    assert decode_post_note(encode_post(note)) == note
+@given(STREAMS, STREAMS, st.lists(st.builds(DurableOutcome, AGENTS, st.integers(0, 3), NUMBERS, st.just("handled"))))
+def test_every_note_comes_back(
+    kept: list[SequencePosition], gaps: list[SequencePosition], handled: list[DurableOutcome]
+) -> None:
+    note = DurableBatchAck(JOURNAL, kept, gaps, handled)
+    assert decode_durable_ack(encode_durable(note)) == note
 
 
 @pytest.mark.parametrize(
     "wrong",
     [
-        Post(JOURNAL, []),
-        Post(b"short", [PostedMessage(1, 1, 1, 0, 1, 1, 0, 0, "", b"")]),
-        Post(JOURNAL, [PostedMessage(1, 4, 1, 0, 1, 1, 0, 0, "", b"")]),
-        Post(JOURNAL, [PostedMessage(1, 1, 0, 0, 1, 1, 0, 0, "", b"")]),
-        Post(JOURNAL, [PostedMessage(1, 1, 1, -1, 1, 1, 0, 0, "", b"")]),
-        Post(JOURNAL, [PostedMessage(1, 1, 1, 0, 1, 12, 0, 0, "", b"")]),
-        Post(JOURNAL, [PostedMessage(1, 1, 1, 0, 1, 1, 0, 1 << 32, "", b"")]),
-        Post(JOURNAL, [PostedMessage(1, 1, 1, 0, 1, 1, 0, 0, "x" * 201, b"")]),
+        DurableBatch(JOURNAL, []),
+        DurableBatch(b"short", [DurableRecord(1, 1, 1, 0, 1, 1, 0, 0, "", b"")]),
+        DurableBatch(JOURNAL, [DurableRecord(1, 4, 1, 0, 1, 1, 0, 0, "", b"")]),
+        DurableBatch(JOURNAL, [DurableRecord(1, 1, 0, 0, 1, 1, 0, 0, "", b"")]),
+        DurableBatch(JOURNAL, [DurableRecord(1, 1, 1, -1, 1, 1, 0, 0, "", b"")]),
+        DurableBatch(JOURNAL, [DurableRecord(1, 1, 1, 0, 1, 12, 0, 0, "", b"")]),
+        DurableBatch(JOURNAL, [DurableRecord(1, 1, 1, 0, 1, 1, 0, 1 << 32, "", b"")]),
+        DurableBatch(JOURNAL, [DurableRecord(1, 1, 1, 0, 1, 1, 0, 0, "x" * 201, b"")]),
     ],
 )
-def test_what_breaks_a_limit_is_refused(wrong: Post) -> None:
+def test_what_breaks_a_limit_is_refused(wrong: DurableBatch) -> None:
     with pytest.raises(ProtocolViolation, match=r"."):
-        decode_post(encode_post(wrong))
+        decode_durable_batch(encode_durable(wrong))
 
 
 @given(st.binary(max_size=200))

@@ -62,7 +62,7 @@ def test_a_gossip_says_what_its_topic_frame_says() -> None:
     frame = gossip.frame
     assert (frame.origin, frame.incarnation, frame.first, frame.count) == ("n1", 1700000000000, 1, 2)
     assert frame.size == len(frame.data.published)
-    assert frame.data.topic_frame.runs[0].payloads == [b"hello", b""]
+    assert frame.data.topic_frame.record_groups[0].payloads == [b"hello", b""]
 
 
 @given(MESSAGES)

@@ -335,7 +335,7 @@ async def test_an_answer_of_a_session_that_is_over_reaches_no_other_request(
 
         a, b = await mesh.pair()
         seven, _ = await agents(a, b, b_handler=handler)
-        link_of(a, "b").ask_after(0)  # a renewed session begins with such a note, so both requests get one number
+        link_of(a, "b").request_outcome(0)  # a renewed session begins with such a note, so both requests get one number
         old = asyncio.create_task(seven.request(9, b"old", timeout_s=FOR_EVER_S))
         await until(lambda: b.statistics().messages_delivered == 1, "the request is there")
         assert list(link_of(a, "b").requests) == [2]

@@ -20,7 +20,7 @@ from tests.support import PROGRAMS
 from tests.support.processes import start
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, until
 from zmesh import Capability, Choice
-from zmesh.messaging.rpc.requester import Requester, Terms
+from zmesh.messaging.rpc.requester import Requester, RequestSettings
 from zmesh.testing import Place
 
 
@@ -86,8 +86,10 @@ async def test_without_the_rule_it_would_be_given_to_another(home: Path, monkeyp
     """Who takes every request for an idempotent one is noticed: a handler may have run twice."""
     ask_any = Requester.ask_any
 
-    def forgetful(self: Requester, to: Capability, data: bytes, _: Terms, *rest: Any) -> Awaitable[zmesh.AgentMessage]:
-        return ask_any(self, to, data, Terms(idempotent=True), *rest)
+    def forgetful(
+        self: Requester, to: Capability, data: bytes, _: RequestSettings, *rest: Any
+    ) -> Awaitable[zmesh.AgentMessage]:
+        return ask_any(self, to, data, RequestSettings(idempotent=True), *rest)
 
     monkeypatch.setattr(Requester, "ask_any", forgetful)
     result, _, runs = await killed_in_flight(home, idempotent=False)

@@ -14,7 +14,7 @@ import zmesh
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, statistics, until
 from zmesh import Capability, Choice
 from zmesh.messaging.protocol.balancing import FAILURES_IN_A_ROW, Breaker
-from zmesh.messaging.routes.cache import MAX_STRETCH
+from zmesh.messaging.routes.cache import MAX_STREAK
 from zmesh.messaging.routes.router import Router
 
 WORK = "work"
@@ -136,7 +136,7 @@ async def test_a_few_messages_go_one_by_one_and_many_in_stretches(
         for _ in range(20_000):
             await asker.send(Capability(WORK, choice), b"x")
         await until(lambda: workers.got.total() == 20_000, "all have come")
-        assert len(chosen) < 20_000 / (MAX_STRETCH / 2)
+        assert len(chosen) < 20_000 / (MAX_STREAK / 2)
         assert max(workers.got.values()) < 1.5 * min(workers.got.values())
 
 
