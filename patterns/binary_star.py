@@ -260,7 +260,8 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         self._max_open = waiting
         self._open = 0  # requests that have been delivered and not answered
         self._started_at = self.peer_heard_at = self._status_sent_at = 0.0
-        self._was_suspended, self._reconnected_at = False, 0.0
+        self._was_suspended = False
+        self._reconnected_at = 0.0
         self._number = 0
         self._peer_number = 0
         self._has_reported_conflict = False
@@ -270,7 +271,8 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
 
     def start(self, now: float) -> list[Effect[BinaryStarRequest]]:
         """From now on the peer has ``silence_s`` to say that it is active."""
-        self.state, self._claims = STATES.first, False
+        self.state = STATES.first
+        self._claims = False
         self._started_at = self.peer_heard_at = self._status_sent_at = now
         self.token = self._number = self._next_number(now)  # above those of earlier runs: the peer sees it is new
         return self._send_status(now)
@@ -293,7 +295,8 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         """The peer may have given up its connection meanwhile. A socket that only listens would not notice."""
         if not self._was_suspended and now < max(self.peer_heard_at, self._reconnected_at) + self._pulse.silence_s:
             return []
-        self._was_suspended, self._reconnected_at = False, now
+        self._was_suspended = False
+        self._reconnected_at = now
         return [ReopenSocket(PEER_STATUS)]
 
     def next_deadline(self) -> float:
@@ -346,7 +349,8 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         if status is None:
             self.refused += 1
             return []
-        self.peer_heard_at, self._peer_number = now, status.number
+        self.peer_heard_at = now
+        self._peer_number = status.number
         if status.number % 2 == self._number % 2:
             return self._resolve_same_role(now, status)
         if self._claims and self._is_claimed_by(status) and max(status.token, self.token) % 2 != self._number % 2:
@@ -383,7 +387,8 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
             if peer.state is not BinaryStarState.ACTIVE or peer.token < self.token:
                 return []
             return [*self._change_state(now, BinaryStarEvent.PEER_ACTIVE), ReportError(self._same_role_error())]
-        is_first, self._has_reported_conflict = not self._has_reported_conflict, True
+        is_first = not self._has_reported_conflict
+        self._has_reported_conflict = True
         return [ReportError(self._same_role_error())] if is_first else []
 
     def _same_role_error(self) -> ConfigurationError:
@@ -396,7 +401,8 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         """A server that sent nothing for ``silence_s`` may have been replaced: it asks before it is active again."""
         if now < self._status_sent_at + self._pulse.silence_s:
             return []
-        self.peer_heard_at, self._was_suspended = now, True
+        self.peer_heard_at = now
+        self._was_suspended = True
         if self.state is BinaryStarState.ACTIVE:
             return self._change_state(now, BinaryStarEvent.SUSPENDED)
         self._number = self._next_number(now)  # so that a status that waits in the socket does not count as an answer

@@ -425,7 +425,8 @@ class CloneClientMachine(PatternMachine[bool]):
 
     def start(self, now: float) -> list[Effect[bool]]:
         """Load a snapshot from the first server; what was known before no longer counts."""
-        self.state, self.is_complete = STATES.first, False
+        self.state = STATES.first
+        self.is_complete = False
         return self._load(now)
 
     def wait_until_complete(self, now: float, ticket: int) -> list[Effect[bool]]:
@@ -470,7 +471,8 @@ class CloneClientMachine(PatternMachine[bool]):
             effects += [self._send(now, change) for change in self._changes.values() if now >= change.resend_at]
         if now >= self._silent_at:
             self._change_state(CloneClientEvent.SILENT)
-            silent, self._server = self._server, (self._server + 1) % self._servers
+            silent = self._server
+            self._server = (self._server + 1) % self._servers
             return [
                 *effects,
                 ReopenSocket(update_socket(silent)),
@@ -499,8 +501,10 @@ class CloneClientMachine(PatternMachine[bool]):
     # -- the snapshot --------------------------------------------------------------------------------------------------
 
     def _load(self, now: float) -> list[Effect[bool]]:
-        self._snapshot, self._early_updates = {}, []
-        self._asked_at, self._silent_at = now, now + self._pulse.silence_s
+        self._snapshot = {}
+        self._early_updates = []
+        self._asked_at = now
+        self._silent_at = now + self._pulse.silence_s
         self._repeat_at = now + self._pulse.heartbeat_s
         return [self._request_snapshot()]
 
@@ -523,8 +527,10 @@ class CloneClientMachine(PatternMachine[bool]):
             return []
         self._change_state(CloneClientEvent.LOADED)
         self._refresh_at = now + self._refresh_s
-        snapshot, self._snapshot = self._snapshot, {}
-        early_updates, self._early_updates = self._early_updates, []
+        snapshot = self._snapshot
+        self._snapshot = {}
+        early_updates = self._early_updates
+        self._early_updates = []
         effects: list[Effect[bool]] = []
         for key in [key for key in self.values if key not in snapshot]:
             effects += self._apply(now, Update(key))
@@ -533,7 +539,9 @@ class CloneClientMachine(PatternMachine[bool]):
         self.number = update.number
         for each in early_updates:
             effects += self._follow(now, each)
-        waiting, self._waiting, self.is_complete = self._waiting, {}, True
+        waiting = self._waiting
+        self._waiting = {}
+        self.is_complete = True
         return [*effects, *(DeliverItem(True, ticket) for ticket in waiting)]
 
     # -- updates -------------------------------------------------------------------------------------------------------
@@ -564,7 +572,8 @@ class CloneClientMachine(PatternMachine[bool]):
         return [*self._apply(now, update), *done]
 
     def _apply(self, now: float, update: Update) -> list[Effect[bool]]:
-        key, old = update.key, self.values.get(update.key, b"")
+        key = update.key
+        old = self.values.get(update.key, b"")
         self.expires_at.pop(key, None)
         if update.value:
             self.values[key] = update.value
@@ -575,7 +584,8 @@ class CloneClientMachine(PatternMachine[bool]):
             self.values.pop(key, None)
         if old == update.value or self._is_standby:
             return []
-        is_first, self.changed[key] = not self.changed, None
+        is_first = not self.changed
+        self.changed[key] = None
         return [DeliverItem(True)] if is_first else []
 
     # -- this client's changes -----------------------------------------------------------------------------------------
@@ -638,7 +648,8 @@ class CloneServerMachine(PatternMachine[Any]):
 
     def take_over(self, values: Mapping[bytes, bytes], expires_at: Mapping[bytes, float], number: int) -> None:
         """Continue from a copy of another server's map."""
-        self.values, self._expires_at = dict(values), dict(expires_at)
+        self.values = dict(values)
+        self._expires_at = dict(expires_at)
         self._expiries = [(at, key) for key, at in expires_at.items()]
         heapq.heapify(self._expiries)
         self._number = max(self._number, number) + 1  # clients that followed the other server notice a missing number
@@ -680,7 +691,9 @@ class CloneServerMachine(PatternMachine[Any]):
         if len(frames) not in (3, 4) or frames[1] != ICANHAZ:
             self.refused += 1
             return []
-        client, subtree, is_standby = frames[0], frames[2], frames[3:] == [WITH_PROPERTIES]
+        client = frames[0]
+        subtree = frames[2]
+        is_standby = frames[3:] == [WITH_PROPERTIES]
         values = [(key, value) for key, value in self.values.items() if key.startswith(subtree)]
         properties = {key: self._properties(now, key) for key in self._expires_at} if is_standby else {}
         number = self._number

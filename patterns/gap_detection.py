@@ -362,7 +362,9 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
             return [ReopenSocket(PUBLISHER), *self.start(now)]
         effects = self._ask_for_topics(now) if now >= self._ask_at else []
         if now >= self._topic_deadline:
-            topics, self._with_deadline, self._topic_deadline = self._with_deadline, {}, math.inf
+            topics = self._with_deadline
+            self._with_deadline = {}
+            self._topic_deadline = math.inf
             for topic in topics:
                 effects += self._carry_out(topic, self._topics[topic].handle_timeout(now))
         return effects
@@ -404,17 +406,21 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
             lost = [DeliverItem(Missed(topic, None)) for topic in self._topics]
             self._is_from_first = self._wants_first or self._run is not None
             self._run = run
-            self._topics, self._with_deadline, self._full = {}, {}, {}
+            self._topics = {}
+            self._with_deadline = {}
+            self._full = {}
         self._change_state(NumberedSubscriberEvent.HELLO)
         self._unknown = dict.fromkeys(self._prefixes, 0)
         return [*lost, *self._ask_for_topics(now)]
 
     def _ask_for_topics(self, now: float) -> SubscriberEffects:
         """Ask for one page of one prefix at a time. When all topics are known, the subscriber has joined."""
-        self._page_topics, self._ask_at = 0, now + self._pulse.heartbeat_s
+        self._page_topics = 0
+        self._ask_at = now + self._pulse.heartbeat_s
         for prefix, position in self._unknown.items():
             return [self._query(b"T", position, prefix)]
-        self._ask_at, self._is_from_first = math.inf, True
+        self._ask_at = math.inf
+        self._is_from_first = True
         self._change_state(NumberedSubscriberEvent.END)
         effects: SubscriberEffects = []
         for topic, subscriber in self._topics.items():
@@ -458,7 +464,8 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
 
     def _carry_out(self, topic: bytes, effects: Iterable[SubscriberEffect[Published]]) -> SubscriberEffects:
         """Translate a topic's effects into this machine's, and note the topic's deadline."""
-        subscriber, translated = self._topics[topic], SubscriberEffects()
+        subscriber = self._topics[topic]
+        translated = SubscriberEffects()
         for effect in effects:
             if isinstance(effect, DeliverInOrder):
                 subscriber.held_bytes += effect.frame.size_bytes + MESSAGE_BYTES
@@ -576,7 +583,8 @@ class NumberedPublisherMachine(PatternMachine[Any]):
         if now < self._heartbeat_at:
             return effects
         self._heartbeat_at = now + self._heartbeat_s
-        active, self._active = self._active, {}
+        active = self._active
+        self._active = {}
         positions = [(topic, entry.next_number) for topic, entry in active.items()]
         return [
             *effects,
@@ -594,7 +602,8 @@ class NumberedPublisherMachine(PatternMachine[Any]):
 
     def _answer_topics(self, query: SubscriberQuery) -> list[Effect[Any]]:
         """Where the topics begin for this subscriber, a page at a time."""
-        private, count = PRIVATE + query.identity, 0
+        private = PRIVATE + query.identity
+        count = 0
         effects: list[Effect[Any]] = []
         for topic, entry in islice(self._topics.items(), query.number, query.number + PAGE):
             if topic.startswith(query.name):
@@ -625,7 +634,8 @@ class NumberedPublisherMachine(PatternMachine[Any]):
 
     def _answer_repair(self, query: SubscriberQuery) -> list[Effect[Any]]:
         """Send messages again, from the number that is asked for, as far as they are kept."""
-        entry, private = self._topics.get(query.name), PRIVATE + query.identity
+        entry = self._topics.get(query.name)
+        private = PRIVATE + query.identity
         if entry is None:
             return []
         first = entry.next_number - len(entry.kept)

@@ -225,7 +225,8 @@ class IronhouseDoor:
 
 
 VERSION: Final = b"1.0"
-ACCEPTED, REFUSED = (b"200", b"OK"), (b"400", b"No access")
+ACCEPTED = (b"200", b"OK")
+REFUSED = (b"400", b"No access")
 FRAMES: Final = 9  # routing id, empty, version, request id, domain, address, identity, mechanism, key
 KEY_BYTES: Final = 32
 MAX_REFUSALS: Final = 100

@@ -193,7 +193,8 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
         """A part of the answer has arrived, so the request must not be repeated. False if nobody waits for it."""
         if self.state is LazyPirateState.IDLE:
             return False
-        self._tries_left, self._deadline = 0, now + self._timeout_s
+        self._tries_left = 0
+        self._deadline = now + self._timeout_s
         return True
 
     def _try(self, now: float) -> list[Effect[list[bytes]]]:
@@ -204,7 +205,8 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
     def _change_state(self, event: LazyPirateEvent) -> None:
         self.state = STATES.after(self.state, event)
         if self.state is LazyPirateState.IDLE:
-            self._deadline, self._message = None, ()
+            self._deadline = None
+            self._message = ()
 
     def _request_envelope(self) -> tuple[bytes, ...]:
         return (self._number.to_bytes(4, "big"), b"") if self._is_numbered else (b"",)

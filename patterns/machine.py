@@ -696,7 +696,8 @@ class Driver(ABC, Generic[Item]):
 
     def _end_context(self) -> None:
         """Blocks until unsent messages have left, or until the sockets' ``linger_ms`` are over."""
-        context, self._context = self._context, None
+        context = self._context
+        self._context = None
         self._finalizer.detach()
         _open_drivers.discard(self)
         if context is not None and self._given_context is None:
@@ -737,7 +738,8 @@ class Driver(ABC, Generic[Item]):
             return
         dropped = "a message was" if self._too_long == 1 else f"{self._too_long} messages were"
         logger.warning("%s dropped that came over %s: %s", dropped, self.endpoint(name), error)
-        self._too_long, self._log_at = 0, now + LOG_AGAIN_S
+        self._too_long = 0
+        self._log_at = now + LOG_AGAIN_S
 
     def _new_ticket(self) -> int:
         self._last_ticket += 1
@@ -966,7 +968,8 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     def _poll(self, wait_ms: int) -> None:
         """Receive one message of each socket, so that the call that waits for it goes on before more are read."""
         if self._more_to_read:
-            names, self._more_to_read = self._more_to_read, {}
+            names = self._more_to_read
+            self._more_to_read = {}
             self._more_to_read |= {name: None for name in names if self._read_all(name)}
             return
         names = {self._names[socket]: None for socket, _ in self._poller.poll(wait_ms) if socket in self._names}
@@ -1034,7 +1037,8 @@ class AsyncDriver(Driver[Item], Generic[Item]):
             )
         self._loop = asyncio.get_running_loop()
         left = self._take_arrived()  # if it was open before, perhaps on another loop
-        self._arrived, self.lock = asyncio.Queue(), asyncio.Lock()
+        self._arrived = asyncio.Queue()
+        self.lock = asyncio.Lock()
         for config in self._configs.values():
             for endpoint in (*endpoints_of(config.bind), *endpoints_of(config.connect)):
                 await in_thread(prefers_ipv4, endpoint)
@@ -1152,7 +1156,8 @@ class AsyncDriver(Driver[Item], Generic[Item]):
         self._timer = None
         for name in list(self.sockets):
             self._read_all(name)
-        deadline, now = self._machine.next_deadline(), self._now()
+        deadline = self._machine.next_deadline()
+        now = self._now()
         if deadline is not None and deadline <= now:
             self.perform(self._machine.handle_timeout(now))
 
@@ -1236,7 +1241,8 @@ def _receiver(socket: Socket, longest_frame: float) -> Callable[[int], list[byte
     def receive_message(flags: int) -> list[bytes]:
         frame = receive(flags, False)
         data = frame.bytes
-        frames, too_long = [data], len(data) if len(data) > longest_frame else 0
+        frames = [data]
+        too_long = len(data) if len(data) > longest_frame else 0
         while frame.more:
             frame = receive(flags, False)
             data = frame.bytes

@@ -256,7 +256,8 @@ class MajordomoCodec(WorkerCodec):
         size = len(self._header)
         if len(frames) <= size or list(frames[:size]) != self._header:
             return None
-        command, rest = self._commands.get(frames[size]), frames[size + 1 :]
+        command = self._commands.get(frames[size])
+        rest = frames[size + 1 :]
         if command is None:
             return None
         if command in (WorkerCommand.HEARTBEAT, WorkerCommand.DISCONNECT):
@@ -284,7 +285,8 @@ class _VersionQueueMachine(WorkerQueueMachine):
         if list(frames[:size]) != self._request_header or len(frames) < size + 2 or not frames[size]:
             self.refused += 1
             return []
-        service, body = frames[size], frames[size + 1 :]
+        service = frames[size]
+        body = frames[size + 1 :]
         if service.startswith(MANAGEMENT):
             return [self._answer(routing_id, WorkerCommand.REPLY, service, [self._manage(service, body)])]
         return self.add_request(now, service, [routing_id], body)

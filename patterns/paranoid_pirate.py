@@ -727,7 +727,8 @@ class WorkerQueueMachine(QueueMachine):
     def _assign(self, now: float, worker: RegisteredWorker, request: QueuedRequest) -> Effect[None]:
         worker.state = REGISTERED_WORKER_STATES.after(worker.state, RegisteredWorkerEvent.REQUEST)
         worker.request = request
-        worker.asked_at, worker.reply_by = now, now + self._limits.work_s
+        worker.asked_at = now
+        worker.reply_by = now + self._limits.work_s
         self._expect_sign_of_life(now, worker)
         request.tries += 1
         message = WorkerMessage(WorkerCommand.REQUEST, request.address, request.body)
@@ -743,7 +744,8 @@ class WorkerQueueMachine(QueueMachine):
 
     def _retry_request(self, now: float, worker: RegisteredWorker) -> list[Effect[None]]:
         """Give the request that this worker had to the next one, before those that wait."""
-        request, worker.request = worker.request, None
+        request = worker.request
+        worker.request = None
         if request is None:
             return []
         if request.tries >= self._limits.tries or request.is_partly_answered:

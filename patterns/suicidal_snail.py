@@ -189,7 +189,8 @@ class PublisherClock:
         """A message has arrived."""
         drifted_s = self._least_s + DRIFT * (now - self._seen_at)
         taken_s = now - sent_at
-        self._least_s, self._seen_at = drifted_s if drifted_s < taken_s else taken_s, now
+        self._least_s = drifted_s if drifted_s < taken_s else taken_s
+        self._seen_at = now
 
     def delay_s(self, now: float, sent_at: float) -> float:
         """How much later than the quickest message this one is now."""
@@ -248,4 +249,5 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
             raise TooSlow(f"{self._reason}: do less for each message, subscribe to less, or begin anew")
 
     def _die(self, event: SnailEvent, reason: str) -> None:
-        self.state, self._reason = STATES.after(self.state, event), reason
+        self.state = STATES.after(self.state, event)
+        self._reason = reason

@@ -414,7 +414,8 @@ class TitanicMachine(PatternMachine[DiskJob]):
         return translated
 
     def _serve(self, now: float, name: str, effect: Any) -> Effects:
-        kind, body = SERVICES[name], effect.item
+        kind = SERVICES[name]
+        body = effect.item
         if kind is JobKind.SAVE_REQUEST and len(body) >= 2 and body[0]:
             return [DeliverItem(DiskJob(kind, self._new_id(), body, name))]
         if kind is not JobKind.SAVE_REQUEST and len(body) == 1 and REQUEST_ID.fullmatch(body[0]):
@@ -439,7 +440,8 @@ class TitanicMachine(PatternMachine[DiskJob]):
             service = next((each for each in self._waiting if each not in self._retry_at), None)
             if service is None:
                 return False
-            caller.request_id, caller.service = self._take_request(service), service
+            caller.request_id = self._take_request(service)
+            caller.service = service
         return True
 
     def _take_request(self, service: bytes) -> bytes:
@@ -463,7 +465,8 @@ class TitanicMachine(PatternMachine[DiskJob]):
         if effect.item:
             caller.answer += effect.item
             return []
-        answer, caller.answer = caller.answer, []
+        answer = caller.answer
+        caller.answer = []
         if not caller.is_checking:
             self._available[caller.service] = None
             return [DeliverItem(DiskJob(JobKind.SAVE_ANSWER, caller.request_id, answer, name))]
@@ -494,7 +497,9 @@ class TitanicMachine(PatternMachine[DiskJob]):
         if caller.request_id in self._states:
             self._change_state(caller.request_id, StoredRequestEvent.FAIL)
             self._waiting.setdefault(caller.service, deque()).appendleft(caller.request_id)
-        caller.request_id, caller.is_checking, caller.answer = b"", False, []
+        caller.request_id = b""
+        caller.is_checking = False
+        caller.answer = []
 
     def _add(self, request_id: bytes, service: bytes) -> None:
         self._states[request_id] = STATES.first

@@ -314,7 +314,9 @@ class TransferClientMachine(PatternMachine[Chunk]):
             raise UsageError(f"chunks have numbers from 0 to {MAX_CHUNKS - 1}, not {first}")
         self._change_state(TransferClientEvent.FETCH)
         self._sink = StreamSink(*self._window)
-        self._name, self._first, self._tries_left = name, first, self._tries
+        self._name = name
+        self._first = first
+        self._tries_left = self._tries
         return self._try(now)
 
     def cancel(self, now: float, ticket: int) -> list[Effect[Chunk]]:
@@ -339,7 +341,8 @@ class TransferClientMachine(PatternMachine[Chunk]):
                 return [ReportError(Refused(rest[0].decode("utf-8", "replace")))]
             if header.kind == CHUNK and rest and self._has_room(len(rest[0])):
                 self._change_state(TransferClientEvent.CHUNK)
-                self._tries_left, self._deadline = self._tries, None
+                self._tries_left = self._tries
+                self._deadline = None
                 return [DeliverItem(Chunk(rest[0]))]
         self.refused += 1
         return []
@@ -424,7 +427,8 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
         self._transfers: dict[bytes, _Transfer] = {}  # by client; the one used last comes last
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[ChunkRequest]]:
-        message, client = decode_message(frames[1:]), frames[0]
+        message = decode_message(frames[1:])
+        client = frames[0]
         if message is None:
             return self._refuse_message()
         header, rest = message
@@ -434,7 +438,8 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
                 self.dropped += 1
                 return []
             self._transfers[client] = _Transfer(ChunkRequest(client, header.attempt, rest[0], header.number))
-        transfer, grant = self._transfers.get(client), decode_credit(rest)
+        transfer = self._transfers.get(client)
+        grant = decode_credit(rest)
         if transfer is None or transfer.next_chunk.attempt != header.attempt:
             return self._refuse_message()
         if header.kind == STOP:
@@ -458,7 +463,8 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
             return self._end(request, END)
         transfer = self._transfers[request.client]
         transfer.source.sent(len(chunk))
-        transfer.next_chunk, transfer.is_requested = request._replace(number=request.number + 1), False
+        transfer.next_chunk = request._replace(number=request.number + 1)
+        transfer.is_requested = False
         return [self._send(request, CHUNK, chunk), *self._request_next(now, transfer)]
 
     def refuse(self, now: float, request: ChunkRequest, reason: str) -> list[Effect[ChunkRequest]]:
@@ -482,7 +488,8 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
         return next(iter(self._transfers.values())).used_at + self._idle_s
 
     def _request_next(self, now: float, transfer: _Transfer) -> list[Effect[ChunkRequest]]:
-        client, transfer.used_at = transfer.next_chunk.client, now
+        client = transfer.next_chunk.client
+        transfer.used_at = now
         self._transfers[client] = self._transfers.pop(client)
         if transfer.is_requested or not transfer.source.may_send:
             return []

@@ -120,7 +120,8 @@ class _Door:
             raise  # the caller has disconnected, for example by Ctrl-C, which is not a failure
         except Exception:
             logger.exception("a command that was given in a shell has failed")
-            code, error = ExitCode.FAILED, "this is a bug in zmesh: the log of the node has the traceback"
+            code = ExitCode.FAILED
+            error = "this is a bug in zmesh: the log of the node has the traceback"
         await caller.tell("end", code, error)
 
     async def _carry_out(

@@ -137,7 +137,8 @@ async def _run_in_mesh(
 
     Returns the join string of another mesh if one has admitted this machine.
     """
-    network, join = zmesh.AgentNetwork(config), None
+    network = zmesh.AgentNetwork(config)
+    join = None
     try:
         with starting():
             if report := await stop.unless_set(asyncio.to_thread(enrolling_report, config)):
@@ -217,7 +218,8 @@ class MessagePrinter:
         self._count += 1
 
     def _begin_anew(self) -> None:
-        left_out, self._count = self._count - MOST_SHOWN, 0
+        left_out = self._count - MOST_SHOWN
+        self._count = 0
         if left_out > 0:
             self._console.report(Report("", [f"and {left_out:,} more messages"], timed=True))
 
@@ -366,7 +368,8 @@ async def admit(context: CommandContext, code: str) -> Reports:
     waiting = [request for request in context.join_requests if request.is_open]
     named = [request for request in waiting if code.startswith(f"{request.name} ")]
     if len(named) == 1:
-        waiting, code = named, code.removeprefix(named[0].name)
+        waiting = named
+        code = code.removeprefix(named[0].name)
     if not waiting:
         raise UsageError(
             "no machine asks to join here: type the code at the node that the other machine names beside it"

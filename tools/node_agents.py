@@ -148,7 +148,8 @@ def _offers_of(target: Any, spec: str) -> list[Offer]:
         _check_handler(handler, spec)
         described = _agent_id(target, spec), _capabilities(target, spec), _metadata(target, spec)
         offers.insert(0, Offer(spec, handler, *described, health))
-    start, stop = getattr(target, "start", None), getattr(target, "stop", None)
+    start = getattr(target, "start", None)
+    stop = getattr(target, "stop", None)
     start, stop = (None if _is_marked(each) else each for each in (start, stop))  # a robot may serve ``stop``
     return [msgspec.structs.replace(offers[0], start=start, stop=stop), *offers[1:]]
 
@@ -191,12 +192,15 @@ def _is_own(value: Any, module: ModuleType) -> bool:
 
 def _imported(name: str, spec: str) -> ModuleType:
     """Import a module by its name, or by the path of its file."""
-    directory, file = Path.cwd(), None  # an installed script has its own directory on the path, not the user's
+    # an installed script has its own directory on the path, not the user's
+    directory = Path.cwd()
+    file = None
     if name.endswith(".py") or "/" in name:
         file = user_path(name).absolute()
         if not file.exists():
             raise ConfigurationError(f"--agent {spec}: there is no file {file}")
-        directory, name = file.parent, file.name.removesuffix(".py")
+        directory = file.parent
+        name = file.name.removesuffix(".py")
     if str(directory) not in sys.path:
         sys.path.insert(0, str(directory))
     try:

@@ -365,7 +365,10 @@ def entry_report(entry: AuditEntry, machine: str = "") -> Report:
     return Report("entry", [f"{line}{'  -- ' if more else ''}{more}{times}"], fields)
 
 
-_WARNING, _NOTICE, _AUDIT = 4, 5, 13  # severities and the facility of RFC 5424
+# severities and the facility of RFC 5424
+_WARNING = 4
+_NOTICE = 5
+_AUDIT = 13
 _ESCAPED: Final = re.compile(r'(["\\\]])')
 
 

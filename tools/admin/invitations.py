@@ -135,7 +135,9 @@ async def invite(context: CommandContext, is_list: bool = False, withdraw: str |
 
 def _make(config: NetworkConfig, terms: Terms, own: Sequence[str], *, for_scripts: bool) -> list[Report]:
     keystore = keystore_of(config)
-    authority, addresses, roles = keystore.authority(), terms.address or own, terms.role or ()
+    authority = keystore.authority()
+    addresses = terms.address or own
+    roles = terms.role or ()
     if not addresses:
         raise KeystoreError(
             "no node runs here that could let the new machine in: start 'zmesh-node', or give a node's --address"

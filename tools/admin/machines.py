@@ -103,7 +103,8 @@ def machines_alone(choice: ClientChoice) -> Iterator[Report]:
 async def machines(context: CommandContext) -> Reports:
     """JSON has all fields of ``Machine``, and ``lacks``: why one of its nodes may lack decisions of the authority."""
     await context.until_settled()
-    network, timeout_s = context.network, context.timeout_s
+    network = context.network
+    timeout_s = context.timeout_s
     listing, reach = await asyncio.gather(network.inventory(timeout_s), network.reach(min(CHECK_S, timeout_s)))
     for report in _machine_reports(listing, reach):
         yield report

@@ -62,7 +62,8 @@ def refuse_unsound(choice: ClientChoice, file: Path | None, observed: bool = Fal
 def check(choice: ClientChoice, file: Path) -> list[Report]:
     """Works without a mesh."""
     policy = zmesh.security.read_policy(read_file(file), str(file))
-    grants, parties = len(policy.grants), len({grant.party for grant in policy.grants})
+    grants = len(policy.grants)
+    parties = len({grant.party for grant in policy.grants})
     line = f"{file} is sound, and its examples hold (parties: {parties}, grants: {grants}, examples: {policy.examples})"
     fields = {"file": str(file), "grants": grants, "parties": parties, "examples": policy.examples}
     return [Report("policy", [line], fields)]
@@ -278,7 +279,8 @@ async def history(context: CommandContext) -> Reports:
             changes = await _changes(orders[at + 1].text, order.text) if at + 1 < len(orders) else None
         except zmesh.security.PolicyError:  # it was written for a later version
             changes = []
-        version, mark = version_of(order.text), "" if at else " (in force)"
+        version = version_of(order.text)
+        mark = "" if at else " (in force)"
         line = f"{version}  {clock_time(order.at_ms)}  by {order.by}{mark}: {_summary(order, changes)}"
         fields = {"version": version, "number": order.number, "by": order.by, "at_ms": order.at_ms, "changes": changes}
         yield Report("policy_version", [line], fields)
@@ -315,11 +317,14 @@ async def diff(context: CommandContext, one: Path, other: Path | None) -> Report
         return await asyncio.to_thread(read_file, named)
 
     if other is not None:
-        old, new, about = await text_of(one), await text_of(other), f"from {one.name} to {other.name}"
+        old = await text_of(one)
+        new = await text_of(other)
+        about = f"from {one.name} to {other.name}"
     else:
         await context.until_settled()
         status = await context.network.policy_status()
-        old, new = _in_force(status).encode(), await text_of(one)
+        old = _in_force(status).encode()
+        new = await text_of(one)
         about = f"from {'the policy in force' if old else 'no policy'} to {one.name}"
     changes = await _changes(old, new)
     yield Report("", [f"# {about}"], beside_output=True)

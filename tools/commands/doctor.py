@@ -86,7 +86,8 @@ def without_node(choice: ClientChoice, addresses: Sequence[str]) -> Iterator[Rep
 
 async def _as_visitor(choice: ClientChoice) -> list[Finding]:
     """Join for a moment, to see whether a node of this machine could take part."""
-    network, quiet = zmesh.AgentNetwork(choice.network_config()), logging.NullHandler()
+    network = zmesh.AgentNetwork(choice.network_config())
+    quiet = logging.NullHandler()
     logging.getLogger("zmesh").addHandler(quiet)  # else Python prints the incidents, which become findings
     try:
         await network.join_network()
@@ -358,7 +359,8 @@ async def dialling(network: AgentNetwork) -> list[Finding]:
     """Ask other machines to dial back. If one cannot, an answer to a request proves its way through a relay."""
     timeout_s = max(ANSWER_S, network.config.effective_timings.least_wait_s)
     check = await network.check_dialling(timeout_s)
-    info, nodes = network.info(), network.registry.nodes()
+    info = network.info()
+    nodes = network.registry.nodes()
     if not (check.reached_by or check.failures or info.relays) and not _outer(info.addresses):
         advice = "connect the machine to a network, or start the node without --listen tcp://127.0.0.1"
         return [Finding(False, "only programs of this machine can dial this node", advice)]
@@ -418,10 +420,12 @@ def _outer(addresses: Sequence[str]) -> list[str]:
 def local_findings(directory: str) -> list[Finding]:
     """Check the free disk space and the free file descriptors."""
     free = shutil.disk_usage(directory).free
-    has_room, disk = free >= LEAST_DISK_BYTES, f"{free // 1024**2:,} MB are free in {directory}"
+    has_room = free >= LEAST_DISK_BYTES
+    disk = f"{free // 1024**2:,} MB are free in {directory}"
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     spare = limit - len(open_descriptors())
-    has_files, files = spare >= SPARE_FILES, f"{spare:,} more files and connections can be opened"
+    has_files = spare >= SPARE_FILES
+    files = f"{spare:,} more files and connections can be opened"
     return [
         Finding(has_room, disk, "" if has_room else "make room: nodes keep messages there"),
         Finding(has_files, files, "" if has_files else "raise the limit: ulimit -n 20000"),

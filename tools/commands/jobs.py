@@ -67,7 +67,9 @@ async def _job(context: CommandContext, job_id: str, function: str | None) -> Ou
     Argument("--count", f"list N jobs (default: {LISTED})", "N", whole_number, {"default": LISTED}),
 )
 async def list_jobs(context: CommandContext, function: str | None, state: str | None, count: int) -> Reports:
-    jobs, before, wanted = await _jobs(context), "", None if state is None else zmesh.JobState(state)
+    jobs = await _jobs(context)
+    before = ""
+    wanted = None if state is None else zmesh.JobState(state)
     every = await jobs.counts()
     counts = [each for each in every if function in (None, each.function)]
     for report in _counted(counts):
@@ -136,7 +138,8 @@ def _progress(status: JobStatus) -> str:
 )
 async def show(context: CommandContext, job_id: str, function: str | None) -> Reports:
     job = await _job(context, job_id, function)
-    status, steps = job.found, await job.steps()
+    status = job.found
+    steps = await job.steps()
     name = "result" if status.state == "done" else "arguments"
     data = await job.result_json() if name == "result" else await job.arguments_json()
     facts = {**_facts(status), name: payload_text(data or b"")}
@@ -201,7 +204,8 @@ def _is_bool(schema: Schema) -> bool:
 async def _job_in_time(context: CommandContext, job_id: str, function: str | None) -> tuple[OutsiderJob, float]:
     """Wait for a store that cannot be used, as ``Job.result`` does. Also returns what is left of the timeout."""
     clock = asyncio.get_running_loop().time
-    deadline, left_s = clock() + context.timeout_s, context.timeout_s
+    deadline = clock() + context.timeout_s
+    left_s = context.timeout_s
     while True:
         try:
             return await _job(context, job_id, function), left_s

@@ -137,7 +137,8 @@ async def _until_name_is_free(assistant: Assistant, config: NetworkConfig) -> No
     """Wait while another process is this assistant: one that was restarted leaves the mesh a moment later."""
     from zmesh.security import Keystore  # it is loaded by now
 
-    keystore, loop = Keystore(config.home, config.mesh_name), asyncio.get_running_loop()
+    keystore = Keystore(config.home, config.mesh_name)
+    loop = asyncio.get_running_loop()
     ends_at = loop.time() + HANDOVER_S
     while keystore.exists() and any(node.node_id == config.node_id for node in keystore.running()):
         if loop.time() > ends_at:
@@ -195,7 +196,8 @@ class Requests:
                 self._assistant.inbox.take_back(self._last_read)  # the answer came too late
             if given_up in self._open:
                 self._open[given_up].cancel()
-        responses, tasks = list(received.errors), []
+        responses = list(received.errors)
+        tasks = []
         for message in received.requests:
             task = self._start(self._answer(message, responses.append if received.is_batch else self._write))
             self._open[message["id"]] = task
@@ -263,7 +265,9 @@ def _write(message: object) -> None:
 
 async def _serve_standard_streams(assistant: Assistant, functions: Sequence[str]) -> None:
     """Serve the assistant that started this program, one message a line, until it closes standard input."""
-    requests, ended, parts = Requests(assistant, _write, functions), asyncio.Event(), list[bytes]()
+    requests = Requests(assistant, _write, functions)
+    ended = asyncio.Event()
+    parts = list[bytes]()
 
     def receive(data: bytes) -> None:
         for number, part in enumerate(data.split(b"\n")):

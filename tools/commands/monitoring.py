@@ -101,7 +101,8 @@ async def bench(
         took_s = time.monotonic() - began
     if not samples_s:
         raise failures[0]
-    rate, times = len(samples_s) / took_s, percentiles(samples_s)
+    rate = len(samples_s) / took_s
+    times = percentiles(samples_s)
     spread = ", ".join(f"{name.removesuffix('_ms')} {value:.2f} ms" for name, value in times.items())
     lines = [f"{rate:,.0f} answers a second, {len(failures):,} requests failed; {spread}"]
     yield Report("bench", lines, {"per_second": round(rate), "failed": len(failures), **times})
@@ -217,10 +218,13 @@ async def top(context: CommandContext, node: str = "", count: int | None = None)
     there = [each.node_id for each in context.network.registry.nodes()]
     if name not in there:
         raise UsageError(f"no node {name!r} is in the mesh{nearest(name, there)}")
-    before, began, shown = await context.network.activity(name, context.timeout_s), time.monotonic(), 0
+    before = await context.network.activity(name, context.timeout_s)
+    began = time.monotonic()
+    shown = 0
     while shown != count:
         await asyncio.sleep(INTERVAL_S)
-        current, now = await context.network.activity(name, context.timeout_s), time.monotonic()
+        current = await context.network.activity(name, context.timeout_s)
+        now = time.monotonic()
         late = current.statistics.loop_delays - before.statistics.loop_delays
         rates = [*_rates(before.statistics, current.statistics, now - began), 1000 * late.percentile(1.0)]
         row = [f"{value:,.0f}" for value in rates[:-1]] + [f"{rates[-1]:g}"]
@@ -228,7 +232,9 @@ async def top(context: CommandContext, node: str = "", count: int | None = None)
         line = " ".join(each.rjust(len(name)) for name, each in zip(COLUMNS, row, strict=True))
         told = [round(each, 3) if isfinite(each) else None for each in rates]  # JSON has no infinity
         yield Report("rates", [*head, line], dict(zip(COLUMNS, told, strict=True)))
-        before, began, shown = current, now, shown + 1
+        before = current
+        began = now
+        shown = shown + 1
 
 
 def _rates(before: Statistics, now: Statistics, took_s: float) -> list[float]:

@@ -33,9 +33,13 @@ OF_COPY = (
 def back_up(choice: ClientChoice, file: Path, node: str | None, is_strong: bool) -> list[Report]:
     name, files = _files_of(choice, node)
     if is_strong:
-        path, what, losses = files.strong, "strong store", zmesh.back_up_strong_state(files.strong, file)
+        path = files.strong
+        what = "strong store"
+        losses = zmesh.back_up_strong_state(files.strong, file)
     else:
-        path, what, losses = files.weak, "shared state", zmesh.back_up_state(files.weak, file)
+        path = files.weak
+        what = "shared state"
+        losses = zmesh.back_up_state(files.weak, file)
     copied = Report("backed_up", [f"copied the {what} of {name} to {file}"], {"node_id": name, "file": str(file)})
     return [*damage_reports(losses, path), copied]
 

@@ -154,7 +154,9 @@ QUIET_S = 0.6
 SILENT_WAIT_S = 1.0  # after this, users want to know what a command waits for
 UNHEARD_POLL_S = 0.05  # the registry has no event for a heartbeat
 
-FIRST_ID, LAST_ID = 100_000, 999_999  # six digits are quick to type, and even a thousand nodes rarely choose the same
+# six digits are quick to type, and even a thousand nodes rarely choose the same
+FIRST_ID = 100_000
+LAST_ID = 999_999
 
 
 def free_agent_id(network: AgentNetwork, name: str) -> int:

@@ -163,7 +163,8 @@ class Parser(argparse.ArgumentParser):
 
     def error(self, message: str) -> Any:
         """Raise the message as a ``ConfigurationError``."""
-        words, self._words = self._words, []
+        words = self._words
+        self._words = []
         if "arguments are required" in message:  # an argument may be there, but was taken for an option
             for word in words[: words.index("--") if "--" in words else None]:
                 self._check_known(word)

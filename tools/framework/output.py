@@ -87,8 +87,10 @@ class RegistryReports:
 
     def report(self, event: RegistryEvent) -> Report | None:
         """The report of an event; None for events of this node, which the banner describes, but for its relays."""
-        node, agent = event.node, event.agent
-        lines, before = self._lines(event), self._nodes.get(node.node_id)
+        node = event.node
+        agent = event.agent
+        lines = self._lines(event)
+        before = self._nodes.get(node.node_id)
         self._nodes[node.node_id] = node
         if event.kind is zmesh.RegistryEventKind.NODE_FORGOTTEN:
             del self._nodes[node.node_id]
@@ -102,7 +104,8 @@ class RegistryReports:
         return _relays_report(node) if is_news else None
 
     def _lines(self, event: RegistryEvent) -> list[str]:
-        node, agent = event.node, event.agent
+        node = event.node
+        agent = event.agent
         because = f": {event.reason}" if event.reason else ""
         if agent is not None:
             sign, verb = _agent_phrase(event.kind, agent, self._agents.get((node.node_id, agent.agent_id)))

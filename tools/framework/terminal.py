@@ -53,7 +53,9 @@ class LineEditor:
 
     def __init__(self, prompt: str) -> None:
         self._prompt = prompt
-        self._left, self._right = "", ""  # the line, on either side of the cursor
+        # the line, on either side of the cursor
+        self._left = ""
+        self._right = ""
         self._history: list[str] = []
         self._back = 0  # how many lines back in the history; 0: the line being typed
         self._unread = ""  # the start of an incomplete escape sequence
@@ -77,7 +79,9 @@ class LineEditor:
     def _press(self, key: str) -> str | None:
         if key in "\r\n":
             line = self._left + self._right
-            self._left, self._right, self._back = "", "", 0
+            self._left = ""
+            self._right = ""
+            self._back = 0
             if line.strip() and line not in self._history[-1:]:
                 self._history = [*self._history, line][-HISTORY_LINES:]
             return line
@@ -87,7 +91,8 @@ class LineEditor:
             self._left, self._right = _EDITS[key](self._left, self._right)
         elif key in _THROUGH_HISTORY:
             self._back = min(max(self._back + _THROUGH_HISTORY[key], 0), len(self._history))
-            self._left, self._right = self._history[-self._back] if self._back else "", ""
+            self._left = self._history[-self._back] if self._back else ""
+            self._right = ""
         elif key.isprintable() or "\udc80" <= key <= "\udcff":
             self._left += key
         return None

@@ -175,7 +175,8 @@ def _from_text(schema: Schema, text: str) -> Any:
 def _time(members: Sequence[Schema], text: str) -> str:
     """A time in the one form that functions read, such as ``2030-12-31 9:30`` or ``1h30m``. Other text stays."""
     texts = [each for each in members if each.get("type", "string") == "string"]
-    form, word = str(texts[0].get("format")).removeprefix("iso-") if len(texts) == 1 else "", text.strip()
+    form = str(texts[0].get("format")).removeprefix("iso-") if len(texts) == 1 else ""
+    word = text.strip()
     with suppress(ValueError, OverflowError):
         if form in _MOMENTS and not word.isdigit():  # digits alone may be seconds since 1970
             return _MOMENTS[form].fromisoformat(_ONE_DIGIT_HOUR.sub(r"0\g<0>", word)).isoformat()
@@ -219,7 +220,8 @@ _TYPES: Final[Mapping[Any, Any]] = {"integer": int, "number": float, "boolean": 
 
 
 def _converted(schema: Schema, text: str) -> Any:
-    kind, word = schema.get("type"), text.strip()
+    kind = schema.get("type")
+    word = text.strip()
     if kind == "null":
         return None if word.lower() in _NOTHING else _UNFIT
     if kind == "boolean":

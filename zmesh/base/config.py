@@ -117,7 +117,8 @@ class NetworkConfig:
         for each in fields(self):
             if not each.init:
                 continue
-            value, default = getattr(self, each.name), each.default
+            value = getattr(self, each.name)
+            default = each.default
             if isinstance(default, _Default):
                 default = default.value
             if each.name in left_out:
@@ -443,7 +444,8 @@ def _split(address: str) -> tuple[str, str | None]:
     match = _HOST_AND_PORT.fullmatch(rest.removesuffix("/"))
     if match is None:
         raise ConfigurationError(f"address {address!r} is not {_form(rest)}")
-    host, port = match[1], match[2]
+    host = match[1]
+    port = match[2]
     if not scheme and port is None and not _is_clear(host):
         raise ConfigurationError(f"address {address!r} is not {_form(host)}")
     if "%" in host and not host.startswith("["):
@@ -559,11 +561,13 @@ def parse_advertised(text: str) -> tuple[str, int | None]:
     The port is the one that leads to the node's first port, or None if the numbers are the same. An IPv6 address is
     returned without brackets. Raises ``ConfigurationError``.
     """
-    host, port = re.sub(r"^tcp://|/$", "", text.strip(), flags=re.IGNORECASE), None
+    host = re.sub(r"^tcp://|/$", "", text.strip(), flags=re.IGNORECASE)
+    port = None
     if not _is_ipv6(host) or ":" in host.partition("%")[2]:
         if (match := _HOST_AND_PORT.fullmatch(host)) is None:
             raise ConfigurationError(f"address {text!r} is not {_advertised_form(host)}")
-        host, port = match[1], None if match[2] is None else _port(match[2], text)
+        host = match[1]
+        port = None if match[2] is None else _port(match[2], text)
         if not _is_ipv6(host):
             _check_host(host, f"address {text!r}")
     if host.strip("[]") in _EVERYWHERE or port == 0:

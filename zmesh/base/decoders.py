@@ -18,7 +18,8 @@ class LateDecoder(Generic[T]):
     @overload
     def __init__(self: LateDecoder[Any], kind: object, dec_hook: Callable[[type, Any], Any] | None = None) -> None: ...
     def __init__(self, kind: object, dec_hook: Callable[[type, Any], Any] | None = None) -> None:
-        self._kind, self._hook = kind, dec_hook
+        self._kind = kind
+        self._hook = dec_hook
         self.decode: Callable[[bytes | memoryview | msgspec.Raw], T] = self._decode_first
 
     def _decode_first(self, data: bytes | memoryview | msgspec.Raw) -> T:

@@ -79,8 +79,11 @@ class EtcdClient:
         self, address: EtcdAddress, clock: Callable[[], float], if_silent: str = "", least_wait_s: float = 0.0
     ) -> None:
         """``if_silent`` is appended to the errors of requests that may have taken effect."""
-        self._if_silent, self._least_wait_s = if_silent, least_wait_s
-        self._address, self._clock, self._thread = address, clock, LoopThread(asyncio.get_running_loop())
+        self._if_silent = if_silent
+        self._least_wait_s = least_wait_s
+        self._address = address
+        self._clock = clock
+        self._thread = LoopThread(asyncio.get_running_loop())
         self._turn = 0
         self.is_failing = False  # whether a request has failed at a member, and none was answered since
         self.token: str | None = None  # "": the cluster has no users
@@ -131,7 +134,9 @@ class EtcdClient:
             raise MinorityPartition(f"etcd did not answer in time: {_said(reasons)}{self._if_silent}") from None
 
     async def _ask_all(self, path: str, question: bytes, attempt_s: float, reasons: Reasons) -> bytes:
-        attempts, rounds, patience = 0, 1, Backoff(attempt_s)
+        attempts = 0
+        rounds = 1
+        patience = Backoff(attempt_s)
         while True:
             endpoint = self.endpoint
             attempts += 1
@@ -180,7 +185,8 @@ class EtcdClient:
         last = data.rstrip().rpartition(b"\n")[2]  # a stream of requests has several lines and status 200
         if response.status != OK or last.startswith(FAILURE):
             raise self._noted(failure_of(endpoint, last), token)
-        self._leaderless_at, self.is_failing = NEVER, False
+        self._leaderless_at = NEVER
+        self.is_failing = False
         return data
 
     async def _post(self, endpoint: str, path: str, question: bytes, token: str) -> aiohttp.ClientResponse:
@@ -261,7 +267,8 @@ class EtcdClient:
         Go's HTTP server drops the unread rest of a request once it begins to answer. So the requests are short, and
         those leases are asked for again that an answer leaves out.
         """
-        deadline, ttls_s = self._clock() + timeout_s, dict[int, int]()
+        deadline = self._clock() + timeout_s
+        ttls_s = dict[int, int]()
         for at_once in (RENEWED_AT_ONCE, 1):
             unknown = [lease for lease in leases if lease not in ttls_s]
             parts = [unknown[at : at + at_once] for at in range(0, len(unknown), at_once)]
@@ -289,7 +296,8 @@ class EtcdClient:
 
     async def stream(self, endpoint: str, path: str, question: msgspec.Struct) -> AsyncGenerator[bytes, None]:
         """Yield the lines of a member's stream. Raises ``MemberUnavailable`` when the stream breaks or ends."""
-        rest, response = b"", None
+        rest = b""
+        response = None
         try:
             async with asyncio.timeout(self._attempt_s):
                 token = await self._token_from(endpoint)

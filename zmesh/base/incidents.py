@@ -217,7 +217,8 @@ class IncidentLog:
             lasting[source] = replace(lasting[source], reason=reason)
         elif source in lasting or len(lasting) < MAX_SOURCES:
             self._counts.update(() if is_quiet else (kind,))
-            count, (wall_ms, _) = 0 if is_quiet else self._counts[kind], message_sources.get()
+            count = 0 if is_quiet else self._counts[kind]
+            (wall_ms, _) = message_sources.get()
             lasting[source] = Incident(
                 kind=str(kind), reason=reason, source=source, count=count, at_ms=wall_ms(), is_lasting=True
             )
@@ -243,7 +244,10 @@ class IncidentLog:
             del told[source]
 
     def report_nameless(self, kind: IncidentKind, *, reason: str) -> None:
-        """Count an incident with an unknown source. ``flush_nameless`` reports it, unless its kind was reported before."""
+        """Count an incident with an unknown source.
+
+        ``flush_nameless`` reports it, unless its kind was reported before.
+        """
         self._counts[kind] += 1
         self._nameless.setdefault(kind, reason)
 

@@ -117,7 +117,8 @@ class Durations(msgspec.Struct, frozen=True):
 
         It is 0 if there are no durations.
         """
-        wanted, passed = share * self.count, 0
+        wanted = share * self.count
+        passed = 0
         for bound_s, count in zip((*self.bounds_s, inf), self.counts, strict=True):
             passed += count
             if passed >= wanted and passed:

@@ -36,7 +36,8 @@ def name_error(name: str) -> str | None:
 
 def matches(pattern: str, name: str) -> bool:
     """Whether ``pattern`` matches ``name``. A pattern without wildcards matches only itself."""
-    wanted, tokens = pattern.split("."), name.split(".")
+    wanted = pattern.split(".")
+    tokens = name.split(".")
     if wanted[-1] == REST:
         wanted.pop()
         if len(tokens) <= len(wanted):
@@ -76,7 +77,8 @@ class WildcardIndex(Generic[Named]):
     def add(self, pattern: str, value: Named) -> None:
         """Register ``value`` for every name that ``pattern`` matches."""
         self.patterns.setdefault(pattern, {})[value] = None
-        branch, tokens = self._root, pattern.split(".")
+        branch = self._root
+        tokens = pattern.split(".")
         rest = tokens.pop() if tokens[-1] == REST else None
         for token in tokens:
             branch = branch.branches.setdefault(token, _TrieNode())

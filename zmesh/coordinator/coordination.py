@@ -109,10 +109,14 @@ class Coordination:
         """``dead_after_s`` is that of ``Timings``."""
         self._trust_s = validity_s_of(dead_after_s)
         self._partitions = partitions
-        self._messenger, self._request_timeout_s = messenger, request_timeout_s
-        self._store, self._runtime, self._links = store, plane.runtime, plane.links
+        self._messenger = messenger
+        self._request_timeout_s = request_timeout_s
+        self._store = store
+        self._runtime = plane.runtime
+        self._links = plane.links
         self._mailboxes = plane.mailboxes
-        self._registry, self._incidents = registry, plane.runtime.incidents
+        self._registry = registry
+        self._incidents = plane.runtime.incidents
         self._thread = LoopThread(asyncio.get_running_loop())
         self._singletons: dict[str, Singleton] = {}
         self._keyed: dict[str, KeyedAgents] = {}
@@ -148,7 +152,8 @@ class Coordination:
             for name, queue in groupby(items, lambda item: item.key.rpartition("/")[0]):
                 waiting = list(queue)
                 first = min(waiting, key=queue_position)
-                kind, what = prefix.strip("~/"), name.removeprefix(prefix).removesuffix(QUEUE)
+                kind = prefix.strip("~/")
+                what = name.removeprefix(prefix).removesuffix(QUEUE)
                 node_id = "" if kind == "leader" else node_of(first)
                 value = {"leader": first.value, "lock": b""}.get(kind, node_id.encode())
                 found.append(Holder(kind, what, value, first.create_revision, len(waiting) - 1, node_id))
@@ -197,13 +202,15 @@ class Coordination:
         ``name`` identifies the work, and must be the same on all nodes. The default is the function's name.
         ``function`` and ``ttl_s`` are as in ``singleton``. Raises ``UsageError``, ``Refused``.
         """
-        interval_s, work = parse_interval(interval), with_term(function)
+        interval_s = parse_interval(interval)
+        work = with_term(function)
         code = getattr(function, "__code__", None) if name is None else None
         source = PurePath(code.co_filename).name if code is not None else ""
         name = getattr(function, "__name__", "") if name is None else name
         if not name or name == "<lambda>":
             raise UsageError(f"{function!r:.80} has no name of its own: pass name=, the same on all nodes")
-        attempts, wall_ms = self._attempts_at(name), self._runtime.wall_ms
+        attempts = self._attempts_at(name)
+        wall_ms = self._runtime.wall_ms
         periodic = Periodic(name, interval_s, work, source, self._store, attempts, wall_ms, self._incidents)
         offer = await self._offer(name, periodic, ttl_s)
         self._runtime.tasks.spawn(periodic.compare(offer))
@@ -376,13 +383,15 @@ class Coordination:
         self._is_resting = True
         for work in self._placed:
             work.rest()
-        singletons, keyed = self._singletons.values(), self._keyed.values()
+        singletons = self._singletons.values()
+        keyed = self._keyed.values()
         await asyncio.gather(*(each.pause() for each in singletons), *(each.rest(is_on=True) for each in keyed))
 
     @property
     def unfinished(self) -> int:
         """The number of running singletons and jobs, and of slots of keyed agents, on this node."""
-        singletons, keyed = self._singletons.values(), self._keyed.values()
+        singletons = self._singletons.values()
+        keyed = self._keyed.values()
         jobs = sum(each.unfinished for each in self._placed)
         return jobs + sum(each.is_running for each in singletons) + sum(each.owned for each in keyed)
 

@@ -62,8 +62,12 @@ class CrashBackoff:
         incidents: IncidentLog,
     ) -> None:
         """``is_up`` says whether a process, given by its node's name and incarnation, is known to be alive."""
-        self._name, self._store, self._process, self._is_up = name, store, process, is_up
-        self._wall_ms, self._incidents = wall_ms, incidents
+        self._name = name
+        self._store = store
+        self._process = process
+        self._is_up = is_up
+        self._wall_ms = wall_ms
+        self._incidents = incidents
         self._prefix = f"{WORK}{name}/attempt/"
         self.earlier: dict[str, StoredAttempt] = {}  # by key, the oldest first, as of the last ``review``
         self._own: tuple[str, StoredAttempt] | None = None  # may be in the store
@@ -131,11 +135,10 @@ class CrashBackoff:
 
     def start_writes(self, term: Lock, due_ms: int = 0) -> tuple[Operation, ...]:
         """The writes that must have been made before ``call``."""
-        key, attempt = (
-            f"{self._prefix}{term.fencing_token:016x}",
-            StoredAttempt(self._process(), self._wall_ms(), due_ms),
-        )
-        self._own, self._is_at_fault = (key, attempt), False
+        key = f"{self._prefix}{term.fencing_token:016x}"
+        attempt = StoredAttempt(self._process(), self._wall_ms(), due_ms)
+        self._own = (key, attempt)
+        self._is_at_fault = False
         return (*map(Delete, list(self.earlier)[:-KEPT]), Put(key, msgspec.msgpack.encode(attempt)))
 
     async def call(self, work: Work, term: Lock, ending: asyncio.Event) -> None:
@@ -214,7 +217,8 @@ def _timed(
     work: Awaitable[None], clock: Callable[[], float], after_step: Callable[[float], None]
 ) -> Generator[Any, None, None]:
     """Await something, and tell how long each of its steps has kept the event loop."""
-    steps, error = work.__await__(), None
+    steps = work.__await__()
+    error = None
     while True:
         began = clock()
         try:

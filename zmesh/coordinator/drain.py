@@ -71,13 +71,15 @@ class Drainer:
         settling_s: float,
     ) -> None:
         """``settling_s`` is how long it takes until all nodes know an announcement and earlier messages are here."""
-        self._registry, self._rpc = registry, rpc
+        self._registry = registry
+        self._rpc = rpc
         plane.dispatcher.register_control(AskDrain, self._asked)
         self._runtime = plane.runtime
         self._links = plane.links
         self._mailboxes = plane.mailboxes
         self._local = local
-        self._coordination, self._unfinished_work = coordination, unfinished_work
+        self._coordination = coordination
+        self._unfinished_work = unfinished_work
         self._announce = announce
         self._settling_s = settling_s
         self._since: float | None = None
@@ -169,7 +171,9 @@ class Drainer:
         self._runtime.tasks.spawn(self._receive_drain(outbox, note))
 
     async def _receive_drain(self, outbox: Outbox, note: AskDrain) -> None:
-        node_id, refusal, left = outbox.origin.node_id, "", {}
+        node_id = outbox.origin.node_id
+        refusal = ""
+        left = {}
         if not self._runtime.access.may(node_id, Act.ADMINISTER):
             refusal = explain_refusal(node_id, Act.ADMINISTER, ANYTHING)[:MAX_DETAIL_CHARS]
         elif note.is_on:
@@ -188,7 +192,8 @@ class Drainer:
 
     def unfinished(self) -> Unfinished:
         """The present unfinished work."""
-        mailboxes, links = self._mailboxes.values(), self._links.all()
+        mailboxes = self._mailboxes.values()
+        links = self._links.all()
         return Unfinished(
             handlers=sum(mailbox.running for mailbox in mailboxes),
             queued=sum(mailbox.queued for mailbox in mailboxes) + self._local.unacknowledged,

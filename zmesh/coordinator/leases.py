@@ -52,8 +52,12 @@ class AdaptiveLease:
         ``note(seconds)`` returns the writes that tell the next holder another time. One of them puts ``key``.
         ``revision`` is that of the last write of ``key``, unless that is the term's own key.
         """
-        self._name, self._store, self._term, self._incidents = name, store, term, incidents
-        self._key, self._note = key, note
+        self._name = name
+        self._store = store
+        self._term = term
+        self._incidents = incidents
+        self._key = key
+        self._note = note
         self._lease = lease = lease_of(term)
         self._least_s = self._stored_s = lease.validity_s  # the store has at least ``_stored_s``
         self._may_be_stored_s = lease.validity_s  # and at most this
@@ -63,7 +67,8 @@ class AdaptiveLease:
 
     async def adapt(self) -> None:
         """Follow the renewals until the term is lost. Safe to cancel, and to start again."""
-        lease, held_leases = self._lease, self._store.held_leases
+        lease = self._lease
+        held_leases = self._store.held_leases
         while not self._term.is_lost:
             needed_s = self._enough_for(held_leases.renewal_s)
             if needed_s > lease.validity_s:
@@ -88,7 +93,8 @@ class AdaptiveLease:
 
     async def _write(self, trust_s: float) -> bool:
         """Store a time. A write that was given up may arrive late, and must not replace a later one then."""
-        self.noted_s, self._may_be_stored_s = trust_s, max(trust_s, self._may_be_stored_s)
+        self.noted_s = trust_s
+        self._may_be_stored_s = max(trust_s, self._may_be_stored_s)
         is_held = Compare(self._term.fence.key, CompareTarget.CREATE_REVISION, Relation.EQUAL, self._term.fencing_token)
         is_last = Compare(self._key, CompareTarget.MOD_REVISION, Relation.LESS, self._revision + 1)
         try:
@@ -119,7 +125,8 @@ class LeaseValidityTable:
     """
 
     def __init__(self, name: str, store: StrongStore) -> None:
-        self._store, self._table = store, f"{WORK}{name}/"
+        self._store = store
+        self._table = f"{WORK}{name}/"
         self._prefix = f"{self._table}/trust/"  # a policy counts it as a part of the table, and older nodes ignore it
 
     def change(self, term: Lock, trust_s: float, least_s: float) -> Operation:

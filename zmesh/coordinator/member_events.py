@@ -74,7 +74,8 @@ class MemberEventHandler:
         self._incident = incident
         self._renumber = renumber
         self._take_policy = take_policy
-        self._note, self._partitions = note, partitions
+        self._note = note
+        self._partitions = partitions
         self._is_closed = False
         self._notices: deque[ControlNotice] = deque()
         self._is_called = False  # whether the loop is going to take them
@@ -132,7 +133,8 @@ class MemberEventHandler:
             self._incident(notice)
 
     def _take_peer(self, notice: PeerNotice) -> None:
-        event, record = notice.event, notice.event.record
+        event = notice.event
+        record = notice.event.record
         if record.incarnation < self._registry.incarnation_of(record.node_id):
             # The node restarted with its clock set back, so its new sessions would look older than the ones we
             # remember.
@@ -169,7 +171,8 @@ class MemberEventHandler:
         self._give_up(node_id, reason)
 
     def _connect(self, record: NodeRecord, notice: PeerNotice) -> None:
-        node_id, incarnation = record.node_id, record.incarnation
+        node_id = record.node_id
+        incarnation = record.incarnation
         self._links.set_peer(node_id, incarnation, _address(notice, record.data_port, record.tls_port))
         self._links.renew(node_id)
         self._messenger.groups.set_size(notice.members)
@@ -210,7 +213,8 @@ class MemberEventHandler:
 
     def _review(self, now: float) -> float:
         """Close links to nodes that are alive, but that this node could not reach for ``resume_window_s``."""
-        before, self._unreached = self._unreached, {}
+        before = self._unreached
+        self._unreached = {}
         for link in self._links.awake():
             node_id = link.node_id
             if link.is_reachable or link.is_idle() or node_id in self._removals:

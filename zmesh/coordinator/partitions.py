@@ -106,7 +106,9 @@ class Partitions:
         has_majority: Callable[[], bool | None],
     ) -> None:
         """``has_majority``: see ``MeshStatus``."""
-        self._runtime, self._registry, self._has_majority = runtime, registry, has_majority
+        self._runtime = runtime
+        self._registry = registry
+        self._has_majority = has_majority
         self._detector = PartitionDetector()
         self._changes: EventStream[MeshStatus] = EventStream()
         self._healed_at = 0.0
@@ -123,7 +125,8 @@ class Partitions:
 
     def take(self, event: MemberEvent) -> None:
         """Handle an event of a member."""
-        record, now = event.record, self._runtime.clock()
+        record = event.record
+        now = self._runtime.clock()
         if event.kind is MemberEventKind.DIED and not event.has_ended and not record.client:
             since_ms = self._registry.table.last_heartbeat_of(record.node_id) or self._runtime.wall_ms()
             self._detector.add_silent(now, record.node_id, record.machine, since_ms)
@@ -134,7 +137,9 @@ class Partitions:
         for node_id in [name for name in self._detector.silent if not self._registry.incarnation_of(name)]:
             self._detector.is_known(now, node_id)  # the registry has forgotten it, so the mesh goes on without it
         self._detector.review(now, self._sees_other_machines)
-        before, missing, has_majority = self.status, self._detector.missing(), self._has_majority()
+        before = self.status
+        missing = self._detector.missing()
+        has_majority = self._has_majority()
         if has_majority is False:
             self._healed_at = now + HEALING_S
         if (missing, has_majority) != (before.missing, before.has_majority):

@@ -76,9 +76,15 @@ class Periodic:
         incidents: IncidentLog,
     ) -> None:
         """``source``: see ``Schedule``."""
-        self._name, self._interval_ms, self._function = name, max(1, round(interval_s * 1000)), function
-        self._source, self._key = source, f"{WORK}{name}/due"
-        self._store, self._attempts, self._wall_ms, self._incidents = store, attempts, wall_ms, incidents
+        self._name = name
+        self._interval_ms = max(1, round(interval_s * 1000))
+        self._function = function
+        self._source = source
+        self._key = f"{WORK}{name}/due"
+        self._store = store
+        self._attempts = attempts
+        self._wall_ms = wall_ms
+        self._incidents = incidents
         self._tasks = Tasks(incidents)
         self._ended: tuple[int, Schedule] | None = None  # a run that the store may take for running, and what follows
 
@@ -177,7 +183,8 @@ class Periodic:
 
     def _following(self, due_ms: int) -> int:
         """When the next run is due. Missed runs are skipped and reported."""
-        interval_ms, now_ms = self._interval_ms, self._wall_ms()
+        interval_ms = self._interval_ms
+        now_ms = self._wall_ms()
         if not now_ms - due_ms >= 0:  # the clock was set back
             return now_ms + interval_ms
         missed = (now_ms - due_ms) // interval_ms

@@ -73,11 +73,14 @@ class OfferRetry:
     """The pauses between attempts to offer work. It warns once when a policy begins to refuse the work."""
 
     def __init__(self, name: str, store: StrongStore) -> None:
-        self._name, self._store = name, store
-        self._is_refused, self._waited_s = False, 0.0
+        self._name = name
+        self._store = store
+        self._is_refused = False
+        self._waited_s = 0.0
 
     async def pause(self, error: NetworkError) -> None:
-        was_refused, self._is_refused = self._is_refused, isinstance(error, Refused)
+        was_refused = self._is_refused
+        self._is_refused = isinstance(error, Refused)
         level = logging.WARNING if self._is_refused and not was_refused else logging.DEBUG
         logger.log(level, "%s cannot be offered now: %s", self._name, error)
         if self._is_refused:
@@ -114,7 +117,8 @@ class LeasedWork(Awaitable[T]):
     """Awaits a coroutine under the rules of ``while_held``."""
 
     def __init__(self, work: Coroutine[Any, Any, T], term: Lock) -> None:
-        self._work, self._term = work, term
+        self._work = work
+        self._term = term
         self.has_begun = False
 
     def __await__(self) -> Generator[Any, Any, T]:
@@ -170,7 +174,9 @@ class ContinuousWork:
     """The ``SingletonWork`` of a plain singleton: one call of the user's function in each term."""
 
     def __init__(self, work: Work, store: StrongStore, attempts: CrashBackoff, incidents: IncidentLog) -> None:
-        self._work, self._store, self._attempts = work, store, attempts
+        self._work = work
+        self._store = store
+        self._attempts = attempts
         self._tasks = Tasks(incidents)
         self._has_ended_well = False  # and the store does not know yet
         self._is_done = False  # it returned after it had blocked beyond its lease, so the next term belongs to it
@@ -196,7 +202,8 @@ class ContinuousWork:
             for task in beside:
                 task.cancel()
         if not is_cancelled() and not term.is_lost:
-            self._has_ended_well, self._is_done = True, attempts.is_at_fault
+            self._has_ended_well = True
+            self._is_done = attempts.is_at_fault
             await patiently(partial(self.settle, ANSWER_S))
 
     async def _call(self, term: Lock, ending: asyncio.Event) -> None:
@@ -245,10 +252,18 @@ class Singleton:
         self.name = checked_lock_name(name)  # the same on all nodes
         self.is_running = False  # whether this node does the work now
         self.is_offered = True  # until it is stopped
-        self._duty, self._store, self._own, self._ttl_s = duty, store, own, checked_lock_ttl(ttl_s)
-        self._trust_s, self._is_gone, self._incidents = min(trust_s, self._ttl_s), is_gone, incidents
-        self._queue, self._mark = f"{WORK}{name}{QUEUE}/", f"{WORK}{name}/at-work"
-        self._tasks, self._node_tasks = Tasks(incidents), node_tasks  # a node leaves without waiting for the first
+        self._duty = duty
+        self._store = store
+        self._own = own
+        self._ttl_s = checked_lock_ttl(ttl_s)
+        self._trust_s = min(trust_s, self._ttl_s)
+        self._is_gone = is_gone
+        self._incidents = incidents
+        self._queue = f"{WORK}{name}{QUEUE}/"
+        self._mark = f"{WORK}{name}/at-work"
+        # a node leaves without waiting for the first
+        self._tasks = Tasks(incidents)
+        self._node_tasks = node_tasks
         self._settling: asyncio.Task[None] | None = None
         self._task: asyncio.Task[None] | None = None
         self._clearing: asyncio.Task[None] | None = None
@@ -365,7 +380,8 @@ class Singleton:
     async def _remove_the_dead(self) -> None:
         """Remove those at the front, and those just before this node: no event tells when they reach the front."""
         waiting, _ = await self._store.items(self._queue, ANSWER_S)
-        places, own = sorted(waiting, key=queue_position), self._own()
+        places = sorted(waiting, key=queue_position)
+        own = self._own()
         own_at = max((at for at, place in enumerate(places) if process_of(place) == own), default=0)
         dead = {
             place.lease: process_of(place)
@@ -435,7 +451,8 @@ class Singleton:
 
     async def _end(self, work: asyncio.Task[None], term: Lock, adapting: asyncio.Task[None]) -> None:
         """Wait until the work has ended, and delete its mark, so that the next holder need not wait."""
-        patient_until, was_done = self._store.clock() + ENDING_S, work.done()
+        patient_until = self._store.clock() + ENDING_S
+        was_done = work.done()
         while not work.done():
             await asyncio.wait((work,), timeout=LOOK_S)
             if not work.done() and (term.is_lost or self._store.clock() > patient_until):

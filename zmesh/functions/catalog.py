@@ -74,7 +74,9 @@ class Catalog:
     """The functions of the mesh, as one node sees them."""
 
     def __init__(self, runtime: NodeContext, registry: Registry, caller: Callable[[], Agent]) -> None:
-        self._runtime, self._registry, self._caller = runtime, registry, caller
+        self._runtime = runtime
+        self._registry = registry
+        self._caller = caller
         self._known: dict[Version, FunctionInfo] = {}
         self._parameters: dict[str, list[str]] = {}
         self._parameters_until = 0.0
@@ -82,7 +84,8 @@ class Catalog:
 
     def workers(self, name: str | None = None) -> list[FunctionInstance]:
         """The agents that serve a function, or any, on nodes that are not gone and may offer it; the oldest first."""
-        registry, may_offer = self._registry, self._runtime.access.may_offer
+        registry = self._registry
+        may_offer = self._runtime.access.may_offer
         return sorted(
             FunctionInstance(agent.since_ms, node.node_id, agent.agent_id, version, node.status is NodeStatus.INACTIVE)
             for node in registry.nodes()
@@ -130,7 +133,8 @@ class Catalog:
         """The names of a function's parameters, in order; None until ``describe`` has fetched them."""
         now = self._runtime.clock()
         if now >= self._parameters_until:
-            self._parameters, self._parameters_until = {}, now + PARAMETERS_S
+            self._parameters = {}
+            self._parameters_until = now + PARAMETERS_S
         if name not in self._parameters and (info := self._described(self.workers(name))) is not None:
             self._parameters[name] = list(info.arguments.get("properties", ()))
         return self._parameters.get(name)
@@ -161,7 +165,8 @@ class Catalog:
             raise UsageError(f"{name} cannot be spawned: mark it with @zmesh.function(durable=True) where it is served")
         for worker in self.workers(name):
             if worker.version in versions and not worker.is_silent and self._may_ask(worker):
-                payload, timeout_s = DESCRIBE + (arguments or b"{}"), self._runtime.with_min_wait(CHECK_S)
+                payload = DESCRIBE + (arguments or b"{}")
+                timeout_s = self._runtime.with_min_wait(CHECK_S)
                 try:
                     await self._caller().request(worker.agent_id, payload, timeout_s=timeout_s)
                 except InvalidArguments:
@@ -173,7 +178,8 @@ class Catalog:
 
     def _may_ask(self, worker: FunctionInstance) -> bool:
         """Nothing is counted: a list must not fill the audit log with refusals."""
-        own, access = self._runtime.node_id, self._runtime.access
+        own = self._runtime.node_id
+        access = self._runtime.access
         if worker.node_id == own or access.enforced is None:
             return True
         return access.would_admit(own, self._caller().agent_id, worker.node_id, worker.agent_id, "")
@@ -186,7 +192,8 @@ class Catalog:
         return msgspec.structs.replace(info, nodes=tuple(sorted({worker.node_id for worker in workers})))
 
     def _start_fetch(self, workers: list[FunctionInstance]) -> tuple[asyncio.Task[None], float]:
-        runtime, version = self._runtime, workers[0].version
+        runtime = self._runtime
+        version = workers[0].version
         with without_deadline():  # other lists wait for it too
             task = runtime.tasks.spawn(self._fetch(workers), "description of a function")
         task.add_done_callback(lambda _: self._fetches.pop(version))
@@ -197,7 +204,8 @@ class Catalog:
     async def _fetch(self, workers: list[FunctionInstance]) -> None:
         """Ask agents on different nodes, until one has given the description."""
         by_node = {worker.node_id: worker for worker in sorted(workers, key=lambda worker: worker.is_silent)}
-        unasked, version = list(by_node.values())[:MAX_ASKED], workers[0].version
+        unasked = list(by_node.values())[:MAX_ASKED]
+        version = workers[0].version
         asking: list[asyncio.Task[None]] = []
         try:
             while (unasked or asking) and version not in self._known:

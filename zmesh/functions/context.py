@@ -43,7 +43,8 @@ class Call:
     is_stopped = False  # its task was cancelled, for example because the node leaves
 
     def __init__(self, threads: ThreadPool, step_threads: ThreadPool) -> None:
-        self.threads, self._step_threads = threads, step_threads
+        self.threads = threads
+        self._step_threads = step_threads
 
     @property
     def caller(self) -> str:
@@ -101,7 +102,8 @@ class PlainCall(Call):
         return self.is_stopped or self._message.is_cancelled
 
     def report(self, fraction: float | None, text: str) -> None:
-        message, origin = self._message, self._message._origin
+        message = self._message
+        origin = self._message._origin
         if origin is not None and origin.on_progress is not None:  # a durable message has a sign of work
             origin.on_progress(message._number)
         outbox = origin.outbox if origin is not None else None

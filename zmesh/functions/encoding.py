@@ -50,7 +50,8 @@ class Mismatch(Exception):
 
     def __init__(self, path: str, problem: str) -> None:
         super().__init__(f"{path}: {problem}" if path else problem)
-        self.path, self.problem = path, problem
+        self.path = path
+        self.problem = problem
 
 
 UNREADABLE: Final = (Mismatch, msgspec.DecodeError, RecursionError, ValueError, TypeError, OverflowError)
@@ -454,7 +455,8 @@ def _has_rules_of_pydantic(kind: Any, seen: set[type]) -> bool:
         return True
     if dataclasses.is_dataclass(kind) and hasattr(kind, "__pydantic_validator__"):
         return True
-    parts, holder = list(typing.get_args(kind)), typing.get_origin(kind) or kind
+    parts = list(typing.get_args(kind))
+    holder = typing.get_origin(kind) or kind
     if "pydantic" in sys.modules and isinstance(holder, type) and holder not in seen and not _is_model(holder):
         seen.add(holder)
         with suppress(NameError, TypeError):  # msgspec reports it, if this is a class with fields
@@ -527,7 +529,8 @@ def read_array(value: Any, kind: object = None) -> Any:
         return _from_lists(value, wanted)
     if not is_packed_array(value):
         raise ValueError(f"Expected `array`, got `{type(value).__name__}`")
-    dtype, shape = value["dtype"], value["shape"]
+    dtype = value["dtype"]
+    shape = value["shape"]
     if not (isinstance(dtype, str) and _DTYPE.fullmatch(dtype) and isinstance(shape, list)):
         raise ValueError(f"Expected an array of numbers, times or texts, got the dtype {dtype!r:.40}")
     array = numpy.frombuffer(value["data"].view.toreadonly(), dtype).reshape(shape)  # no copy
@@ -543,7 +546,8 @@ def as_lists(value: dict[Any, Any]) -> list[Any] | None:
     if value.keys() != _FIELDS:
         return None
     try:
-        order, code = value["dtype"][0].replace("|", "<"), _STRUCT_CODES[value["dtype"][1:]]
+        order = value["dtype"][0].replace("|", "<")
+        code = _STRUCT_CODES[value["dtype"][1:]]
         items: list[Any] = [number for (number,) in struct.iter_unpack(order + code, value["data"])]
         for size in value["shape"][:0:-1]:
             items = [items[first : first + size] for first in range(0, len(items), size)]

@@ -118,7 +118,9 @@ class BaseRemote(RemoteFunction):
         given: dict[str, Any] = {option: value for option, value in options.items() if value is not None}
         _check_options(given)
         self.name = name  # of the function
-        self._functions, self._raises, self._is_durable = functions, marks.raises, marks.durable
+        self._functions = functions
+        self._raises = marks.raises
+        self._is_durable = marks.durable
         self._read: Callable[[bytes], Any] = read_untyped if signature is None else signature.read_result
         self._signature = signature
         self._to: int | Capability = given.get("to", Capability(name, Choice.LEAST_OUTSTANDING))
@@ -147,7 +149,8 @@ class BaseRemote(RemoteFunction):
 
     async def _names(self) -> list[str]:
         """The parameters of a function that is known by its name alone."""
-        node, catalog = self._functions.node(), self._functions.catalog
+        node = self._functions.node()
+        catalog = self._functions.catalog
         if (names := catalog.parameters(self.name)) is not None:
             return names
         await node.initial_sync.wait_for_agent(Capability(self.name))
@@ -185,7 +188,8 @@ class BaseRemote(RemoteFunction):
         return await self._answer(to, payload, {}, options)
 
     async def _items(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> AsyncGenerator[Any]:
-        payload, options = await self._pack(args, kwargs), self._stream_options
+        payload = await self._pack(args, kwargs)
+        options = self._stream_options
         while True:
             items = self._functions.caller().stream(to, payload, **options)
             try:
@@ -205,7 +209,8 @@ class BaseRemote(RemoteFunction):
         """If a call has found no worker and one appears in a moment, the options for another try."""
         if not (isinstance(error, UnknownAgent) and isinstance(to, Capability)) or self._functions.agent is None:
             return None
-        node, timeout_s = self._functions.node(), options.get("timeout_s", inf)
+        node = self._functions.node()
+        timeout_s = options.get("timeout_s", inf)
         began = node.plane.runtime.clock()
         catalog = self._functions.catalog
         wait = catalog.wait_until_heard if node.registry.is_offered(to.name) else catalog.wait_for
@@ -233,7 +238,8 @@ class BaseRemote(RemoteFunction):
 
     async def _map(self, columns: tuple[Any, ...], fixed: dict[str, Any]) -> AsyncGenerator[Any]:
         calls: asyncio.Queue[asyncio.Task[Any] | None] = asyncio.Queue()
-        room, unread = asyncio.Semaphore(self._ahead), dict[asyncio.Task[Any], None]()
+        room = asyncio.Semaphore(self._ahead)
+        unread = dict[asyncio.Task[Any], None]()
 
         async def queued_call(payload: bytes) -> Any:
             RESTARTS_TIMEOUT.set(True)
@@ -294,7 +300,8 @@ class BaseRemote(RemoteFunction):
         check_durable_name(self.name)
         if self._to != Capability(self.name, Choice.LEAST_OUTSTANDING):
             raise UsageError("a job goes to whoever is free: leave out to=, or serve the function under another name")
-        payload, jobs = await self._pack(args, kwargs), self._functions.jobs
+        payload = await self._pack(args, kwargs)
+        jobs = self._functions.jobs
         try:
             if self._signature is not None and self._is_durable:
                 self._signature.read_arguments(payload)
@@ -307,7 +314,8 @@ class BaseRemote(RemoteFunction):
         return self._job(job_id, is_new=is_new)
 
     def _job(self, job_id: str, *, is_new: bool = False) -> Job[Any]:
-        make, name = load("zmesh.functions.jobs.handle").Job, check_durable_name(self.name)
+        make = load("zmesh.functions.jobs.handle").Job
+        name = check_durable_name(self.name)
         job: Job[Any] = make(self._functions.ledger_of, name, job_id, self._read, self._raises, is_new=is_new)
         return job
 
@@ -384,7 +392,9 @@ class NamedCall(Coroutine[Any, Any, Any]):
     """A call by name. Await its result, or read its items with ``async for``. An awaited stream gives a list."""
 
     def __init__(self, remote: BaseRemote, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        self._remote, self._args, self._kwargs = remote, args, kwargs
+        self._remote = remote
+        self._args = args
+        self._kwargs = kwargs
         self._coroutine: Coroutine[Any, Any, Any] | None = None
 
     def _begun(self) -> Coroutine[Any, Any, Any]:

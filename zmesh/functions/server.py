@@ -1,4 +1,7 @@
-"""``FunctionServer``: the handler of a function's agent. It reads the arguments, runs the function, and writes the result."""
+"""``FunctionServer``: the handler of a function's agent.
+
+It reads the arguments, runs the function, and writes the result.
+"""
 
 from __future__ import annotations
 
@@ -49,11 +52,15 @@ class FunctionServer:
         context: MakeContext,
         network: object,
     ) -> None:
-        self._function, self._access = function, runtime.access
+        self._function = function
+        self._access = runtime.access
         self.signature = signature = Signature(function, options.name)
         self.name: str = signature.name
-        self.raises, self._max_bytes, self._context = options.raises, runtime.max_message_bytes, context
-        self.is_durable, self.retries = options.durable, options.retries
+        self.raises = options.raises
+        self._max_bytes = runtime.max_message_bytes
+        self._context = context
+        self.is_durable = options.durable
+        self.retries = options.retries
         if options.durable and signature.is_stream:
             raise UsageError(f"{self.name} yields items, but a job has one result: return a list, or report progress")
         if options.durable:
@@ -87,7 +94,8 @@ class FunctionServer:
 
     async def _handle(self, message: ReceivedMessage) -> Any:
         """Answer a call: with bytes, or with the items of a stream."""
-        payload, signature = message.payload, self.signature
+        payload = message.payload
+        signature = self.signature
         if message.message_type is BROADCAST and message.group is None:
             return None  # it is for all agents, and so is no call
         if payload[:1] == DESCRIBE:
@@ -162,7 +170,9 @@ class FunctionServer:
 
     async def _items(self, message: ReceivedMessage, arguments: dict[str, Any]) -> AsyncGenerator[bytes]:
         call, context = self._bound(message, arguments)
-        write, as_json, skipped = self.signature.write_result, is_json(message.payload), message.offset
+        write = self.signature.write_result
+        as_json = is_json(message.payload)
+        skipped = message.offset
         slot = None if self.places is None else await _CallSlot.taken(self.places, message)
         try:
             async with aclosing(call() if self._yields_async else self._source(call, slot)) as items:
@@ -209,7 +219,8 @@ class FunctionServer:
 
     async def _listed(self, items: AsyncGenerator[bytes]) -> bytes:
         """All items as one MessagePack array, for a caller that wants one answer."""
-        parts, size = [], 0
+        parts = []
+        size = 0
         async with aclosing(items):
             async for item in items:
                 parts.append(msgspec.Raw(item))
@@ -225,7 +236,8 @@ class _CallSlot:
     __slots__ = ("_holders", "_places")
 
     def __init__(self, places: Slots) -> None:
-        self._places, self._holders = places, 1
+        self._places = places
+        self._holders = 1
 
     @classmethod
     async def taken(cls, places: Slots, message: ReceivedMessage) -> _CallSlot:

@@ -1,4 +1,7 @@
-"""``FunctionService``: what a network needs to serve functions and to call them. It outlasts leaving and joining again."""
+"""``FunctionService``: what a network needs to serve functions and to call them.
+
+It outlasts leaving and joining again.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,8 @@ _in_thread = threading.local()
 
 def is_serving_here() -> bool:
     """Whether a node whose event loop runs in this thread now serves functions."""
-    loop, serving = asyncio.get_running_loop(), getattr(_in_thread, "serving", ())
+    loop = asyncio.get_running_loop()
+    serving = getattr(_in_thread, "serving", ())
     return any(server.threads.loop is loop for functions in serving for server in functions._servers)
 
 
@@ -37,7 +41,9 @@ class FunctionService:
 
     def __init__(self, node: Callable[[], NodeParts], context: MakeContext, network: object) -> None:
         """``node`` raises ``NotJoined``, and ``UsageError`` outside the node's event loop."""
-        self.node, self._context, self._network = node, context, network
+        self.node = node
+        self._context = context
+        self._network = network
         self.agent: Agent | None = None  # the caller, from the first call on
         self._catalog: Catalog | None = None
         self._jobs: Jobs | None = None
@@ -45,7 +51,8 @@ class FunctionService:
 
     def caller(self) -> Agent:
         """The agent that this task's calls come from."""
-        node, server = self.node(), SERVING.get()
+        node = self.node()
+        server = SERVING.get()
         if self.agent is None:
             self.agent = node.agent_manager.register(None, (), lambda _: None, None, None, 1)  # it ignores broadcasts
         own = None if server is None else self._servers.get(server)
@@ -121,4 +128,7 @@ class FunctionService:
         """Forget the node, which has left. Threads end when their calls do."""
         for server in self._servers:
             server.close()
-        self.agent, self._catalog, self._jobs, self._servers = None, None, None, {}
+        self.agent = None
+        self._catalog = None
+        self._jobs = None
+        self._servers = {}

@@ -122,7 +122,8 @@ class Signature:
     def pack_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
         """Only what the caller passes is sent, so the server's defaults apply. Raises ``InvalidArguments``."""
         named: Mapping[str, Any]
-        names, count = self._by_position, len(args)
+        names = self._by_position
+        count = len(args)
         if count == 1 and names:  # the usual call, in a third of the time that ``zip`` takes
             named = {names[0]: args[0], **kwargs}
         else:
@@ -163,7 +164,8 @@ class Signature:
         try:
             return asdict(self._arguments.read(payload or b"{}", as_json=is_json(payload)))
         except Mismatch as error:
-            path, problem = error.path, error.problem
+            path = error.path
+            problem = error.problem
         if not path:
             problem = f"the arguments must be one JSON object or MessagePack map: {problem}"
         if not path or (problem in (MISSING, UNKNOWN) and path.isidentifier()):

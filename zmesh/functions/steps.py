@@ -35,10 +35,14 @@ class Step:
             if inspect.iscoroutine(work):
                 work.close()
             raise UsageError(f"a step is a function with its arguments, as in step(search, topic), not {work!r:.100}")
-        self.call, self._args, self._kwargs = partial(work, *args, **kwargs), args, kwargs
+        self.call = partial(work, *args, **kwargs)
+        self._args = args
+        self._kwargs = kwargs
         self._read: Callable[[bytes], Any]
         if isinstance(work, RemoteFunction):
-            self.name, self._read, self.is_plain = work.name, work._read, False
+            self.name = work.name
+            self._read = work._read
+            self.is_plain = False
             return
         self.name = getattr(work, "__name__", type(work).__name__)
         if self.name == "<lambda>":
@@ -51,7 +55,8 @@ class Step:
             known = result_reader(work, f"the step {self.name}"), not is_coroutine_function(work)
             if inspect.isfunction(function):
                 _KNOWN[function] = known
-        self._read, self.is_plain = known[0].read, known[1]
+        self._read = known[0].read
+        self.is_plain = known[1]
 
     @property
     def identity(self) -> bytes:

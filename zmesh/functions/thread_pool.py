@@ -64,7 +64,10 @@ class ThreadCall:
         future: asyncio.Future[tuple[Any, BaseException | None]],
         ended: Callable[[], None] | None,
     ) -> None:
-        self.work, self.context, self.future, self.ended = work, context, future, ended
+        self.work = work
+        self.context = context
+        self.future = future
+        self.ended = ended
         self.outcome: tuple[Any, BaseException | None] = None, None
         self.has_ended = False  # and the loop knows it
 
@@ -98,9 +101,13 @@ class ThreadPool:
         incidents: IncidentLog | None = None,
         overdue_s: float = OVERDUE_S,
     ) -> None:
-        self._incidents, self._overdue_s = incidents, overdue_s
+        self._incidents = incidents
+        self._overdue_s = overdue_s
         self._overdue = 0  # threads whose calls were cancelled long ago
-        self.loop, self._name, self._limit, self.network = loop, name, limit, network
+        self.loop = loop
+        self._name = name
+        self._limit = limit
+        self.network = network
         self.is_simulated: bool = getattr(loop, "is_simulated", False)
         self._calls: deque[ThreadCall] = deque()
         self._posted: deque[Callable[[], None]] = deque()
@@ -126,7 +133,8 @@ class ThreadPool:
         """Nobody waits for this call any more. If it hangs, callers would only be told that no worker has room."""
         if call.has_ended:
             return
-        ended, is_overdue = call.ended, False
+        ended = call.ended
+        is_overdue = False
 
         def mark_overdue() -> None:
             nonlocal is_overdue
@@ -210,7 +218,8 @@ class ThreadPool:
     def _handle_start_failure(self, error: RuntimeError) -> None:
         """Leave the jobs to the threads that there are. If there is none, the jobs fail."""
         with self._lock:
-            self._count, self._is_waking = self._count - 1, False
+            self._count = self._count - 1
+            self._is_waking = False
             while self._calls and not self._count:
                 call = self._calls.popleft()
                 call.outcome = None, error
@@ -261,7 +270,8 @@ class PinnedThread:
 
     def __init__(self, threads: ThreadPool, ended: Callable[[], None] | None) -> None:
         """``ended`` is called in the loop when the thread is free again."""
-        self._threads, self._ended = threads, ended
+        self._threads = threads
+        self._ended = ended
         self._context = contextvars.copy_context()
         self._steps: SimpleQueue[ThreadCall | None] = SimpleQueue()
         self._thread = None if threads.is_simulated else threads.run(self._work, ended)

@@ -123,7 +123,9 @@ class _RequestFilter:
     """Refuses requests from pages of other origins, and requests over the limits, before any other processing."""
 
     def __init__(self, app: ASGIApp, gateway: Gateway, origins: frozenset[str]) -> None:
-        self._app, self._gateway, self._origins = app, gateway, origins
+        self._app = app
+        self._gateway = gateway
+        self._origins = origins
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] not in ("http", "websocket"):
@@ -202,7 +204,8 @@ def status_of(error: NetworkError) -> int:
 
 
 def _explained(error: NetworkError) -> Response:
-    status, headers = status_of(error), {}
+    status = status_of(error)
+    headers = {}
     if isinstance(error, NotLetIn):
         headers["WWW-Authenticate"] = "Bearer"
     if isinstance(error, TooMuch):

@@ -40,7 +40,8 @@ def outline(text: str | bytes) -> dict[str, Any]:
     """
     if len(text) > OUTLINED_CHARS:
         return {}
-    level, kept = 0, []
+    level = 0
+    kept = []
     for token in _TOKENS.findall(text if isinstance(text, str) else text.decode(errors="replace")):
         level += token in "[{"
         if level < 2:

@@ -58,7 +58,9 @@ class Load:
 
     def count(self, name: str) -> None:
         """Count a request with this token. Raises ``TooMuch``."""
-        now, rate, burst = monotonic(), self._limits.requests_per_s, self._limits.burst
+        now = monotonic()
+        rate = self._limits.requests_per_s
+        burst = self._limits.burst
         left, at = self._spent.get(name, (float(burst), now))
         left = min(float(burst), left + (now - at) * rate)
         if left < 1:

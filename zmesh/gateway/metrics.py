@@ -257,7 +257,8 @@ def _audit(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
 
 
 def _certificates(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
-    info, now = network.info(), now_ms()
+    info = network.info()
+    now = now_ms()
     text = "Time until the certificate of this node ends."
     yield _gauge("zmesh_certificate_left_seconds", text, (info.certificate_end_ms - now) / 1000, node)
     text = "Time until the certificate of a machine ends, if that is soon. Only from holders of the authority."
@@ -343,7 +344,8 @@ def _gauge(name: str, text: str, value: float, node: Mapping[str, str]) -> Metri
 
 def _histogram(name: str, text: str, durations: Durations, node: Mapping[str, str]) -> Metric:
     """Convert to a histogram whose classes include all lower ones, as Prometheus requires."""
-    passed, buckets = 0, []
+    passed = 0
+    buckets = []
     for bound, count in zip((*map(str, durations.bounds_s), "+Inf"), durations.counts, strict=True):
         passed += count
         buckets.append((bound, float(passed)))

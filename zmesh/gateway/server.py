@@ -174,7 +174,9 @@ class _Server(uvicorn.Server):
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         """Listen like uvicorn, but limit the TLS handshakes. uvicorn would start any number, and give each a minute."""
         await super().startup(sockets=[])
-        loop, context, idle = asyncio.get_running_loop(), self.config.ssl, IdleConnections()
+        loop = asyncio.get_running_loop()
+        context = self.config.ssl
+        idle = IdleConnections()
         connect = partial(_Connection, idle, config=self.config, server_state=self.server_state, app_state={})
         for each in sockets or []:
             if context is None:
@@ -192,7 +194,8 @@ class _Server(uvicorn.Server):
         self, listener: socket.socket, context: ssl.SSLContext, connect: Callable[[], _Connection]
     ) -> None:
         """Do a limited number of TLS handshakes at a time. Further clients wait in the system's backlog, at no cost."""
-        loop, room = asyncio.get_running_loop(), asyncio.Semaphore(HANDSHAKES)
+        loop = asyncio.get_running_loop()
+        room = asyncio.Semaphore(HANDSHAKES)
 
         def end(task: asyncio.Task[None]) -> None:
             self._handshakes.discard(task)
@@ -275,7 +278,8 @@ async def serving(network: AgentNetwork, settings: ServerSettings) -> AsyncItera
 
 def _listen(host: str, port: int) -> list[socket.socket]:
     """Listen at each usable address of the host. Many machines have two addresses for localhost."""
-    listeners, failures = list[socket.socket](), list[OSError]()
+    listeners = list[socket.socket]()
+    failures = list[OSError]()
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except socket.gaierror as error:
@@ -341,7 +345,8 @@ class Renewal:
     """Issues a new certificate each month."""
 
     def __init__(self, issue: Callable[[], Path], every_s: float = RENEWED_S) -> None:
-        self._issue, self._every_s = issue, every_s
+        self._issue = issue
+        self._every_s = every_s
         self._is_due = False  # stays true after a failure, so that the next attempt does not wait for another month
 
     async def run(self) -> None:
@@ -364,7 +369,9 @@ class CertificateFiles:
         self, certificate: Path, key: Path | None = None, report: Callable[[str], object] = logger.warning
     ) -> None:
         """Without ``key``, the certificate's file has the key too. Raises ``ConfigurationError``."""
-        self._certificate, self._key, self._report = certificate, key, report
+        self._certificate = certificate
+        self._key = key
+        self._report = report
         self._state = self._look()
         self._newest = self.context = self._load()
         self.context.sni_callback = self._begin  # called for each connection, whether it names a server or not

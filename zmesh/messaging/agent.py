@@ -1,10 +1,11 @@
-"""``Agent``, the handle with which a program sends, requests, publishes and receives, and ``AgentManager``, which owns the
+"""``Agent``, the handle with which a program sends, requests, publishes and receives, and ``AgentManager``, which owns
+the
 agents of a node.
 
 The path of a message: ``Agent.send`` appends it to the outbox of its route, which numbers it. Nothing more is needed
 while the route is known (``messaging/routes/cache.py``) and there is credit. Otherwise ``Agent.send`` calls
-``AgentManager.send``, which finds the route and waits for credit. The outbox (``messaging/outbox.py``) is flushed once in
-each turn of the event loop.
+``AgentManager.send``, which finds the route and waits for credit. The outbox (``messaging/outbox.py``) is flushed once
+in each turn of the event loop.
 """
 
 from __future__ import annotations
@@ -110,7 +111,8 @@ class Agent:
         self._mailbox = mailbox
         self._routes = MessageRoutes(messenger.max_message_bytes)
         self._inline_bytes = self._routes.max_bytes
-        self._by_agent, self._by_capability = self._routes.by_agent, self._routes.by_capability
+        self._by_agent = self._routes.by_agent
+        self._by_capability = self._routes.by_capability
         self._requester = messenger.requester_of(self)
         self._timeout_s = messenger.request_timeout_s
         self._max_bytes = messenger.max_message_bytes
@@ -198,7 +200,9 @@ class Agent:
         """
         if get_ident() != self._thread_ident:
             self._thread.check()
-        requester, settings, on_progress = self._requester, _USUAL, None
+        requester = self._requester
+        settings = _USUAL
+        on_progress = None
         if options or priority is not _NORMAL:
             check_progress(on_progress := options.pop("on_progress", None))
             settings = settings_of(_REQUEST, priority, options)
@@ -306,7 +310,9 @@ class Agent:
             self._manager.check_open(self)
         if type(group) is not str:  # None would be the broadcast
             checked_group_name(group)
-        agent_id, groups, tracing = self.agent_id, self._groups, self._tracing
+        agent_id = self.agent_id
+        groups = self._groups
+        tracing = self._tracing
         if priority is not _NORMAL:
             check_options(agent_id, _COMMAND, priority, 0)
         elif not (key or sealed or durable or (tracing.is_on and tracing.applies())):
@@ -330,7 +336,9 @@ class Agent:
         """Send to every other agent of the mesh. Raises ``MessageTooLarge`` above 1 MiB."""
         if get_ident() != self._thread_ident or self._mailbox.closed:
             self._manager.check_open(self)
-        agent_id, groups, tracing = self.agent_id, self._groups, self._tracing
+        agent_id = self.agent_id
+        groups = self._groups
+        tracing = self._tracing
         if not (tracing.is_on and tracing.applies()):
             return groups.publish_at_once(agent_id, None, payload) or await groups.publish(agent_id, None, payload)
         if tracing.has_spans:
@@ -419,7 +427,8 @@ class Agent:
         weight = self._weight if weight is None else weight
         self._manager.check_open(self)
         check_agent(self.agent_id, names, None, metadata, None, weight)
-        self._capabilities, self._weight = names, weight
+        self._capabilities = names
+        self._weight = weight
         self._metadata.replace(dict(metadata))
         self._manager.announce(self.agent_id)
 
@@ -558,9 +567,11 @@ class AgentManager:
         self.local = plane.local
         loads = LoadReports(runtime, plane.mailboxes, control, self._choosable)
         self.router = Router(runtime, plane.links, registry, self.local, loads)
-        self.slot_requester, self.slot_server = SlotRequester(plane, registry, self.router), SlotServer(plane)
+        self.slot_requester = SlotRequester(plane, registry, self.router)
+        self.slot_server = SlotServer(plane)
         self.requests = plane.requests
-        self.request_timeout_s, self.max_message_bytes = request_timeout_s, runtime.max_message_bytes
+        self.request_timeout_s = request_timeout_s
+        self.max_message_bytes = runtime.max_message_bytes
         self._plane = plane
         self.queues = Queues(
             runtime, registry, self.router, plane.requests, plane.dispatcher.delivery_status, self._append
@@ -608,7 +619,8 @@ class AgentManager:
         names = checked_capabilities(capabilities)
         check_agent(agent_id, names, handler, metadata, health, weight)
         check_mailbox(mailbox_limit, overflow)
-        usual, has_handler = self._handler_concurrency, handler is not None
+        usual = self._handler_concurrency
+        has_handler = handler is not None
         concurrency = checked_concurrency(concurrency, usual, mailbox_limit, overflow, has_handler=has_handler)
         if agent_id in self._agents:
             raise AgentExists(f"agent {agent_id} is registered on this node already")
@@ -680,7 +692,8 @@ class AgentManager:
             self.routing[agent] = None
             return outbox
 
-        check_open, until_known = partial(self.check_open, agent), partial(self._until_known, agent)
+        check_open = partial(self.check_open, agent)
+        until_known = partial(self._until_known, agent)
         return Requester(
             agent.agent_id,
             self._plane,
@@ -781,7 +794,8 @@ class AgentManager:
         message_type: MessageType,
     ) -> Receipt:
         """Send a message that gets a span, or belongs to a trace."""
-        tracing, from_agent = self.tracing, agent.agent_id
+        tracing = self.tracing
+        from_agent = agent.agent_id
         span = tracing.begin("send", to, from_agent, payload)
         if span is None or not span.is_recording():  # only its headers matter
             trace = tracing.headers(span)
@@ -833,7 +847,8 @@ class AgentManager:
         message_type: MessageType,
     ) -> Receipt:
         """Send to the chosen agent. If all links are full, send to the first agent that has room again."""
-        router, from_agent = self.router, agent.agent_id
+        router = self.router
+        from_agent = agent.agent_id
         check_options(from_agent, message_type, priority, ttl_ms)
         self.check_open(agent)
         waits_alone = len(payload) > INLINE_BYTES or ttl_ms or priority > MessagePriority.NORMAL
@@ -872,7 +887,8 @@ class AgentManager:
         if not route.ttl_ms or (len(payload) <= LAST_CHUNK_BYTES and has_room(route.outbox, route.to_agent)):
             return await self._append_when_possible(route, payload, label)
         route = route.copy()  # waiting uses up its ttl
-        ttl_ms, to_node = route.ttl_ms, route.outbox.origin.node_id
+        ttl_ms = route.ttl_ms
+        to_node = route.outbox.origin.node_id
         expires_at = self._runtime.clock() + ttl_ms / 1000
         try:
             async with asyncio.timeout(ttl_ms / 1000):
@@ -982,16 +998,22 @@ class AgentManager:
     def send_message(self, message: AgentMessage) -> Awaitable[Receipt]:
         """Send a message that the caller has made, with its own id and timestamp."""
         if self.tracing.has_spans:
-            to, from_agent = message.to_agent, message.from_agent
+            to = message.to_agent
+            from_agent = message.from_agent
             return self.tracing.send("send", to, from_agent, message.payload, self._send_message, message)
         return self._send_message(message)
 
     async def _send_message(self, message: AgentMessage) -> Receipt:
-        from_agent, to, data = message.from_agent, message.to_agent, message.payload
+        from_agent = message.from_agent
+        to = message.to_agent
+        data = message.payload
         if to is None:
             return await self.groups.broadcast_message(message, checked_payload(data, self.max_message_bytes))
-        message_type, priority, ttl_ms = message.message_type, message.priority, message.ttl
-        label, trace = checked_label(message), self.tracing.headers() if self.tracing.is_on else None
+        message_type = message.message_type
+        priority = message.priority
+        ttl_ms = message.ttl
+        label = checked_label(message)
+        trace = self.tracing.headers() if self.tracing.is_on else None
         if receipt := self._labelled.set_no_delay(from_agent, to, data, priority, ttl_ms, message_type, trace, label):
             return receipt
         data = checked_payload(data, self.max_message_bytes)
@@ -1006,9 +1028,11 @@ class AgentManager:
     async def reply(self, agent: Agent, message: AgentMessage, payload: Answer) -> None:
         """See ``Agent.reply``."""
         self.thread.check()
-        max_bytes, is_items = self._runtime.max_message_bytes, is_streamed(payload)
+        max_bytes = self._runtime.max_message_bytes
+        is_items = is_streamed(payload)
         if is_items and not message.is_stream:
-            payload, is_items = await joined_items(payload, max_bytes), False
+            payload = await joined_items(payload, max_bytes)
+            is_items = False
         data = payload if is_items else checked_payload(payload, max_bytes)
         mailbox = self._mailboxes.get(agent.agent_id)
         if mailbox is None or not isinstance(message, ReceivedMessage) or message._reply_to is None:

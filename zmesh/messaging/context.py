@@ -46,7 +46,8 @@ class NodeContext:
         """
         self.loop = loop
         self.transports = transports
-        self.clock, self.wall_ns = transports.clock, transports.wall_ns
+        self.clock = transports.clock
+        self.wall_ns = transports.wall_ns
         self.node_id = node_id
         self.incarnation = incarnation
         self.window_bytes = window_bytes  # how far a sender, or a publisher, may be ahead of its receivers

@@ -126,7 +126,9 @@ def messages_among(records: Iterable[tuple[int, RecordGroup]]) -> list[tuple[int
             continue
         if record_group.part is not None and record_group.part[1] + LAST_CHUNK_BYTES < record_group.part[0]:
             continue  # a message is named by its last chunk
-        count, sender, receiver = record_count(record_group), record_group.from_agent, record_group.to_agent
+        count = record_count(record_group)
+        sender = record_group.from_agent
+        receiver = record_group.to_agent
         if ranges and sum(ranges[-1][:2]) == number:
             first, before, from_agent, to_agent = ranges.pop()
             same_sender = from_agent if from_agent == sender else None

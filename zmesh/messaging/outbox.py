@@ -50,7 +50,9 @@ if TYPE_CHECKING:
     from zmesh.messaging.protocol.frames import BroadcastOptions
 
 
-NORMAL, HIGH, CRITICAL = MessagePriority.NORMAL, MessagePriority.HIGH, MessagePriority.CRITICAL
+NORMAL = MessagePriority.NORMAL
+HIGH = MessagePriority.HIGH
+CRITICAL = MessagePriority.CRITICAL
 
 
 class SendQueue(ABC):
@@ -268,7 +270,11 @@ Label = tuple[str, int]  # the message id and the time (ms since the epoch) that
 LABEL_OVERHEAD_BYTES: Final = 12  # in a frame: the timestamp, and the header of the id
 TRACE_OVERHEAD_BYTES: Final = 64  # the names of the headers, and the run that they need
 # Looked up once: they are on the hot path.
-REQUEST, REPLY, FAILURE, CANCEL, WATCH = Kind.REQUEST, Kind.REPLY, Kind.FAILURE, Kind.CANCEL, Kind.WATCH
+REQUEST = Kind.REQUEST
+REPLY = Kind.REPLY
+FAILURE = Kind.FAILURE
+CANCEL = Kind.CANCEL
+WATCH = Kind.WATCH
 
 
 class Outbox(SendQueue):
@@ -393,7 +399,8 @@ class Outbox(SendQueue):
 
     def add_numbered_request(self, request: OpenRequest, number: int) -> None:
         """Add a request whose record has just got its number, as by ``send_large``."""
-        request.number, self.requests[number] = number, request
+        request.number = number
+        self.requests[number] = request
         for kind, payload in request.options:
             self.append_about(kind, request.route, number, payload)
 
@@ -405,10 +412,12 @@ class Outbox(SendQueue):
 
     def _number_gathered(self) -> None:
         """Number the requests that were gathered, and add their options behind them."""
-        number, known = self._gathered_from, self.requests
+        number = self._gathered_from
+        known = self.requests
         for requests in self._gathered:
             for request in requests:
-                request.number, known[number] = number, request
+                request.number = number
+                known[number] = request
                 number += 1
         for requests in self._gathered if number < self.next_record else ():
             route = requests[0].route
@@ -422,7 +431,8 @@ class Outbox(SendQueue):
 
     def append_reply(self, route: Route, correlation: int, payload: bytes) -> None:
         """Answer the request numbered ``correlation``. Answers may overdraw the credit, because a requester waits."""
-        size, payloads = len(payload), route.payloads
+        size = len(payload)
+        payloads = route.payloads
         if size > INLINE_BYTES:
             self.answer_large(route, payload, correlation)
             return
@@ -456,7 +466,8 @@ class Outbox(SendQueue):
     ) -> None:
         if self.closed is not None:
             return
-        route, fields = self._about, (kind, to_agent, from_agent, priority)
+        route = self._about
+        fields = (kind, to_agent, from_agent, priority)
         if route is None or (route.kind, route.to_agent, route.from_agent, route.priority) != fields:
             message_type = MessageType.RESPONSE if kind is Kind.PROGRESS else MessageType.QUERY
             route = self._about = Route(self, kind, to_agent, from_agent, message_type, priority, 0)
@@ -505,11 +516,13 @@ class Outbox(SendQueue):
             record_group.parents = [before.trace["traceparent"]]
         record_group.parents.append(route.trace["traceparent"])
         self.budget -= TRACEPARENT_CHARS
-        route.payloads, self._open_route = record_group.payloads, route
+        route.payloads = record_group.payloads
+        self._open_route = route
         return record_group.payloads
 
     def _add_record_group(self, route: Route) -> RecordGroup:
-        kind, trace = route.kind, route.trace
+        kind = route.kind
+        trace = route.trace
         make: Any = (
             RecordGroup
             if trace is None
@@ -543,7 +556,8 @@ class Outbox(SendQueue):
             self._open_route = None
         elif self._gathered:
             self._number_gathered()
-        record_groups, self.record_groups = self.record_groups, []
+        record_groups = self.record_groups
+        self.record_groups = []
         return record_groups
 
     def append_labelled(self, route: Route, payload: bytes, label: Label) -> int:
@@ -720,7 +734,8 @@ class AckWaiters:
     __slots__ = ("_loop", "_thread", "_tie", "waiting")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop, self._thread = loop, LoopThread(loop)
+        self._loop = loop
+        self._thread = LoopThread(loop)
         self.waiting: list[tuple[int, int, asyncio.Future[None]]] = []  # a heap
         self._tie = count()  # futures themselves cannot be compared
 
@@ -741,7 +756,8 @@ class AckWaiters:
 
     def fail(self, error: NetworkError) -> None:
         """Fail all tasks, because no more acknowledgements will come. Each gets its own exception and traceback."""
-        heap, self.waiting = self.waiting, []
+        heap = self.waiting
+        self.waiting = []
         for _, _, future in heap:
             if not future.done():
                 future.set_exception(type(error)(*error.args))
@@ -929,7 +945,8 @@ def received_messages(
 
     ``map`` over columns keeps the loop in C: 110 ns a message, instead of 170 ns with a generator.
     """
-    message_type, priority = MESSAGE_TYPES[record_group.message_type], PRIORITIES[record_group.priority]
+    message_type = MESSAGE_TYPES[record_group.message_type]
+    priority = PRIORITIES[record_group.priority]
     payloads = record_group.payloads
     if len(payloads) == 1 and record_group.ids is None and record_group.timestamps is None:
         return iter(
@@ -982,24 +999,27 @@ def stream_messages(record_group: RecordGroup, first: int, timestamp: int, origi
     """The messages of a run of stream requests, each with the offset at which its stream begins."""
     messages = received_messages(record_group, first, timestamp, origin)
     for message, offset in zip(messages, record_group.correlations or (), strict=True):
-        message._is_stream, message._offset = True, offset
+        message._is_stream = True
+        message._offset = offset
         yield message
 
 
 def queued_messages(record_group: RecordGroup, first: int, timestamp: int, origin: Origin) -> Iterator[ReceivedMessage]:
     """The messages of a run to a member of a queue: like messages of a group, but for one agent."""
-    from_agent, to_agent, priority, kind = (
-        record_group.from_agent,
-        record_group.to_agent,
-        PRIORITIES[record_group.priority],
-        MessageType.BROADCAST,
-    )
-    ids, head, group, key = message_ids(origin.id_prefix, first, len(record_group.payloads)), b"", "", ""
+    from_agent = record_group.from_agent
+    to_agent = record_group.to_agent
+    priority = PRIORITIES[record_group.priority]
+    kind = MessageType.BROADCAST
+    ids = message_ids(origin.id_prefix, first, len(record_group.payloads))
+    head = b""
+    group = ""
+    key = ""
     for number, payload, message_id in zip(count(first), record_group.payloads, ids):
         if not (head and payload.startswith(head)):  # most have the group and the key of the one before
             name, _, content = payload.partition(b"\0")
             end = 1 + content[0] if content else 0
-            group, key = name.decode("utf-8", "replace"), content[1:end].decode("utf-8", "replace")
+            group = name.decode("utf-8", "replace")
+            key = content[1:end].decode("utf-8", "replace")
             head = payload[: len(name) + 1 + end] if 0 < end <= len(content) else b""
         content = payload[len(head) :] if head else b""
         yield ReceivedMessage(
@@ -1021,8 +1041,11 @@ def queued_messages(record_group: RecordGroup, first: int, timestamp: int, origi
 def messages_with_options(messages: Iterable[ReceivedMessage], options: BroadcastOptions) -> Iterator[ReceivedMessage]:
     """The same messages, with the id, timestamp, type, priority and ttl that their sender chose."""
     for message in messages:
-        message.message_id, message.timestamp, message.ttl = options.message_id, options.timestamp, options.ttl_ms
-        message.message_type, message.priority = MESSAGE_TYPES[options.message_type], PRIORITIES[options.priority]
+        message.message_id = options.message_id
+        message.timestamp = options.timestamp
+        message.ttl = options.ttl_ms
+        message.message_type = MESSAGE_TYPES[options.message_type]
+        message.priority = PRIORITIES[options.priority]
         yield message
 
 

@@ -129,7 +129,8 @@ class OpenRequests:
         ``spent_s`` of the ``timeout_s`` have passed in waiting for credit. The future raises ``RequestTimeout``,
         ``HandlerFailed``, ``UnknownAgent`` or ``PeerLost``. ``followed`` gets progress and items, until ``unfollow``.
         """
-        now, outbox = self.clock(), route.outbox
+        now = self.clock()
+        outbox = route.outbox
         request = OpenRequest(self.create_future(), route, now + timeout_s - spent_s, timeout_s)
         if followed is not None:
             self._followed[request] = followed
@@ -155,7 +156,8 @@ class OpenRequests:
             if not scope.expired():
                 scope.reschedule(self._loop.time())
         outbox.end_record_group()
-        requests, outbox.requests = outbox.requests, {}
+        requests = outbox.requests
+        outbox.requests = {}
         for number, request in requests.items():
             outbox.append_about(CANCEL, request.route, number)  # a suspended peer need not start the handler
             if not request.future.done():
@@ -188,7 +190,8 @@ class OpenRequests:
             outbox.append_about(CANCEL, request.route, request.number)
             if not request.future.done():
                 self._statistics.requests_timed_out += 1
-                to, followed = request.route.to_agent, self._followed.get(request)
+                to = request.route.to_agent
+                followed = self._followed.get(request)
                 error = no_answer(to, request.timeout_s) if followed is None else self.silence(to, followed)
                 request.future.set_exception(error)
         outbox.earliest_deadline = min((request.deadline for request in requests.values()), default=inf)
@@ -255,10 +258,13 @@ class OpenRequests:
     ) -> int:
         """Process a run of PROGRESS or ITEM records; they hold no credit. Raises ``ProtocolViolation``."""
         now = self.clock()
-        followed, last, is_item = None, -1, record_group.kind is ITEM
+        followed = None
+        last = -1
+        is_item = record_group.kind is ITEM
         for number, payload in zip(record_group.correlations or (), record_group.payloads, strict=True):
             if number != last:
-                request, last = outbox.requests.get(number), number
+                request = outbox.requests.get(number)
+                last = number
                 followed = None if request is None else self._followed.get(request)
                 if request is not None and followed is not None:
                     request.deadline = followed.deadline(now)  # the silence begins anew

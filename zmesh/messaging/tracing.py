@@ -1,8 +1,8 @@
 """OpenTelemetry traces: spans for what agents send and handle, and the headers that carry a trace across the mesh.
 
-A program that traces has imported OpenTelemetry's API and set a tracer provider, which ``Tracing.detect_provider`` detects. A
-node whose program does not trace passes on the traces of others, from the first message that belongs to one. Until
-either happens ``is_on`` is False, nothing is imported, and nothing is added to a message.
+A program that traces has imported OpenTelemetry's API and set a tracer provider, which ``Tracing.detect_provider``
+detects. A node whose program does not trace passes on the traces of others, from the first message that belongs to one.
+Until either happens ``is_on`` is False, nothing is imported, and nothing is added to a message.
 
 Messages in the same trace context share their headers, and so their route and their run. Spans are made only where one
 may be recorded: not without a tracer provider, and not within a trace that the sampler has dropped.
@@ -95,7 +95,8 @@ class TraceScope:
     __slots__ = ("_span", "_token", "_where")
 
     def __init__(self, where: Context, span: Span | None = None) -> None:
-        self._where, self._span = where, span
+        self._where = where
+        self._span = span
 
     def __enter__(self) -> None:
         self._token = context.attach(self._where)
@@ -147,7 +148,8 @@ class Tracing:
             except ImportError:
                 self._is_missing = True
             else:
-                self.is_on, self.applies = True, _current_context
+                self.is_on = True
+                self.applies = _current_context
 
     # -- sending -------------------------------------------------------------------------------------------------------
 
@@ -325,7 +327,8 @@ class Tracing:
         if not self.is_on:
             yield
             return
-        where, span = _current_context() if headers is None else _context_of(headers), None
+        where = _current_context() if headers is None else _context_of(headers)
+        span = None
         if self._tracer is not None:
             span = self._tracer.start_span(name, where, attributes={f"zmesh.{k}": v for k, v in attributes.items()})
         with TraceScope(where if span is None else _with_span(span, where), span):
@@ -434,7 +437,10 @@ def _look_up() -> None:
     _current_context = variable.get if isinstance(variable, ContextVar) else context.get_current
     (_SPAN_KEY,) = trace.set_span_in_context(trace.INVALID_SPAN, context.Context())
     kinds = trace.SpanKind
-    _CLIENT, _SERVER, _PRODUCER, _CONSUMER = kinds.CLIENT, kinds.SERVER, kinds.PRODUCER, kinds.CONSUMER
+    _CLIENT = kinds.CLIENT
+    _SERVER = kinds.SERVER
+    _PRODUCER = kinds.PRODUCER
+    _CONSUMER = kinds.CONSUMER
 
     class UnreadSpan(trace.NonRecordingSpan):
         """The parent that headers name. They are read when it is first used, which most handlers never do."""

@@ -135,7 +135,8 @@ def check_progress(on_progress: object) -> None:
 
 def checked_label(message: AgentMessage) -> tuple[str, int]:
     """The id and the timestamp that the sender gave a message. Raises ``UsageError``."""
-    message_id, timestamp = message.message_id, message.timestamp
+    message_id = message.message_id
+    timestamp = message.timestamp
     if not is_text(message_id, MESSAGE_ID_BYTES):
         raise UsageError(f"a message_id is text of 1 to {MESSAGE_ID_BYTES} bytes, not {message_id!r:.100}")
     if type(timestamp) is not int or not -MAX_NUMBER - 1 <= timestamp <= MAX_NUMBER:

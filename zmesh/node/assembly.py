@@ -288,7 +288,8 @@ class Node:
 
     def _revocation_of(self, node_id: str) -> str:
         """Why a node that is still listed was revoked; "" if it was not. Raises ``KeystoreError``."""
-        identity, certificate = self._identity, self.registry.certificate_of(node_id)
+        identity = self._identity
+        certificate = self.registry.certificate_of(node_id)
         self._rulings.refresh()
         verifier = Verifier(identity.mesh_id, identity.authority_public, self._rulings)
         return verifier.revocation_of(certificate) if certificate else ""
@@ -460,7 +461,8 @@ class Node:
 
     def statistics(self) -> Statistics:
         """See ``AgentNetwork.statistics``."""
-        plane, unfinished = self.plane, self.maintenance.unfinished()
+        plane = self.plane
+        unfinished = self.maintenance.unfinished()
         is_voter, leader = (False, "") if self._shared is None else self._shared.strong_membership()
         status = self._partitions.status
         return replace(
@@ -531,7 +533,8 @@ class Node:
     async def start(self, addresses: Sequence[str]) -> None:
         """Start serving, and looking for other nodes."""
         await self.policy.start(self._planes.policy())
-        identity, self._addresses = self._identity, addresses
+        identity = self._identity
+        self._addresses = addresses
         self.record = self.record.changed(
             strong=StrongPart.NONE if self._shared is None else self._shared.part,
             voter_preference=_tenure_of(self.config, is_worker=self.record.voter_preference == VoterPreference.WORKER),
@@ -893,6 +896,7 @@ class Node:
         )  # a change of the agents may be waiting to be announced
         self.control.update_record(**changes)
         self.plane.runtime.timers.wake()
-        before, self.record = self.record, self.record.changed(**changes)
+        before = self.record
+        self.record = self.record.changed(**changes)
         self.auditor.own_record_changed(before, self.record)
         self.registry.table.update_self(self.record)

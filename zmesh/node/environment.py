@@ -1,8 +1,8 @@
 """The interfaces between a node and its surroundings: credentials, control plane, the data plane's carrier, discovery.
 
-``AgentNetwork`` uses the ``Environment`` that it is given, by default the ZeroMQ ones (``zmesh/node/real_environment.py``);
-the simulator has its own. ``Node`` and everything above it access sockets, threads, files and clocks only through these
-interfaces.
+``AgentNetwork`` uses the ``Environment`` that it is given, by default the ZeroMQ ones
+(``zmesh/node/real_environment.py``); the simulator has its own. ``Node`` and everything above it access sockets,
+threads, files and clocks only through these interfaces.
 """
 
 from __future__ import annotations

@@ -69,7 +69,8 @@ class PeerCache:
         self._registry = registry
         self._node_id = node_id
         self._dial = dial
-        self._look, self._news = look, news
+        self._look = look
+        self._news = news
         self._incidents = incidents
         self._awaited = awaited
         self._has_reported = has_bootstrap
@@ -112,7 +113,8 @@ class PeerCache:
     # -- while this node is alone --------------------------------------------------------------------------------------
 
     async def _find(self) -> None:
-        wait_s, waited_s = DIAL_WAIT.first_s, 0.0
+        wait_s = DIAL_WAIT.first_s
+        waited_s = 0.0
         while True:
             self._dial_some()
             slice_s = min(wait_s, LOOK_INTERVAL_S)
@@ -200,7 +202,8 @@ def take_later_number(credentials: NodeHome, above: int, incidents: IncidentLog)
 
     If it could not be stored, ``credentials.incarnation`` stays as it was.
     """
-    before, name = credentials.incarnation, credentials.identity.node_id
+    before = credentials.incarnation
+    name = credentials.identity.node_id
     try:
         incarnation = credentials.bump_incarnation(above)
     except KeystoreError as error:

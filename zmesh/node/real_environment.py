@@ -1,7 +1,7 @@
 """The planes of a real node: keys on disk, four ZeroMQ sockets, a control thread, and discovery on the network.
 
-``AgentNetwork`` uses ``ZmqEnvironment`` unless it is given other planes. ``take_identity`` makes this machine a member of
-the mesh, and ``CertificateRenewal`` keeps its certificate valid.
+``AgentNetwork`` uses ``ZmqEnvironment`` unless it is given other planes. ``take_identity`` makes this machine a member
+of the mesh, and ``CertificateRenewal`` keeps its certificate valid.
 """
 
 from __future__ import annotations
@@ -168,7 +168,8 @@ class OpenZmqEnvironment:
         )
 
     def _make_control(self, notify: Callable[[ControlNotice], None]) -> ControlPlane:
-        credentials, identity = self._credentials, self._credentials.identity
+        credentials = self._credentials
+        identity = self._credentials.identity
         return ControlPlane(
             context=self._context,
             identity=identity,
@@ -205,10 +206,12 @@ class OpenZmqEnvironment:
 
         All programs of a machine may read one variable or file, but a mapping leads to only one of them.
         """
-        advertise, own = tuple(map(parse_advertised, self._config.advertise)), self._credentials.identity.node_id
+        advertise = tuple(map(parse_advertised, self._config.advertise))
+        own = self._credentials.identity.node_id
         mapped = [endpoint(host, port) for host, port in advertise if port is not None]
         others = [node for node in self._credentials.local_nodes() if node.node_id != own] if mapped else []
-        base, why = self._bound.base_port, ""
+        base = self._bound.base_port
+        why = ""
         if rival := next((node for node in others if not set(mapped).isdisjoint(node.addresses)), None):
             why = f"node {rival.node_id} of this machine announces that already: give each node a mapping of its own"
         elif mapped and base != (DEFAULT_PORT if asked_port is None else asked_port):
@@ -420,7 +423,8 @@ class CertificateRenewal:
     async def _has_news(self) -> bool:
         """Whether this machine's share in the authority may have changed, or the founding key has become reachable."""
         is_founder_there = any(holder.is_founding for holder in self._holders())
-        is_new, self._has_asked_founder = is_founder_there and not self._has_asked_founder, is_founder_there
+        is_new = is_founder_there and not self._has_asked_founder
+        self._has_asked_founder = is_founder_there
         return is_new or await in_thread(self._is_ruled_anew)
 
     def _is_ruled_anew(self) -> bool:
@@ -435,7 +439,8 @@ class CertificateRenewal:
 
     async def renew_if_due(self) -> None:
         """Renew the certificate if that is due and possible, and warn if it expires soon."""
-        now, identity = self._clock(), self._claim.identity
+        now = self._clock()
+        identity = self._claim.identity
         self._ruled = await in_thread(self._digest)
         await self._ask_holders(now)
         try:
@@ -445,7 +450,8 @@ class CertificateRenewal:
             self._report_failure(str(error), has_expired=now > identity.period_ms[1])
         if better is not identity:
             self._claim.identity = better
-            self._warned, self._failure = 0, ""
+            self._warned = 0
+            self._failure = ""
             self._incidents.end(IncidentKind.CERTIFICATE_EXPIRES, source=identity.node_id)
             logger.info(
                 "the certificate of %s is renewed, for %s", better.node_id, show_span(better.period_ms[1] - now)
@@ -464,7 +470,8 @@ class CertificateRenewal:
         issuers = sorted(self._holders(), key=lambda holder: not holder.is_founding)[:MAX_ASKED]
         if self._client or not issuers:
             return
-        abandoned, node_id = threading.Event(), self._claim.identity.node_id
+        abandoned = threading.Event()
+        node_id = self._claim.identity.node_id
         try:
             machine = await in_thread(self._keystore.to_renew, node_id, now, is_founder_there=issuers[0].is_founding)
             if machine is None:
@@ -506,7 +513,8 @@ class CertificateRenewal:
         self._warned = due
         what = f"ends in {show_span(left_ms)}" if left_ms > 0 else "has expired, and other nodes refuse this one"
         remedy = RENEWED_HERE if self._keystore.has_authority() else RENEWED_BY_JOINING
-        reason, own = f"the certificate of this machine {what}; {remedy}", self._claim.identity.node_id
+        reason = f"the certificate of this machine {what}; {remedy}"
+        own = self._claim.identity.node_id
         self._incidents.end(IncidentKind.CERTIFICATE_EXPIRES, source=own)  # each warning is news
         self._incidents.begin(IncidentKind.CERTIFICATE_EXPIRES, source=own, reason=reason)
 
@@ -707,7 +715,8 @@ def _ask(keystore: Keystore, invitation: Invitation, config: NetworkConfig, is_a
 
 def _check_clock(invitation: Invitation, enrolled: Enrolment) -> None:
     """Check the new certificate. If it is not valid now, one of the two clocks is wrong. Raises ``InvitationError``."""
-    now, verifier = now_ms(), Verifier(invitation.mesh_id, invitation.authority_public)
+    now = now_ms()
+    verifier = Verifier(invitation.mesh_id, invitation.authority_public)
     try:
         verifier.verify(enrolled.certificate, now)
     except CertificateRefused:

@@ -56,7 +56,8 @@ class HealthMonitor:
     """
 
     def __init__(self, changed: Callable[[], None], tasks: Tasks) -> None:
-        self._changed, self._tasks = changed, tasks
+        self._changed = changed
+        self._tasks = tasks
         self._loop = asyncio.get_running_loop()
         self._telling: asyncio.Handle | None = None
         self._asking: dict[int, asyncio.Task[None]] = {}

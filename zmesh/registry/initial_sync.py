@@ -35,10 +35,15 @@ class InitialSync:
 
         It is only called when that matters. ``awaited`` is that of ``ControlPlaneApi``.
         """
-        self._registry, self._count_expected, self._awaited, self._clock = registry, count_expected, awaited, clock
+        self._registry = registry
+        self._count_expected = count_expected
+        self._awaited = awaited
+        self._clock = clock
         self._began_at = clock()
         self._patient_until = self._began_at + max(SLOW_PEER_TIMEOUT_S, least_wait_s)
-        self._expected, self._are_neighbours, self._count_at = 0, False, 0.0
+        self._expected = 0
+        self._are_neighbours = False
+        self._count_at = 0.0
         self._are_met = False
         self._told_at = 0.0
         self._unreported: set[str] | None = None  # the nodes that those that were met have named

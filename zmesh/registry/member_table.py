@@ -290,7 +290,8 @@ class MemberTable:
     def update_self(self, record: NodeRecord) -> None:
         """Update this node's own record."""
         node = self.nodes[record.node_id]
-        old, node.record = node.record, replace(record, agents=())
+        old = node.record
+        node.record = replace(record, agents=())
         self._up = None
         if replace(node.record, version=old.version, publishes=old.publishes) != old:  # these two are not listed
             self._emit(self._event(node, RegistryEventKind.NODE_CHANGED))
@@ -305,7 +306,8 @@ class MemberTable:
         if node is None:
             node = self.nodes[record.node_id] = ListedNode(record, host, fingerprint)
         node.host, node.fingerprint = host or node.host, fingerprint or node.fingerprint
-        node.shift, node.relay = shift, relay
+        node.shift = shift
+        node.relay = relay
         node.liveness = LIVENESS_AFTER.get(event.kind, node.liveness)
         node.has_left = event.kind is MemberEventKind.LEFT or (
             node.has_left and node.liveness is NodeStatus.DISCONNECTED
@@ -330,7 +332,8 @@ class MemberTable:
         node = self.own
         if node is None:
             return
-        node_id, before = node.record.node_id, node.agents.pop(agent_id, None)
+        node_id = node.record.node_id
+        before = node.agents.pop(agent_id, None)
         if after is not None:
             node.agents[agent_id] = after
         if before is None and after is not None:
@@ -353,7 +356,8 @@ class MemberTable:
     def forget(self, node_id: str) -> None:
         """Remove a node that has been gone for a long time."""
         self.forget_agents(node_id)
-        node, self._up = self.nodes.pop(node_id, None), None
+        node = self.nodes.pop(node_id, None)
+        self._up = None
         if node is not None:
             self._emit(self._event(node, RegistryEventKind.NODE_FORGOTTEN))
 

@@ -46,7 +46,8 @@ class Registry:
     ) -> None:
         """``shared_id(agent_id, node_id)`` is called when that node has an agent with the id of an agent here.
 
-        ``connection_to`` is that of the ``Transports``. ``why_not_dialled`` explains why a peer has no way to this node.
+        ``connection_to`` is that of the ``Transports``. ``why_not_dialled`` explains why a peer has no way to this
+        node.
         """
         self.table = MemberTable(last_heard_ms, wall_ms, shared_id, connection_to, why_not_dialled)
 
@@ -203,7 +204,8 @@ class Registry:
 
     def distance_to(self, node_id: str) -> int:
         """How far a node is: 0 this one, 1 on this machine, 2 in this zone, 3 elsewhere."""
-        other, own = self.table.nodes[node_id], self.table.own
+        other = self.table.nodes[node_id]
+        own = self.table.own
         if own is None or other is own:
             return 0
         if other.record.machine == own.record.machine:
@@ -276,7 +278,8 @@ class RegistryView:
 
     def apply(self, event: RegistryEvent) -> None:
         """Apply the next event. The first one must be the first that ``watch`` yields."""
-        node_id, agent = event.node.node_id, event.agent
+        node_id = event.node.node_id
+        agent = event.agent
         self._nodes[node_id] = event.node
         if event.kind is RegistryEventKind.NODE_FORGOTTEN:
             del self._nodes[node_id]

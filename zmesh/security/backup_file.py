@@ -76,7 +76,8 @@ class BackupWriter:
     """Raises ``OSError``."""
 
     def __init__(self, file: BinaryIO, header: BackupHeader, key: StorageKey | None) -> None:
-        self._file, self._cipher = file, _Cipher(key)
+        self._file = file
+        self._cipher = _Cipher(key)
         self._hash = hashlib.blake2b(digest_size=HASH_BYTES)
         self._write(b"zmesh backup %d\n" % FORMAT)
         self._write_frame(_json(header))
@@ -107,7 +108,8 @@ class BackupReader:
 
     def __init__(self, file: BinaryIO, name: Path) -> None:
         """Reads the whole file for its checksum, so that damage is never mistaken for a wrong key."""
-        self._file, self._name = file, name
+        self._file = file
+        self._name = name
         self._check_format(file.readline(32))
         begin = file.tell()
         self._digest, self._signature = self._check_sum()
@@ -125,7 +127,8 @@ class BackupReader:
             raise JournalError(f"the backup {self._name} has format {int(found[1])}, of a newer zmesh: upgrade")
 
     def _check_sum(self) -> tuple[bytes, bytes]:
-        left, digest = self._file.seek(0, os.SEEK_END) - 2 * HASH_BYTES, hashlib.blake2b(digest_size=HASH_BYTES)
+        left = self._file.seek(0, os.SEEK_END) - 2 * HASH_BYTES
+        digest = hashlib.blake2b(digest_size=HASH_BYTES)
         self._file.seek(0)
         while left > 0 and (piece := self._file.read(min(left, PIECE_BYTES))):
             digest.update(piece)

@@ -69,7 +69,8 @@ def encrypt_mesh(directory: Path) -> EncryptedFiles:
         mark = {"version": VERSION, "key_id": key.key_id}
         write_private(directory / MARK, json.dumps(mark).encode())
     check_key(directory)
-    done, remaining = [], []
+    done = []
+    remaining = []
     for path in _plain_files(directory):
         try:
             with closing(connect(path)):

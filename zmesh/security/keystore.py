@@ -155,7 +155,8 @@ class Keystore:
         """The revocations and the shares in the authority that this machine knows of."""
         mesh = self._mesh()
         if self._rulings is None or self._ruled_by != mesh.authority_public:
-            self._rulings, self._ruled_by = self.open_rulings(), mesh.authority_public
+            self._rulings = self.open_rulings()
+            self._ruled_by = mesh.authority_public
         else:
             self._rulings.refresh()
         return self._rulings
@@ -228,7 +229,8 @@ class Keystore:
         The lost machine may also have created the mesh's strong store. With ``new_strong_store``, this machine creates
         a new one. Do that only if no node has the old one any more. It can also be done in a later call.
         """
-        mesh, directory = self._mesh(), self._directory / "authority"
+        mesh = self._mesh()
+        directory = self._directory / "authority"
         has_left_store = self.has_authority() and AuthorityStore(directory).read().strong_founder == FIRST_MACHINE
         if self.has_authority() and not (has_left_store and new_strong_store):
             raise UsageError("this machine has the founding key already")
@@ -256,7 +258,8 @@ class Keystore:
 
     def _remembered(self) -> dict[str, IssuedCertificate]:
         """The names of all machines that this one knows. They are not free, whoever has certified them."""
-        mesh, found = self._mesh(), {}
+        mesh = self._mesh()
+        found = {}
         for name, certificate in self.rulings().members().items():
             with suppress(CertificateRefused):
                 leaf, _, keys = prove(certificate, mesh_id_of(mesh.authority_public), mesh.authority_public)
@@ -458,7 +461,8 @@ class Keystore:
 
     def accept_audit(self, reason: str, now_ms: int) -> None:
         """As ``AgentNetwork.accept_audit_log``, without other nodes. Also raises ``UsageError``."""
-        identity, files = self.claim(None, client=True, now_ms=now_ms).identity, self.audit()
+        identity = self.claim(None, client=True, now_ms=now_ms).identity
+        files = self.audit()
         machine = identity.node_id.partition("/")[0]
         ended = logs_so_far(files, identity.mesh_id, identity.authority_public)
         signed = sign_log_reset(identity, machine, ended, check_reason(reason), now_ms)
@@ -685,8 +689,10 @@ class IdentityLock:
 
         Raises ``KeystoreError`` if the disk fails; the identity is released even then.
         """
-        directory, self._directory = self._directory, None
-        lock, self._lock = self._lock, None
+        directory = self._directory
+        self._directory = None
+        lock = self._lock
+        self._lock = None
         if directory is not None and lock is not None:
             try:
                 remove(directory / ANNOUNCEMENT)
@@ -826,7 +832,8 @@ class NodeStore:
 
     def running_at_once(self) -> list[RunningNode]:
         """As ``running``. While another process has the guard, no lock can be tried, and all announced nodes count."""
-        names, guard = self.names(), FileLock(self._directory / GUARD)
+        names = self.names()
+        guard = FileLock(self._directory / GUARD)
         try:
             return self._announced(filter(self._is_locked, names) if guard.try_acquire() else names)
         finally:
@@ -952,7 +959,8 @@ class NodeIssuer:
             yield from _names_below(names[0])
 
     def _founders_names(self) -> Iterator[str]:
-        host, own = self._restored_on or default_node_name(), self.own_names()
+        host = self._restored_on or default_node_name()
+        own = self.own_names()
         if own and not any(re.fullmatch(rf"{re.escape(host)}(-\d+)?", name) for name in own):
             yield from _names_below(own[0])  # own[0] belongs to a node that may start again at any time
             return

@@ -161,10 +161,12 @@ class Rulings:
 
     def role_changes(self) -> RoleChanges:
         """The roles that the authority has changed since it certified them."""
-        given, without_share = {}, set()
+        given = {}
+        without_share = set()
         with self._lock:
             for signed in self._book:
-                ruling, amendment = signed.ruling, amendment_in(signed.ruling)
+                ruling = signed.ruling
+                amendment = amendment_in(signed.ruling)
                 if amendment is not None and amendment.kind is AmendmentKind.ROLES:
                     if self._book.in_force_for(ruling.subject, amendment.about) is ruling:
                         given[amendment.about] = amendment.roles
@@ -230,7 +232,8 @@ class Rulings:
         ``refused`` is called with the reason for each one that is invalid. After ``MAX_REFUSED`` of them, the rest is
         ignored: checking a signature takes 0.1 ms, and a member could send thousands of false ones.
         """
-        news, left = [], MAX_REFUSED
+        news = []
+        left = MAX_REFUSED
         for data in rulings:
             if not left:
                 break

@@ -59,7 +59,8 @@ class TokenFile(StoredRecord):
 
 def limits_of(may: Sequence[str]) -> Policy:
     """Convert sentences such as ``ask summarize`` or ``read rooms/>`` to a policy. Raises ``UsageError``."""
-    nobody, prefix = Policy((), ()), f"{EVERYONE} may "
+    nobody = Policy((), ())
+    prefix = f"{EVERYONE} may "
     try:
         sentences = [parse_sentence(f"{prefix}{each}", nobody) for each in may]
     except UsageError as error:

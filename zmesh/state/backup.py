@@ -271,9 +271,13 @@ def _replayed(log: RaftLog, found: StoredLog) -> tuple[KeyValueStore, int, int]:
 
     The last entries may not have been committed, so the store may contain changes that were never acknowledged.
     """
-    snapshot, store, index, term = found.snapshot, KeyValueStore(), 0, 0
+    snapshot = found.snapshot
+    store = KeyValueStore()
+    index = 0
+    term = 0
     if snapshot is not None:
-        index, term = snapshot.last_index, snapshot.last_term
+        index = snapshot.last_index
+        term = snapshot.last_term
         store = load_store(log, snapshot)
     for stretch in found.entries:
         term = stretch.term

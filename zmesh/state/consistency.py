@@ -43,7 +43,8 @@ class Eventual:
     """Reads and writes this node's copy, without waiting for other nodes."""
 
     def __init__(self, store: WeakStore, versioned: Versioned) -> None:
-        self._store, self._versioned = store, versioned
+        self._store = store
+        self._versioned = versioned
 
     async def _copy(self, key: str) -> tuple[ShardUse, Shard]:
         use = self._store.use_of(key)
@@ -76,7 +77,8 @@ class Causal(Eventual):
     ) -> None:
         """``announce`` sends newly seen writes to every peer, ahead of all messages on its link."""
         super().__init__(store, versioned)
-        self._past, self._announce = past, announce
+        self._past = past
+        self._announce = announce
 
     async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
         use, shard = await self._caught_up(state.state_id, timeout_s)
@@ -278,13 +280,15 @@ class Quorum(Eventual):
         self, use: ShardUse, timeout_s: float, ask: Callable[[int, int], Awaitable[None]]
     ) -> list[ReadAnswer]:
         """Ask the holders, and repeat it with a new ticket until a majority has answered."""
-        store, patience_s = self._store, ASK_AGAIN.first_s
+        store = self._store
+        patience_s = ASK_AGAIN.first_s
         async with self._within(use, timeout_s):
             while True:
                 await store.open()
                 epoch = await store.epochs.wait_for_first(timeout_s)
                 groups = store.quorum_groups(use.number)
-                operation, ticket = QuorumOperation(QuorumTally(groups), epoch), next(self._tickets)
+                operation = QuorumOperation(QuorumTally(groups), epoch)
+                ticket = next(self._tickets)
                 store.expect_answers(ticket, operation.take)
                 try:
                     await ask(ticket, epoch)
@@ -307,7 +311,9 @@ class Quorum(Eventual):
 
     async def _is_done(self, use: ShardUse, operation: QuorumOperation, patience_s: float) -> bool:
         """Wait until a majority has answered. False: ask the holders again. Raises ``MinorityPartition``."""
-        missing_s, looks, epochs = 0.0, 0, self._store.epochs
+        missing_s = 0.0
+        looks = 0
+        epochs = self._store.epochs
         while not operation.tally.is_done:
             try:
                 async with asyncio.timeout(LOOK_S):
@@ -333,7 +339,8 @@ class QuorumOperation:
     """One request to the holders of a shard, in one epoch."""
 
     def __init__(self, tally: QuorumTally, epoch: int) -> None:
-        self.tally, self.epoch = tally, epoch
+        self.tally = tally
+        self.epoch = epoch
         self.answers: list[ReadAnswer] = []
         self.newer_epoch = 0  # the newer epoch that a holder named when it refused the request
         self.news = asyncio.Event()  # a majority has answered, or there is a newer epoch
@@ -371,12 +378,14 @@ class Strong:
     """
 
     def __init__(self, store: StrongStore, members: Callable[[], Sequence[str]]) -> None:
-        self._store, self._members = store, members
+        self._store = store
+        self._members = members
 
     async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
         if ttl_s is not None or seen is not None:
             raise UsageError("a strong value has no ttl_s and no siblings: use a lock, or state.strong(key)")
-        key, writer = state.state_id, f"{WRITER_PREFIX}{state.state_id}"
+        key = state.state_id
+        writer = f"{WRITER_PREFIX}{state.state_id}"
         note = Put(writer, str(state.agent_id).encode()) if state.agent_id else Delete(writer)
         txn = Txn((), (Put(key, state.data), note, Get(key), Get(writer)))
         found = self._state_of((await self._store.transact(txn, timeout_s)).answers[2:])

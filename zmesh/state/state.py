@@ -88,8 +88,12 @@ class State:
         sealer: Sealer | None,
         peers: InitialSync,
     ) -> None:
-        self._store, self._strong, self._versioned, self._levels = store, strong, versioned, levels
-        self._sealer, self._peers = sealer, peers
+        self._store = store
+        self._strong = strong
+        self._versioned = versioned
+        self._levels = levels
+        self._sealer = sealer
+        self._peers = peers
 
     # -- replicated values (CRDTs) -------------------------------------------------------------------------------------
 
@@ -319,7 +323,8 @@ class State:
 
         This node fetches a copy of all shared state.
         """
-        store, prefix = self._store, _checked_prefix(prefix)
+        store = self._store
+        prefix = _checked_prefix(prefix)
         await asyncio.gather(*map(store.readable, store.uses))
         return [key for key in store.keys(prefix) if self._kinds(key) and store.guard.shows(key)]
 
@@ -345,7 +350,8 @@ class State:
 
     def _kinds(self, key: str) -> list[ItemKind]:
         """The kinds of values that a key has: normally one, or none if there is no such key."""
-        items, now_ms = self._store.shard(self._store.use_of(key)).items(key), self._store.wall_ms()
+        items = self._store.shard(self._store.use_of(key)).items(key)
+        now_ms = self._store.wall_ms()
         return sorted(dict.fromkeys(item.kind for item in items.values() if item.is_alive(now_ms)))
 
     async def watch(self, prefix: str = "") -> AsyncIterator[str]:
@@ -359,7 +365,8 @@ class State:
         for use in self._store.uses:
             use.watchers += 1
         try:
-            store, guard = self._store, self._store.guard
+            store = self._store
+            guard = self._store.guard
             present = await self.keys(prefix)
             hidden = dict.fromkeys(key for key in store.keys(prefix) if not guard.may_read(key))
             rights = store.rights_changes
@@ -373,7 +380,9 @@ class State:
                 keys = dict(changed)
                 changed.clear()
                 if rights != store.rights_changes:
-                    rights, keys, hidden = store.rights_changes, hidden | keys, {}
+                    rights = store.rights_changes
+                    keys = hidden | keys
+                    hidden = {}
                     store.review_watch(event, prefix)
                 for key in keys:
                     if guard.shows(key):
@@ -495,9 +504,11 @@ class StateHost:
         if config.strong is not None:
             from zmesh.state.strong.etcd_store import EtcdService  # it needs aiohttp, which may be missing
 
-            mesh_id, clock = credentials.identity.mesh_id, runtime.transports.lease_clock
+            mesh_id = credentials.identity.mesh_id
+            clock = runtime.transports.lease_clock
             return EtcdService(config.strong, mesh_id, self.channel, clock, runtime.incidents, runtime.least_wait_s)
-        storage, own = credentials.state, runtime.node_id
+        storage = credentials.state
+        own = runtime.node_id
         settings = ReplicaSettings(
             own,
             storage.strong if storage is not None else None,

@@ -203,7 +203,11 @@ class PartsView:
         decode: Callable[[bytes, bytes | int], Any],
         wall_ms: Callable[[], int],
     ) -> None:
-        self._key, self._kind, self._parts_of, self._decode, self._wall_ms = key, kind, parts_of, decode, wall_ms
+        self._key = key
+        self._kind = kind
+        self._parts_of = parts_of
+        self._decode = decode
+        self._wall_ms = wall_ms
         self._shard: Shard | None = None
         self._changes = PartChanges(kind)
         self._names: list[bytes] = []
@@ -216,7 +220,8 @@ class PartsView:
         if shard is not self._shard:
             self.close()
             self._shard, self._changes = shard, shard.follow(self._key, self._kind)
-        changed, now_ms = self._changes.take(), self._wall_ms()
+        changed = self._changes.take()
+        now_ms = self._wall_ms()
         if changed is None:
             self._read_all(shard.items(self._key))
         else:
@@ -238,7 +243,8 @@ class PartsView:
         heapify(self._ends)
 
     def _read_one(self, name: bytes, items: Items, now_ms: int) -> None:
-        at, data = bisect_left(self._names, name), self._parts_of(items).get(name)
+        at = bisect_left(self._names, name)
+        data = self._parts_of(items).get(name)
         is_there = at < len(self._names) and self._names[at] == name
         self._nested.pop(name, None)
         if data is None:
@@ -452,7 +458,8 @@ class Versioned:
         ):
             raise ConcurrentWrites(key, tuple(self.siblings(shard, key)))
         blob = HEAD.pack(state.agent_id, LEVELS.index(state.consistency_level), len(causes)) + causes + state.data
-        stamp, expires_ms = self._store.stamp(), self._store.expiry(ttl_s)
+        stamp = self._store.stamp()
+        expires_ms = self._store.expiry(ttl_s)
         item = crdt.put_versioned(shard, key, blob, stamp, seen=clock, expires_ms=expires_ms)
         self._store.wrote(self._store.use_of(key), key)
         return self._state_of(key, item)
@@ -529,7 +536,8 @@ class Document:
 
     def __init__(self, store: WeakStore, key: str) -> None:
         self.key = key  # the key's name
-        self._store, self._use = store, store.use_of(key)
+        self._store = store
+        self._use = store.use_of(key)
         self._doc: pycrdt.Doc[Any] | None = None
         self._subscription: Any = None
         self._following: asyncio.Task[None] | None = None
@@ -548,7 +556,8 @@ class Document:
             raise ConfigurationError("documents need pycrdt: pip install 'zmesh-agents[documents]'") from None
         self._store.guard.check(Act.WRITE, self.key)
         doc = self._doc = pycrdt.Doc()
-        self._seen, self._unshared = {}, b""
+        self._seen = {}
+        self._unshared = b""
         try:
             self._apply(await self._store.readable(self._use, self.key), doc)
         except BaseException:
@@ -561,13 +570,15 @@ class Document:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        doc, self._doc = self._doc, None
+        doc = self._doc
+        self._doc = None
         if doc is not None:
             doc.unobserve(self._subscription)
         if self._following is not None:
             self._following.cancel()
             await asyncio.wait((self._following,))
-        refusal, self._refusal = self._refusal, None
+        refusal = self._refusal
+        self._refusal = None
         if refusal is not None:
             raise refusal
 
@@ -616,7 +627,8 @@ class Document:
                 "open the document again, and make the change in parts"
             )
         shard = self._store.shard(self._use)
-        merged, size = dict[Dot, bytes](), 0
+        merged = dict[Dot, bytes]()
+        size = 0
         for dot, earlier in self._updates(shard).items():
             if size + len(earlier) <= MERGED_BYTES:
                 merged[dot] = earlier

@@ -56,7 +56,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _check_places(arguments: argparse.Namespace) -> None:
     """Check before the run that its results can be written. Raises ``UsageError``."""
-    save, report = getattr(arguments, "save", None), getattr(arguments, "report", None)
+    save = getattr(arguments, "save", None)
+    report = getattr(arguments, "report", None)
     if save is not None and (save.is_dir() or not save.parent.is_dir() or not os.access(save.parent, os.W_OK)):
         raise UsageError(f"--save {save} cannot be written: name a file in an existing directory that you can write to")
     if report is None:
@@ -143,7 +144,8 @@ def _run(arguments: argparse.Namespace) -> int:
     outcome = run(scenario)
     if outcome.is_failure and arguments.shrink:
         shrunk = shrink(outcome, run)
-        before, after = len(scenario.faults), len(shrunk.outcome.scenario.faults)
+        before = len(scenario.faults)
+        after = len(shrunk.outcome.scenario.faults)
         print(f"shrunk in {shrunk.trials} trials: {before} faults became {after}")
         outcome = shrunk.outcome
     if arguments.save is not None:
@@ -156,7 +158,8 @@ def _print_outcome(outcome: Outcome, arguments: argparse.Namespace) -> None:
     if outcome.is_failure:
         print(describe(outcome, arguments.subject, scenario=arguments.shrink))
         return
-    seed, statistics = outcome.scenario.seed, outcome.statistics
+    seed = outcome.scenario.seed
+    statistics = outcome.statistics
     print(f"{arguments.subject}: seed {seed} holds; settled in {outcome.settled_s:.2f} s, trace {outcome.digest}")
     print(f"  {len(outcome.scenario.faults)} faults, {statistics.events:,} events, {statistics.sent:,} messages")
 
@@ -179,7 +182,8 @@ def _soak(arguments: argparse.Namespace) -> int:
 
 
 def _tell_of_interruption(reports: Sequence[SoakReport], arguments: argparse.Namespace) -> None:
-    ran, asked = sum(report.trials for report in reports), arguments.seeds * len(arguments.subjects)
+    ran = sum(report.trials for report in reports)
+    asked = arguments.seeds * len(arguments.subjects)
     where = f"; the report is in {arguments.report}" if arguments.report is not None else ""
     print(f"python -m zmesh.testing: interrupted: {ran} of {asked} seeds ran{where}", file=sys.stderr)
 
@@ -208,7 +212,8 @@ class _Bar:
     """Progress on a terminal; failures at once, wherever the output goes."""
 
     def __init__(self, name: str, total: int) -> None:
-        self._name, self._total = name, total
+        self._name = name
+        self._total = total
         self._done = self._failed = 0
         self._started = time.monotonic()
         self._told_at = 0.0

@@ -84,7 +84,8 @@ class SimulatedRulings:
 
     def refresh(self) -> tuple[bytes, ...]:
         """What was signed on this host since the last call."""
-        before, self._told = self._told, self.data()
+        before = self._told
+        self._told = self.data()
         return tuple(data for data in self._told if data not in before)
 
     def policy(self) -> PolicyOrder | None:

@@ -284,7 +284,8 @@ class Disk:
             return ""
         name = self._chance.choice(files)
         inode = self._entries[name]
-        position, bit = self._chance.randrange(len(inode.data)), 1 << self._chance.randrange(8)
+        position = self._chance.randrange(len(inode.data))
+        bit = 1 << self._chance.randrange(8)
         inode.data[position] ^= bit
         if position < len(inode.durable):
             inode.durable[position] ^= bit
@@ -375,7 +376,8 @@ class DiskFile:
 
     def write(self, offset: int, data: bytes) -> None:
         """Write. Only ``sync`` makes it durable. Raises ``OSError`` (EIO, ENOSPC) and then has written nothing."""
-        disk, inode = self._disk, self.inode
+        disk = self._disk
+        inode = self.inode
         disk.make_room(max(offset + len(data) - len(inode.data), 0))
         disk.fail_sometimes(disk.conditions.write_error, "the simulated disk could not be written")
         _write(inode.data, offset, data)
@@ -459,7 +461,9 @@ class Clock:
     def drift(self, true_s: float, rate: float) -> None:
         """Run at ``rate`` from now on; 1.0 is right."""
         require(rate > 0.0, "a clock runs forwards")
-        self._origin, self._since, self._rate = self.read(true_s), true_s, rate
+        self._origin = self.read(true_s)
+        self._since = true_s
+        self._rate = rate
 
     def step_wall(self, seconds: float) -> None:
         """Set the wall clock forwards, or back for negative ``seconds``."""

@@ -121,7 +121,8 @@ class SimulatedTransport:
         """Close. What is under way still arrives."""
         if self._stream is not None:
             self._stream.close()
-        self._stream, self._is_told = None, False
+        self._stream = None
+        self._is_told = False
 
     def send(self, parts: tuple[bytes | memoryview, ...]) -> bool:
         """Send a frame. Returns False if there is no connection."""
@@ -200,7 +201,8 @@ class SimulatedPublishSocket:
         self._topics.clear()
 
     def publish(self, data: bytes) -> None:
-        topic, frame = data[: data.find(b"\0") + 1], PublishedFrame(data)
+        topic = data[: data.find(b"\0") + 1]
+        frame = PublishedFrame(data)
         for node_id, topics in self._topics.items():
             if topic not in topics:
                 continue
@@ -439,7 +441,8 @@ class ControlProcess(MachineProcess):
         self.rulings = rulings
         self.record = replace(make_record(self.node_id, incarnation, host.address), client=client, zone=zone)
         own = Alive(contact_of(self.record), 0, self.record.version, b"", b"")
-        notary, chance = SimulatedSigner(SimulatedSignatures(), self.node_id), host.random("membership")
+        notary = SimulatedSigner(SimulatedSignatures(), self.node_id)
+        chance = host.random("membership")
         data = encode_record(self.record)
         super().__init__(host, Membership(own, settings, notary, chance, record=data, rulings=rulings))
         self.incidents = IncidentLog(notify)
@@ -496,7 +499,9 @@ class ControlProcess(MachineProcess):
 
     def update_record(self, record: NodeRecord) -> None:
         self.record = record
-        now, contact, data = self.host.now, contact_of(record), encode_record(record)
+        now = self.host.now
+        contact = contact_of(record)
+        data = encode_record(record)
         self.perform_all(self.machine.restate(now, contact=contact, record=data, certificate=record.certificate))
 
     def leave(self, now: float) -> None:
@@ -580,7 +585,8 @@ class ControlProcess(MachineProcess):
             self.sent += self._streams[address].send(frame)
 
     def _probe_port(self, to: Contact) -> None:
-        network, address = self.host.world.network, to.hosts[0]
+        network = self.host.world.network
+        address = to.hosts[0]
         target = network.at_address.get(address)
         name = self.host.name
         is_cut = target is None or network.is_cut(name, target.name) or network.is_cut(target.name, name)
@@ -642,7 +648,8 @@ class SimulatedControl:
 
     def statistics(self) -> ControlStatistics:
         process = self._process
-        met, view = len(process.addresses.address_of), process.machine.view
+        met = len(process.addresses.address_of)
+        view = process.machine.view
         seen = len(view), view.digest
         return ControlStatistics(process.sent, process.received, 0, 0, 0, 0, met, 0, process.incidents.counts(), *seen)
 
@@ -818,7 +825,8 @@ class OpenSimulatedEnvironment:
         self._config = config
         self.transports = SimulatedTransports(host, loop)
         self.seal = SimulatedSeal(host.identity)
-        settings, rulings = membership_settings(config.effective_timings), SimulatedRulings(host, config.mesh_name)
+        settings = membership_settings(config.effective_timings)
+        rulings = SimulatedRulings(host, config.mesh_name)
         self.process = ControlProcess(host, settings, incarnation, config.client, config.zone, notify, rulings)
         self.control = SimulatedControl(self.process)
         self.local_address = (host.identity, self.process.record.introduction_port)

@@ -112,7 +112,8 @@ class History:
 
         Call ``fail`` on what this yields if the call certainly had no effect.
         """
-        recorded, started_at = Recorded(), next(self._events)
+        recorded = Recorded()
+        started_at = next(self._events)
         self._open[started_at] = client, call
         try:
             yield recorded
@@ -347,7 +348,8 @@ class RegisterModel(Model):
 
     def step(self, state: Any, operation: Operation) -> Any:
         """See ``Model``."""
-        call, result = operation.call, operation.result
+        call = operation.call
+        result = operation.result
         match call:
             case Put():
                 return call.value
@@ -362,7 +364,8 @@ class RegisterModel(Model):
 
     def effect(self, operation: Operation) -> Effect:
         """See ``Model``."""
-        call, result = operation.call, operation.result
+        call = operation.call
+        result = operation.result
         if isinstance(call, Get) or result is False:
             return Effect.NONE
         is_always_possible = isinstance(call, Put) or (isinstance(call, Delete) and result is not True)
@@ -507,7 +510,8 @@ class OrderSearch:
     @property
     def order(self) -> list[Operation]:
         """The order that ``run`` has found."""
-        operations, order = [], self._found
+        operations = []
+        order = self._found
         while order is not None:
             operations.append(order.last)
             order = order.before
@@ -542,7 +546,8 @@ class OrderSearch:
         step, done, used, state, _, order = place
         if step >= self.furthest:
             if step > self.furthest:
-                self.furthest, self.states = step, {}
+                self.furthest = step
+                self.states = {}
             self.states[state] = None
         if step == len(self._returns):
             self._found = order
@@ -569,7 +574,8 @@ class OrderSearch:
                     self.left -= 1
                     if advance(state, operation) is not IMPOSSIBLE:
                         done |= bit
-                        order, is_idle = _Order(operation, order), False
+                        order = _Order(operation, order)
+                        is_idle = False
             if not done & end.bit:
                 break
             done &= ~end.bit
@@ -679,7 +685,8 @@ class _Explanation:
 
     def fewest(self) -> list[Operation] | None:
         """Operations that contradict each other whatever the others did; None if the limit was reached."""
-        few, count = [self._stuck_at], 1
+        few = [self._stuck_at]
+        count = 1
         while (attempt := self._try(few))[0] is not False:
             found, search = attempt
             misplaced = _misplaced(search.order, few) if found else None
@@ -825,7 +832,8 @@ def check_causality(operations: Iterable[Operation], *, converges: bool = True) 
 
 def _check_read(causes: CausalGraph, read: int) -> Verdict | None:
     """A violation if the read returned what a write that it must have seen had overwritten."""
-    source, key = causes.source_of(read), causes.operations[read].call.key
+    source = causes.source_of(read)
+    key = causes.operations[read].call.key
     if source is None:
         return _check_nothing(causes, read, key)
     for write in causes.known_writes(read, key):
@@ -899,7 +907,8 @@ class CausalGraph:
 
     def known_writes(self, reader: int, key: Any) -> list[int]:
         """The last write of this key on each line that is a cause of ``reader``."""
-        clock, known = self._clocks[reader], []
+        clock = self._clocks[reader]
+        known = []
         for line, writes in self._writes.get(key, {}).items():
             count = bisect_right(writes, clock.get(line, -1), key=self._place.__getitem__)
             if count and writes[count - 1] != reader:
@@ -918,7 +927,8 @@ class CausalGraph:
         lines: dict[str, int] = {}
         latest: dict[str, int] = {}
         for number, operation in enumerate(self.operations):
-            client, before = operation.client, latest.get(operation.client)
+            client = operation.client
+            before = latest.get(operation.client)
             if before is not None:
                 self.graph.add(before, number, "cause", "later, by the same client")
             if operation.result is UNKNOWN:
@@ -1247,7 +1257,8 @@ class Graph:
 
     def _on_a_cycle(self, inside: dict[int, None], kinds: tuple[str, ...]) -> int:
         """An operation on a cycle: each of these has an edge to another, so following them comes back to one."""
-        node, passed = next(iter(inside)), dict[int, None]()
+        node = next(iter(inside))
+        passed = dict[int, None]()
         while node not in passed:
             passed[node] = None
             node = next(edge.target for edge in self.edges[node] if edge.kind in kinds and edge.target in inside)

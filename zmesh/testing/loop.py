@@ -58,7 +58,8 @@ class VirtualLoop(_Loop):
 
     def run_ready(self) -> None:
         """Run every callback that is due, and those that they make due, until all wait for something."""
-        before, hooks = asyncio._get_running_loop(), sys.get_asyncgen_hooks()
+        before = asyncio._get_running_loop()
+        hooks = sys.get_asyncgen_hooks()
         caller = None if before is None else asyncio.current_task(before)
         if before is not None and caller is not None:  # since Python 3.14, a thread has one current task, not each loop
             asyncio._leave_task(before, caller)

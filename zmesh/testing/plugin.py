@@ -163,7 +163,8 @@ def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Gen
         return (yield)
     if inspect.ismethod(function) and request.instance is not None:
         function = function.__func__.__get__(request.instance)
-    world, own = request.getfixturevalue("simulation").world, inspect.signature(function).parameters
+    world = request.getfixturevalue("simulation").world
+    own = inspect.signature(function).parameters
 
     def set_up(**arguments: Any) -> Any:
         made = function(**{name: value for name, value in arguments.items() if name in own})

@@ -165,7 +165,9 @@ def run_trial(scenario: Scenario, subject_class: type[Subject], *, full_trace: b
 
 def _run_and_judge(scenario: Scenario, subject_class: type[Subject], full_trace: bool) -> Outcome:
     world = World(scenario.seed, conditions=scenario.conditions, full_trace=full_trace)
-    failure, place, settled_s = "", "", 0.0
+    failure = ""
+    place = ""
+    settled_s = 0.0
     try:
         settled_s = _run(world, subject_class(world, scenario), scenario)
     except SimulationFailure as error:
@@ -173,7 +175,9 @@ def _run_and_judge(scenario: Scenario, subject_class: type[Subject], full_trace:
     except Exception as error:  # noqa: BLE001 - any exception of what is under test is a finding, not an accident
         failure = f"exception, {world.now:.6f} s: {type(error).__name__}: {error}"
         place = "".join(traceback.format_tb(error.__traceback__)[-FRAMES_SHOWN:])
-    digest, statistics, ended_at = world.trace.digest(), world.statistics(), world.now
+    digest = world.trace.digest()
+    statistics = world.statistics()
+    ended_at = world.now
     world.close()
     return Outcome(scenario, digest, statistics, failure, ended_at, settled_s, place)
 
@@ -266,7 +270,8 @@ def _draw_fault(draw: Draw, at: float, names: Sequence[str], chance: random.Rand
         hosts = chance.sample(names, draw.befalls)
     else:
         hosts = chance.sample(names, chance.randint(1, len(names) - 1)) if draw.befalls == 0 else []
-    for_s, amount = chance.uniform(*draw.for_s), chance.uniform(*draw.amount)
+    for_s = chance.uniform(*draw.for_s)
+    amount = chance.uniform(*draw.amount)
     return Fault(draw.kind, round(at, 3), round(for_s, 3), tuple(hosts), round(amount, 6))
 
 
@@ -330,7 +335,8 @@ class FaultInjector:
 
     def _with_copy(self, fault: Fault) -> Begin:
         """Have the disk copied ``amount`` seconds before the fault, or now if that is over."""
-        world, files = self._world, dict[str, bytes]()
+        world = self._world
+        files = dict[str, bytes]()
         copied_at = max(world.now, fault.at - max(fault.amount, 0.0))
         world.at(copied_at, lambda: files.update(world.host(fault.hosts[0]).disk.snapshot()))
         return partial(_old_disk, files=files)
@@ -459,7 +465,8 @@ def _disk_errors(world: World, fault: Fault) -> End:
 def _slow_disk(world: World, fault: Fault) -> End:
     """A sync takes ``amount`` seconds."""
     conditions = world.host(fault.hosts[0]).disk.conditions
-    before, conditions.sync_s = conditions.sync_s, fault.amount
+    before = conditions.sync_s
+    conditions.sync_s = fault.amount
     return lambda: setattr(conditions, "sync_s", before)
 
 

@@ -130,7 +130,8 @@ class CoroutineProcess(Process):
 
     def next_deadline(self) -> float | None:
         """The earlier of the loop's and the network's."""
-        first, second = self.loop.next_deadline(), self._planes.next_deadline()
+        first = self.loop.next_deadline()
+        second = self._planes.next_deadline()
         return second if first is None else first if second is None else min(first, second)
 
     def ended(self) -> None:

@@ -120,7 +120,9 @@ class CommitLog:
                 self._tell(True)
 
     def _load(self) -> list[Record]:
-        content, at, found = self._file.read(), 0, list[Record]()
+        content = self._file.read()
+        at = 0
+        found = list[Record]()
         while len(content) >= at + HEADER_BYTES:
             length, checksum = (int.from_bytes(content[at + i : at + i + 4], "big") for i in (0, 4))
             group = content[at + HEADER_BYTES : at + HEADER_BYTES + length]
@@ -135,7 +137,8 @@ class CommitLog:
         return found
 
     def _write(self) -> None:
-        self._group, self._queue = self._queue, []
+        self._group = self._queue
+        self._queue = []
         self._host.after(0.0, self._write_group)
 
     def _write_group(self) -> None:
@@ -178,9 +181,11 @@ class CommitLog:
         return True
 
     def _tell(self, is_committed: bool) -> None:
-        told, self._group = self._group, []
+        told = self._group
+        self._group = []
         if not is_committed:
-            told, self._queue = told + self._queue, []
+            told = told + self._queue
+            self._queue = []
         for _, done in told:
             done(is_committed)
         if self._queue and not self._group:
@@ -202,7 +207,8 @@ class SimulatedMemberDisk:
         self.damage = ""
         self.group_id = b""
         self.node_id = node_id
-        self._call, self._on_done = call, on_done
+        self._call = call
+        self._on_done = on_done
         self._hard_state = HardState()
         self._entries: dict[int, tuple[int, int, bytes]] = {}
         self._snapshot: tuple[SnapshotPoint, list[bytes]] = LOG_START, []
@@ -299,7 +305,8 @@ class SimulatedMemberDisk:
         self._appliers[record[0]](self, *record[1:])
 
     def _begin_group(self, group_id: bytes, node_id: str) -> None:
-        self.group_id, self.node_id = group_id, node_id
+        self.group_id = group_id
+        self.node_id = node_id
 
     def _reset(self, group_id: bytes, node_id: str, term: int, leader: str) -> None:
         self._begin_group(group_id, node_id)
@@ -338,7 +345,8 @@ class SimulatedMemberDisk:
 
         A log without the snapshot's last entry is older or of another history, and is cleared.
         """
-        point, present = _from_record(record), self._snapshot[0]
+        point = _from_record(record)
+        present = self._snapshot[0]
         if point.index < present.index:
             return
         self._snapshot = point, pieces
@@ -540,7 +548,9 @@ class SimulatedJournal:
     """
 
     def __init__(self, host: Host, call: Callable[..., object], on_loss: Callable[[JournalLoss], None]) -> None:
-        self._host, self._call, self._on_loss = host, call, on_loss
+        self._host = host
+        self._call = call
+        self._on_loss = on_loss
         self._queue: list[JournalTask[Any]] = []
         self._group: list[JournalTask[Any]] = []  # being committed
         self._losses: list[JournalLoss] = []  # found by them
@@ -605,11 +615,13 @@ class SimulatedJournal:
         """Do all that is queued in one transaction, which ends when the disk has it."""
         if self._group or not self._queue:
             return
-        self._group, self._queue = self._queue, []
+        self._group = self._queue
+        self._queue = []
         self._connection.execute("BEGIN")
         for task in self._group:
             self._do(task)
-        changes, self._connection.changes = self._connection.changes, []
+        changes = self._connection.changes
+        self._connection.changes = []
         if changes:
             self._log.submit(changes, self._end)
         else:
@@ -629,8 +641,10 @@ class SimulatedJournal:
 
     def _end(self, is_committed: bool) -> None:
         self._connection.execute("COMMIT" if is_committed else "ROLLBACK")
-        group, self._group = self._group, []
-        losses, self._losses = self._losses, []
+        group = self._group
+        self._group = []
+        losses = self._losses
+        self._losses = []
         for task in group:
             if not is_committed:
                 task.value, task.error = None, JournalError(FULL)

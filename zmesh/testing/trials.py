@@ -437,7 +437,8 @@ def _shorter_faults(outcome: Outcome) -> Iterator[Scenario]:
 
 def _sooner(outcome: Outcome) -> Iterator[Scenario]:
     """Halve the quiet time before each fault."""
-    faults, previous = outcome.scenario.faults, 0.0
+    faults = outcome.scenario.faults
+    previous = 0.0
     for index, fault in enumerate(faults):
         gain = round((fault.at - previous) / 2, 3)
         if gain >= 0.5:

@@ -33,7 +33,9 @@ class SimulationFailure(AssertionError):
     kind = "failure"  # in words
 
     def __init__(self, what: str, *, at: float, host: str = "") -> None:
-        self.what, self.at, self.host = what, at, host
+        self.what = what
+        self.at = at
+        self.host = host
         where = f" at {host}" if host else ""
         super().__init__(f"{self.kind}, {at:.6f} s{where}: {what}")
 
@@ -186,7 +188,8 @@ class World:
 
     def converge(self, complaints: Callable[[], list[str]], within_s: float, *, every_s: float = 0.25) -> float:
         """Run until there are no complaints; returns the time taken. Raises ``LivenessFailure`` after ``within_s``."""
-        started, end = self.now, self.now + within_s
+        started = self.now
+        end = self.now + within_s
         while remaining := complaints():
             if self.now >= end:
                 shown = "; ".join(remaining[:3])
@@ -198,7 +201,9 @@ class World:
         """Run up to ``BATCH`` events. Returns whether any may be left."""
         if self._full_trace or self._steppers:
             return all(self._run_carefully(when) for _ in range(BATCH))
-        queue, pop, record = self.queue, heappop, self.trace.numbers.append
+        queue = self.queue
+        pop = heappop
+        record = self.trace.numbers.append
         done = 0
         try:
             for done in range(1, BATCH + 1):
@@ -234,7 +239,8 @@ class World:
         """End every process, and close coroutines that are still suspended, so that nothing runs later."""
         for host in self.hosts.values():
             host.power_off()
-        dead, self.graveyard = self.graveyard, []
+        dead = self.graveyard
+        self.graveyard = []
         for process in dead:
             process.bury()
 
@@ -254,7 +260,8 @@ class World:
 
     def statistics(self) -> WorldStatistics:
         """The counters so far."""
-        hosts, network = self.hosts.values(), self.network
+        hosts = self.hosts.values()
+        network = self.network
         return WorldStatistics(
             events=self.events,
             sent=sum(host.sent for host in hosts),
@@ -530,14 +537,16 @@ class Host:
         deadline = process.next_deadline()
         if deadline is not None and deadline < self.armed:
             self.armed = deadline
-            world, at = self.world, self.clock.true_time_of(deadline)
+            world = self.world
+            at = self.clock.true_time_of(deadline)
             world.push(at if at > world.now else world.now, fire, self, deadline, self.run)
 
     def finish_input(self) -> None:
         """If the input took time, let the next inputs wait for that long."""
         if self.inbox is not None or self.process is None:
             return  # work_off sees to it
-        busy_s, self.busy_s = self.busy_s + self.cost_s, 0.0
+        busy_s = self.busy_s + self.cost_s
+        self.busy_s = 0.0
         if busy_s:
             self.inbox = deque()
             self.is_open = False
@@ -546,7 +555,8 @@ class Host:
     def count_spin(self, now: float) -> None:
         """Fail on a machine that is due again at once for ever: it would stop the world's clock."""
         if now != self._timed_out_at:
-            self._timed_out_at, self._spins = now, 0
+            self._timed_out_at = now
+            self._spins = 0
             return
         self._spins += 1
         if self._spins > SPIN_LIMIT:
@@ -749,7 +759,8 @@ def work_off(host: Host, inbox: deque[Waiting], _: None) -> None:
     action, first, second = inbox.popleft()
     action(host, first, second)
     if host.inbox is inbox:
-        busy_s, host.busy_s = host.busy_s + host.cost_s, 0.0
+        busy_s = host.busy_s + host.cost_s
+        host.busy_s = 0.0
         host.world.push_after(busy_s, work_off, host, inbox, None)
 
 
@@ -886,8 +897,13 @@ class Network:
 
     def send(self, source: Host, addresses: Sequence[str], message: Any, size: int) -> None:
         """Send a message to the hosts at these addresses."""
-        world, links, chance, identity = self._world, source.links, source.chance, source.identity
-        now, queue, next_order = world.now, world.queue, world.next_order
+        world = self._world
+        links = source.links
+        chance = source.chance
+        identity = source.identity
+        now = world.now
+        queue = world.queue
+        next_order = world.next_order
         source.sent += len(addresses)
         source.sent_bytes += len(addresses) * size
         for address in addresses:
@@ -916,7 +932,8 @@ class Network:
     # -- the rest ------------------------------------------------------------------------------------------------------
 
     def _send_badly(self, source: Host, link: SimulatedLink, message: Any, size: int) -> None:
-        conditions, chance = link.conditions, source.chance
+        conditions = link.conditions
+        chance = source.chance
         if conditions.is_cut or (conditions.loss and chance() < conditions.loss):
             self.lost += 1
             return
@@ -929,7 +946,9 @@ class Network:
             self._schedule(source, link, message, size)
 
     def _schedule(self, source: Host, link: SimulatedLink, message: Any, size: int) -> None:
-        conditions, chance, world = link.conditions, source.chance, self._world
+        conditions = link.conditions
+        chance = source.chance
+        world = self._world
         leaves_at = world.now
         if conditions.bytes_per_s:
             link.free_at = leaves_at = max(leaves_at, link.free_at) + size / conditions.bytes_per_s
@@ -974,7 +993,8 @@ class Network:
                 conditions = rule.changed(conditions)
         link.become(conditions)
         if link.clogged and not conditions.is_clogged:
-            waiting, link.clogged = link.clogged, []
+            waiting = link.clogged
+            link.clogged = []
             for message, size in waiting:
                 self._schedule(source, link, message, size)
 
@@ -1058,7 +1078,8 @@ class Stream:
         """Break the connection. ``keep`` is the share of what is under way that still arrives; None: a random one."""
         if not self.is_open or (self.is_lasting and keep is None):
             return
-        now, share = self.source.world.now, self.source.chance() if keep is None else keep
+        now = self.source.world.now
+        share = self.source.chance() if keep is None else keep
         self._kept_until = now + max(self._last - now, 0.0) * share
         self._backlog.clear()
         self.is_open = False
@@ -1077,7 +1098,8 @@ class Stream:
 
     @property
     def _is_stalled(self) -> bool:
-        network, target = self.source.world.network, self.source.world.network.at_address.get(self.address)
+        network = self.source.world.network
+        target = self.source.world.network.at_address.get(self.address)
         link = self.source.links.get(self.address) or network.link(self.source, self.address)
         return target is None or link is None or link.conditions.is_cut or link.conditions.is_clogged
 
@@ -1105,7 +1127,8 @@ class Stream:
     # -- messages ------------------------------------------------------------------------------------------------------
 
     def _carry(self, message: Any) -> None:
-        source, world = self.source, self.source.world
+        source = self.source
+        world = self.source.world
         link = world.network.link(source, self.address)
         if link is None:
             return

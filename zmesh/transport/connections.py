@@ -72,13 +72,17 @@ class PeerTransport:
 
         While the transport is open, ``opened`` lists it by the fingerprint of the peer's key.
         """
-        self._opened, self._tasks = opened, tasks
-        self._least_wait_s, self._timeout_scale = least_wait_s, timeout_scale
-        self._may_use_unix, self._may_use_tls = uses_unix, uses_tls
+        self._opened = opened
+        self._tasks = tasks
+        self._least_wait_s = least_wait_s
+        self._timeout_scale = timeout_scale
+        self._may_use_unix = uses_unix
+        self._may_use_tls = uses_tls
         self._loop = loop
         self._keys = keys
         self._dealer = dealer(self._dealer_connected, self._dealer_disconnected)
-        self._connected, self._disconnected = connected, disconnected
+        self._connected = connected
+        self._disconnected = disconnected
         self._address = PeerAddress("", b"")
         self._fingerprint = ""  # of the peer's key
         self._direct: UnixConnection | TlsConnection | None = None
@@ -131,7 +135,9 @@ class PeerTransport:
     def _try_direct(self) -> bool:
         """Start a direct connection. Returns whether there is an address to try, which may belong to another node."""
         self._stop_timer()
-        public_key, tls, path = self._address.curve_public, self._address.tls, self._address.path
+        public_key = self._address.curve_public
+        tls = self._address.tls
+        path = self._address.path
         callbacks = (self._welcomed, self._dealer.close, self._direct_ended)
         patience_s = max(PATIENCE_S, self._least_wait_s)
         if self._may_use_unix:
@@ -229,7 +235,8 @@ class PeerTransport:
         if self._direct is not None:
             self._direct.close()
         self._direct = None
-        self.send, self._uses_direct = self._dealer.send, False
+        self.send = self._dealer.send
+        self._uses_direct = False
 
     # -- ZeroMQ --------------------------------------------------------------------------------------------------------
 
@@ -297,12 +304,14 @@ class NodeTransports:
         self._plane_state = plane_state
         self._incidents = incidents
         self._uses_unix = uses_unix and has_abstract_sockets()
-        self._uses_tls, self._tls_socket = uses_tls, tls_socket
+        self._uses_tls = uses_tls
+        self._tls_socket = tls_socket
         self._opened: dict[str, PeerTransport] = {}  # by fingerprint
         self._tasks = Tasks(incidents)  # each transport ends its own
         self._subscribers = UnixSubscribers()
         self._relays = relays
-        self._least_wait_s, self._timeout_scale = least_wait_s, timeout_scale
+        self._least_wait_s = least_wait_s
+        self._timeout_scale = timeout_scale
 
     def connection_to(self, fingerprint: str) -> str:
         """The ``NodeInfo.connection`` of the node whose key has this fingerprint."""
@@ -358,7 +367,9 @@ class NodePublishSocket:
     """Implements ``PublishSocket`` with the XPUB and the subscribers at the Unix socket."""
 
     def __init__(self, xpub: XpubSocket, subscribers: UnixSubscribers, receiver: SubscriberReceiver) -> None:
-        self._xpub, self._subscribers, self._receiver = xpub, subscribers, receiver
+        self._xpub = xpub
+        self._subscribers = subscribers
+        self._receiver = receiver
 
     def start(self) -> None:
         """Start accepting subscriptions."""
@@ -402,7 +413,8 @@ class ChosenSubscription:
         self._loop = loop
         self._keys = keys
         self._address = address
-        self._received, self._heard = received, plane_state.keys
+        self._received = received
+        self._heard = plane_state.keys
         self._new_socket = new_socket
         self._patience_s = max(PATIENCE_S, least_wait_s)
         self._topics: dict[bytes, None] = {}
@@ -476,7 +488,8 @@ class ChosenSubscription:
         self._received(data)
 
     def _ended(self) -> None:
-        self._unix, self._is_welcome = None, False
+        self._unix = None
+        self._is_welcome = False
         if self._timer is not None:
             self._timer.cancel()
         self._use_socket_if_possible()

@@ -93,14 +93,18 @@ class IncomingConnections:
         plane_state: SharedPlaneState,
         incidents: IncidentLog,
     ) -> None:
-        self.loop, self.receiver, self.incidents = loop, receiver, incidents
+        self.loop = loop
+        self.receiver = receiver
+        self.incidents = incidents
         self.receive_frame = receiver.receive_frame
-        self.heard, self.expelled = plane_state.names, plane_state.expelled
+        self.heard = plane_state.names
+        self.expelled = plane_state.expelled
         self.questions = ZapClient(context, loop)
         self.by_node: dict[str, list[IncomingConnection]] = {}  # the latest last
         self._all: dict[IncomingConnection, None] = {}  # in the order of their next review
         self._reviewing: asyncio.TimerHandle | None = None
-        self._plane_state, self._skipped = plane_state, 0
+        self._plane_state = plane_state
+        self._skipped = 0
 
     def start(self) -> None:
         """Review the connections regularly, while there are any."""
@@ -160,7 +164,8 @@ class IncomingConnections:
         self._skipped += 1
         if self._skipped < min(REVIEWS, self._plane_state.idle_interval_s // REVIEW_S):
             return
-        turns, self._skipped = self._skipped, 0
+        turns = self._skipped
+        self._skipped = 0
         for _ in range(-(-len(self._all) * turns // REVIEWS)):
             connection = next(iter(self._all))
             del self._all[connection]
@@ -186,7 +191,8 @@ class IncomingConnection(ABC):
     def __init__(self, connections: IncomingConnections, descriptor: int, address: str) -> None:
         """``descriptor`` is the socket's file descriptor, and ``address`` the client's address."""
         self._connections = connections
-        self._descriptor, self._address = descriptor, address
+        self._descriptor = descriptor
+        self._address = address
         self.is_open = True
         self.node_id = ""  # set when the node is admitted
         self._public_key = b""
@@ -196,7 +202,8 @@ class IncomingConnection(ABC):
 
     def _admit(self, node_id: str, public_key: bytes) -> None:
         """Register the node, which has proved its key and was admitted by the ZAP handler."""
-        self.node_id, self._public_key = node_id, public_key
+        self.node_id = node_id
+        self._public_key = public_key
         self._connections.admitted(self)
 
     def end(self) -> None:

@@ -60,9 +60,10 @@ def endpoint_of(host: str, port: int) -> str:
 
 # The interfaces that carry the frames of the data plane: sockets, or a simulated network.
 #
-# A ``Transports`` creates four things, and the protocol code of the data plane uses nothing else to reach other nodes. A
-# ``Transport`` sends to one peer, an ``Inbound`` receives what peers send, an ``PublishSocket`` publishes to subscribers, and
-# a ``Subscription`` receives what one peer publishes. All are used on the event loop's thread, and call back there.
+# A ``Transports`` creates four things, and the protocol code of the data plane uses nothing else to reach other nodes.
+# A ``Transport`` sends to one peer, an ``Inbound`` receives what peers send, an ``PublishSocket`` publishes to
+# subscribers, and a ``Subscription`` receives what one peer publishes. All are used on the event loop's thread, and
+# call back there.
 
 
 class Transport(Protocol):

@@ -65,7 +65,8 @@ class SharedMemoryWriter:
 
     def write(self, parts: tuple[bytes | memoryview, ...], size: int) -> int:
         """Copy the parts into a slot, the first part last. Returns the slot's number, or ``NO_SLOT``."""
-        memory, used = self._memory, self._used
+        memory = self._memory
+        used = self._used
         while used and not memory[used[0]]:
             self._release(used.popleft())
         slot = self._take(size)

@@ -50,7 +50,8 @@ CAUGHT_UP: Final = b"\x02"
 # marker there.
 _LENGTHS: Final = struct.Struct(">II")
 _LENGTHS_BYTES: Final = _LENGTHS.size
-_lengths, _lengths_of = _LENGTHS.pack, _LENGTHS.unpack_from
+_lengths = _LENGTHS.pack
+_lengths_of = _LENGTHS.unpack_from
 MARKER_BYTES: Final = 8
 
 HANDSHAKE_S: Final = 5.0  # ZAP may hold a request for two seconds, and the other side's event loop may be busy
@@ -133,7 +134,8 @@ class TlsStream:
         self.descriptor = connection.fileno()
         self._recv_into = connection.recv_into
         self._buffer = buffer
-        self.received, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self.received = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         is_listener = context.protocol is ssl.PROTOCOL_TLS_SERVER
         self._tls = context.wrap_bio(self.received, self._outgoing, server_side=is_listener)
         # ``SSLObject`` only passes these calls on, once for each TLS record. So use the object inside it.
@@ -245,7 +247,8 @@ class TlsStream:
         """Send waiting data while the socket has room."""
         if self._unsent:
             self._send(self._unsent)
-        waiting, outgoing = self._waiting, self._outgoing
+        waiting = self._waiting
+        outgoing = self._outgoing
         while waiting and not self._unsent:
             self._encrypt(waiting.popleft())
             if not waiting or outgoing.pending >= WRITE_BYTES:  # else it shares a system call with what follows
@@ -281,7 +284,9 @@ def frames_of(stream: TlsStream) -> Iterator[Frame | None]:
     Large frames are decrypted directly into their final buffer. Raises ``ProtocolViolation``, and ``OSError`` if the
     peer has closed the connection or the data was tampered with.
     """
-    read, read_into, received = stream.read, stream.read_into, stream.received
+    read = stream.read
+    read_into = stream.read_into
+    received = stream.received
     rest = b""  # decrypted data that is not part of a frame yet
     while True:
         try:
@@ -295,7 +300,8 @@ def frames_of(stream: TlsStream) -> Iterator[Frame | None]:
             continue
         end = _LENGTHS_BYTES + data_bytes
         if data_bytes and not attachment_bytes and end == len(rest):
-            data, rest = rest[_LENGTHS_BYTES:], b""
+            data = rest[_LENGTHS_BYTES:]
+            rest = b""
             yield data, None, received.pending
             continue
         _check_sizes(data_bytes, attachment_bytes)
@@ -307,8 +313,10 @@ def frames_of(stream: TlsStream) -> Iterator[Frame | None]:
                 rest = rest[size:]
                 continue
             whole = BytesIO(bytes(size))
-            room, filled = whole.getbuffer(), len(rest)
-            room[:filled], rest = rest, b""
+            room = whole.getbuffer()
+            filled = len(rest)
+            room[:filled] = rest
+            rest = b""
             while filled < size:
                 try:
                     filled += read_into(size - filled, room[filled:]) or _hung_up()
@@ -474,7 +482,10 @@ class TlsListener:
     def __init__(
         self, connections: IncomingConnections, keys: CurveKeys, listener: socket.socket, timeout_scale: float = 1.0
     ) -> None:
-        """``listener`` is a listening socket, which is closed with this object. ``timeout_scale``: see ``timeout_scale_of``."""
+        """``listener`` is a listening socket, which is closed with this object.
+
+        ``timeout_scale``: see ``timeout_scale_of``.
+        """
         self._timeout_scale = timeout_scale
         self._connections = connections
         self._loop = connections.loop
@@ -544,7 +555,8 @@ class TlsListener:
     def _accept(self) -> None:
         now = self._loop.time()
         if now >= self._second + 1:
-            self._second, self._accepted = now, 0
+            self._second = now
+            self._accepted = 0
         try:
             connection, address = self._listener.accept()
         except BlockingIOError:
@@ -642,8 +654,11 @@ class TlsConnection:
         calls none of them after ``close``.
         """
         self._loop = loop
-        self._welcomed, self._caught_up, self._ended = welcomed, caught_up, ended
-        self._timeout_scale, self._proxy = timeout_scale, path.proxy
+        self._welcomed = welcomed
+        self._caught_up = caught_up
+        self._ended = ended
+        self._timeout_scale = timeout_scale
+        self._proxy = path.proxy
         self._is_behind_nat = path.is_hidden or path.proxy is not None
         self._stream: TlsStream | None = None
         self._is_broken = self._is_closed = False

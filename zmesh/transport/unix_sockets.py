@@ -123,7 +123,10 @@ class PacketReader:
         """
         self._recv = connection.recv
         self._memory = memory
-        self._take_frame, self._take_note, self._refuse, self._ended = take_frame, take_note, refuse, ended
+        self._take_frame = take_frame
+        self._take_note = take_note
+        self._refuse = refuse
+        self._ended = ended
         self._chunks: list[bytes] = []
         self._left = 0  # missing bytes of a frame in chunks
         self._attachment_bytes = 0  # the size of its attachment
@@ -192,7 +195,8 @@ class PacketReader:
         if not 0 < data_bytes <= MAX_PART_BYTES or attachment_bytes > MAX_PART_BYTES:
             raise ProtocolViolation("malformed_frame", f"a frame of {data_bytes} and {attachment_bytes} bytes")
         if kind == IN_CHUNKS:
-            self._left, self._attachment_bytes = data_bytes + attachment_bytes, attachment_bytes
+            self._left = data_bytes + attachment_bytes
+            self._attachment_bytes = attachment_bytes
         elif self._memory is not None:
             self._take_from_memory(self._memory, number, data_bytes, attachment_bytes)
         else:
@@ -213,7 +217,8 @@ class PacketReader:
         self._chunks.append(packet)
         if self._left > 0:
             return
-        whole, self._chunks = b"".join(self._chunks), []
+        whole = b"".join(self._chunks)
+        self._chunks = []
         if self._left:
             raise ProtocolViolation("malformed_frame", "a chunk that is longer than what was left")
         border = len(whole) - self._attachment_bytes
@@ -329,7 +334,8 @@ class UnixListener:
     """Accepts connections from other nodes of this machine."""
 
     def __init__(self, connections: IncomingConnections, subscribers: UnixSubscribers, keys: CurveKeys) -> None:
-        self._connections, self._subscribers = connections, subscribers
+        self._connections = connections
+        self._subscribers = subscribers
         self._loop = connections.loop
         self._keys = keys
         self._listener: socket.socket | None = None
@@ -419,7 +425,8 @@ class _IncomingUnix(IncomingConnection):
     ) -> None:
         super().__init__(connections, connection.fileno(), "a Unix socket")
         self._loop = connections.loop
-        self._keys, self._pid = keys, pid
+        self._keys = keys
+        self._pid = pid
         self._connection = connection
         self._subscribers = subscribers
         self._reader = PacketReader(connection, None, self._take_frame, self._take_note, self._refuse, self.end)
@@ -583,7 +590,9 @@ class UnixConnection:
         calls none of them after ``close``.
         """
         self._loop = loop
-        self._welcomed, self._caught_up, self._ended = welcomed, caught_up, ended
+        self._welcomed = welcomed
+        self._caught_up = caught_up
+        self._ended = ended
         self._take_published: Callable[[bytes], None] | None = None
         self._sends_frames = sends_frames
         connection = packet_socket()

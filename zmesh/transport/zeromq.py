@@ -42,7 +42,10 @@ SNDMORE_NOBLOCK: Final = int(zmq.SNDMORE) | int(zmq.NOBLOCK)
 
 ZAP_ENDPOINT: Final = "inproc://zeromq.zap.01"  # where ZeroMQ asks whether a key may connect (ZeroMQ RFC 27)
 ZAP_VERSION: Final = b"1.0"
-OK, RETRY, REFUSED = b"200", b"300", b"400"  # the statuses of its answer
+# the statuses of its answer
+OK = b"200"
+RETRY = b"300"
+REFUSED = b"400"
 
 UNACKED_MS: Final = 5000  # if no data is acknowledged for so long, the peer is unreachable and the connection is closed
 KEEPALIVE: Final = {  # detects a vanished peer within 90 s even if nothing is sent
@@ -256,15 +259,18 @@ class Connector:
 
     def __init__(self, connected: zmq.Socket[bytes], address: str, path: NetworkPath = DIRECT) -> None:
         self._socket = connected
-        self._address, self._path = address, path
+        self._address = address
+        self._path = path
         self._endpoint = ""  # as ZeroMQ has it
         self._connect()
 
     def _connect(self) -> None:
         try:
-            self._endpoint, self.has_given_up = connect(self._socket, self._address, self._path), False
+            self._endpoint = connect(self._socket, self._address, self._path)
+            self.has_given_up = False
         except OSError:  # no free descriptors, which is reported where sockets are made
-            self._endpoint, self.has_given_up = "", True
+            self._endpoint = ""
+            self.has_given_up = True
 
     def handle_event(self, event: int) -> None:
         """Handle an event of the socket's monitor, which must report ``DIALLER_EVENTS``."""
@@ -405,7 +411,8 @@ class DealerTransport:
             # A non-blocking send only looks for new connections once a millisecond, and would not find this one yet.
             # Reading the events makes ZeroMQ look now.
             self._socket.getsockopt(zmq.EVENTS)
-            self.is_connected, self._is_new = True, False
+            self.is_connected = True
+            self._is_new = False
             self._connected()
         elif event == zmq.EVENT_CONNECT_RETRIED:
             if self._is_new:
@@ -634,7 +641,8 @@ class SubSocket:
         plane_state: SharedPlaneState,
     ) -> None:
         self._loop = loop
-        self._heard, self._key = plane_state.keys, address.curve_public
+        self._heard = plane_state.keys
+        self._key = address.curve_public
         self._received = received
         self._times: Counter[bytes] = Counter()  # ZeroMQ counts repeated subscriptions
         # No receive high-water mark, because the publisher's window limits the frames.

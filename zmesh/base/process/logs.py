@@ -16,7 +16,8 @@ def escape_logs() -> None:
 
 def _escaped(record: logging.LogRecord) -> bool:
     if not (message := record.getMessage()).isprintable():
-        record.msg, record.args = clean(message), ()
+        record.msg = clean(message)
+        record.args = ()
     if record.exc_info and not record.exc_text:  # formatters use this text, if there is one
         lines = logging.Formatter().formatException(record.exc_info).split("\n")
         record.exc_text = "\n".join(map(clean, lines))

@@ -165,7 +165,8 @@ class _Termination:
         is_ours = (
             threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
         )
-        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        loop = asyncio.get_running_loop()
+        task = asyncio.current_task()
         if is_ours and task is not None:
             handled_signals.add(signal.SIGTERM)
             loop.add_signal_handler(signal.SIGTERM, self._come, task)

@@ -18,7 +18,11 @@ from zmesh.base.process.portability import interface_change_socket
 
 # By family: the offset and the length of the address within its ``struct sockaddr``.
 PLACES: Final[dict[int, tuple[int, int]]] = {socket.AF_INET: (4, 4), socket.AF_INET6: (8, 16)}
-BROADCAST, LOOPBACK, POINT_TO_POINT, RUNNING = 0x2, 0x8, 0x10, 0x40  # flags of an interface, equal on Linux and macOS
+# flags of an interface, equal on Linux and macOS
+BROADCAST = 0x2
+LOOPBACK = 0x8
+POINT_TO_POINT = 0x10
+RUNNING = 0x40
 LINK_ADDRESS_BYTES: Final = 18  # of a ``struct sockaddr`` of the link layer: its index, and the card's address
 OF_APPLE_DEVICES: Final = ("awdl", "llw", "anpi")  # interfaces of a Mac for AirDrop and for its own chips
 
@@ -36,7 +40,8 @@ class _InterfaceEntry(ctypes.Structure):
 
 def _entries() -> Iterator[tuple[int, _InterfaceEntry]]:
     """Each entry that has an address, after its family. It is valid until the next one. Raises ``OSError``."""
-    library, first = ctypes.CDLL(None, use_errno=True), ctypes.c_void_p()
+    library = ctypes.CDLL(None, use_errno=True)
+    first = ctypes.c_void_p()
     if library.getifaddrs(ctypes.byref(first)):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     try:
@@ -93,7 +98,8 @@ class InterfaceChanges:
         """Wait for a change since the last call, or for the timeout. Returns at once if there are no notices."""
         if self._socket is None:
             return
-        loop, has_come = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        has_come = asyncio.Event()
         loop.add_reader(self._socket.fileno(), has_come.set)
         try:
             with suppress(TimeoutError):

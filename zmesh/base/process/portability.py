@@ -162,7 +162,9 @@ def limit_unacknowledged(connection: Any, timeout_ms: int) -> None:
 # -- Unix sockets ------------------------------------------------------------------------------------------------------
 
 _UCRED: Final = struct.Struct("iII")  # ids of users have no sign, and some directories give out all 32 bits
-_MACOS_SOL_LOCAL, _MACOS_LOCAL_PEERPID = 0, 2  # sys/un.h
+# sys/un.h
+_MACOS_SOL_LOCAL = 0
+_MACOS_LOCAL_PEERPID = 2
 MAX_SOCKET_PATH_BYTES: Final = 103  # on macOS; Linux allows 107
 _SHORT_DIRECTORY: Final = "/tmp"  # the temporary directory of a user of macOS has 49 bytes
 
@@ -203,7 +205,8 @@ class PeerProcess(NamedTuple):
             return cls(0, os.geteuid())
         import ctypes
 
-        user, group = ctypes.c_uint32(), ctypes.c_uint32()
+        user = ctypes.c_uint32()
+        group = ctypes.c_uint32()
         if ask(connection.fileno(), ctypes.byref(user), ctypes.byref(group)):
             return cls(0, -1)  # it is not connected
         try:
@@ -278,9 +281,13 @@ def _lock_temporary_file(name: str, held: ExitStack) -> None:
 # -- files in memory ---------------------------------------------------------------------------------------------------
 
 # Python lacks these names of Linux if it was built for an old C library, as conda-forge's is.
-_F_ADD_SEALS, _F_GET_SEALS = 1033, 1034
-_F_SEAL_SEAL, _F_SEAL_SHRINK, _F_SEAL_GROW = 1, 2, 4
-_MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
+_F_ADD_SEALS = 1033
+_F_GET_SEALS = 1034
+_F_SEAL_SEAL = 1
+_F_SEAL_SHRINK = 2
+_F_SEAL_GROW = 4
+_MFD_CLOEXEC = 1
+_MFD_ALLOW_SEALING = 2
 
 
 def open_memory_file() -> int:
@@ -389,7 +396,9 @@ def read_from_disk(descriptor: int) -> None:
 _FORKED_FLAG: Final = 0x40  # PF_FORKNOEXEC of Linux: the process runs no program of its own
 _MACOS_SHORT_INFO: Final = 13  # PROC_PIDT_SHORTBSDINFO in sys/proc_info.h
 _MACOS_STATUS_AND_FLAGS: Final = struct.Struct("=12xI16xI28x")  # of ``struct proc_bsdshortinfo``
-_MACOS_STOPPED, _MACOS_HAS_EXECUTED = 4, 0x4000  # SSTOP and PROC_FLAG_EXEC
+# SSTOP and PROC_FLAG_EXEC
+_MACOS_STOPPED = 4
+_MACOS_HAS_EXECUTED = 0x4000
 MAX_PROBED_DESCRIPTORS: Final = 16_384  # where no directory lists the open ones: asking for so many takes 20 ms
 
 
@@ -468,7 +477,8 @@ def boot_identity() -> bytes:
         return b""
     import ctypes
 
-    answer, size = ctypes.create_string_buffer(_UUID_BYTES), ctypes.c_size_t(_UUID_BYTES)
+    answer = ctypes.create_string_buffer(_UUID_BYTES)
+    size = ctypes.c_size_t(_UUID_BYTES)
     return b"" if ask(b"kern.bootsessionuuid", answer, ctypes.byref(size), None, ctypes.c_size_t(0)) else answer.value
 
 

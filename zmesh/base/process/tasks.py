@@ -77,7 +77,8 @@ class Tasks:
             asyncio.get_running_loop().call_exception_handler({"message": f"zmesh: {reason}", "exception": error})
 
     async def _keep(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
-        clock, pause_s = asyncio.get_running_loop().time, 0.0
+        clock = asyncio.get_running_loop().time
+        pause_s = 0.0
         while True:
             began = clock()
             try:

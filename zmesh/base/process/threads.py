@@ -23,7 +23,8 @@ POOL_THREADS: Final = 32  # as many as a pool of Python has at most
 
 async def in_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """``asyncio.to_thread``, with a thread of its own if the pool is closed. Without any thread, it blocks the loop."""
-    context, turn = contextvars.copy_context(), threading.Lock()
+    context = contextvars.copy_context()
+    turn = threading.Lock()
 
     def once() -> Any:  # a pool that fails to start a thread has queued the work already
         return context.run(work, *args, **kwargs) if turn.acquire(blocking=False) else None

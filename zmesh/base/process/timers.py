@@ -52,7 +52,9 @@ class Timers:
         self.idle_interval_s = idle_interval_s
         self.is_awake = True  # hot paths read it to save the call of ``wake``
         self.on_fire: list[Callable[[float, float], None]] = []  # called first, with the time and how late that is
-        self._loop, self._clock, self._failed = loop, clock, failed
+        self._loop = loop
+        self._clock = clock
+        self._failed = failed
         self._checks: dict[TimerCheck, _Alarm] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._rings_at = -inf  # also before the start, after the end and while it rings: then no timer is set
@@ -120,7 +122,8 @@ class Timers:
         self._ring_by(self._clock() + TICK_S)
 
     def close(self) -> None:
-        self._is_closed, self._rings_at = True, -inf
+        self._is_closed = True
+        self._rings_at = -inf
         if self._timer is not None:
             self._timer.cancel()
 
@@ -133,10 +136,13 @@ class Timers:
 
     def _ring(self) -> None:
         now = self._clock()
-        late_s, self._rings_at, self._timer = max(0.0, now - self._rings_at), -inf, None
+        late_s = max(0.0, now - self._rings_at)
+        self._rings_at = -inf
+        self._timer = None
         for note in self.on_fire:
             note(now, late_s)
-        was_stirred, self.is_awake = self.is_awake, False
+        was_stirred = self.is_awake
+        self.is_awake = False
         first = inf
         for look, alarm in list(self._checks.items()):
             if was_stirred:

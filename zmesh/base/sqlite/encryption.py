@@ -80,7 +80,8 @@ def find_key(path: Path) -> StorageKey | None:
 def _checked_key(directory: Path, marked: bytes) -> StorageKey:
     try:
         mark = json.loads(marked)
-        version, key_id = int(mark["version"]), str(mark["key_id"])
+        version = int(mark["version"])
+        key_id = str(mark["key_id"])
     except (ValueError, KeyError, TypeError):
         raise JournalError(f"{directory / MARK} is damaged: restore it from a backup") from None
     if version > VERSION:

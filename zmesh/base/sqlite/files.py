@@ -203,19 +203,23 @@ def connect_to_read(path: Path, *, like: Path | None = None) -> sqlite3.Connecti
 
 
 def _open_or_replace(path: Path, schema: Schema) -> OpenedFile:
-    moved, reason = None, ""
+    moved = None
+    reason = ""
     if not path.exists():
-        moved, reason = set_aside(path), "only its write-ahead log was there"
+        moved = set_aside(path)
+        reason = "only its write-ahead log was there"
         _make(path, schema)
     try:
         opened = _try_open(path, schema)
     except Unreadable as error:
         check_mark(path.absolute().parent.parent.parent)
-        moved, reason = set_aside(path), str(error)
+        moved = set_aside(path)
+        reason = str(error)
         _make(path, schema)
         opened = _try_open(path, schema)
     if moved is not None:
-        opened.set_aside, opened.reason = moved, reason
+        opened.set_aside = moved
+        opened.reason = reason
     return opened
 
 

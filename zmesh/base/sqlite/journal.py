@@ -87,7 +87,9 @@ class Journal:
         self.commits = 0
         self.commits_failed = 0
         opened = open_file(path, schema)
-        self.journal_id, self.set_aside, self.reason = opened.journal_id, opened.set_aside, opened.reason
+        self.journal_id = opened.journal_id
+        self.set_aside = opened.set_aside
+        self.reason = opened.reason
         self.connection = opened.connection
         self._reserve = JournalReserve(path, opened.connection)
         self._refusal: Exception | None = None  # of a claim in the present group, and so of later ordinary ones
@@ -334,7 +336,8 @@ class Journal:
     def _collect(self) -> tuple[list[JournalTask[Any]], bool]:
         """The next group of tasks, and whether it is the last one."""
         group: list[JournalTask[Any]] = []
-        queue, until = self.queue, 0.0
+        queue = self.queue
+        until = 0.0
         while not group or group[-1].may_wait:
             try:
                 task = queue.get(timeout=max(0.0, until - time.monotonic()) if group else self._rest_s)
@@ -383,19 +386,24 @@ class Journal:
 
     def _remove_in_parts(self, removal: RemovalTask[Any]) -> None:
         """Halve the parts until they fit. What was deleted stays so, even if the rest fails."""
-        removed, start, count = 0, 0, len(removal.items) // 2
+        removed = 0
+        start = 0
+        count = len(removal.items) // 2
         losses: list[JournalLoss] = []
         while count and start < len(removal.items):
             part = RemovalTask(removal.work, removal.items[start : start + count], None)
             if not self._transact_with_reserve([part]):
                 count //= 2
             elif part.error is None:
-                removed, start = removed + (part.value or 0), start + count
+                removed = removed + (part.value or 0)
+                start = start + count
                 losses += self._new_losses
             else:
-                removal.error, count = part.error, 0
+                removal.error = part.error
+                count = 0
         if count:
-            removal.value, removal.error = removed, None
+            removal.value = removed
+            removal.error = None
         self._new_losses = losses
 
     def _transact_with_reserve(self, group: list[JournalTask[Any]]) -> bool:
@@ -404,10 +412,12 @@ class Journal:
 
     def _transact(self, group: list[JournalTask[Any]]) -> bool:
         """Give each task its value or its error. Returns False if all have failed because the disk is full."""
-        self._new_losses, self._has_claimed = [], False
+        self._new_losses = []
+        self._has_claimed = False
         try:
             if len(group) == 1 and group[0].is_atomic:
-                group[0].value, group[0].error = self._execute(group[0]), None
+                group[0].value = self._execute(group[0])
+                group[0].error = None
             else:
                 self.connection.execute("BEGIN IMMEDIATE")
                 self._execute_all(group)
@@ -423,7 +433,8 @@ class Journal:
         """Fail all tasks of a group, of which nothing was stored. The next group is tried normally."""
         failed = explain(error, self.path) if isinstance(error, sqlite3.Error) else error
         for task in group:
-            task.value, task.error = None, failed
+            task.value = None
+            task.error = failed
         self._new_losses = []
         try:
             if self.connection.in_transaction:
@@ -438,7 +449,8 @@ class Journal:
             for tasks in _by_sink(group):
                 value = self._execute(*tasks)
                 for task in tasks:
-                    task.value, task.error = value, None
+                    task.value = value
+                    task.error = None
         except Exception as error:  # noqa: BLE001  # handed to the submitter
             failure = self._of_task(error)
         else:
@@ -479,7 +491,8 @@ class Journal:
         return explain(error, self.path) if isinstance(error, sqlite3.Error) else error
 
     def report_results(self, group: list[JournalTask[Any]]) -> None:
-        losses, self._new_losses = self._new_losses, []
+        losses = self._new_losses
+        self._new_losses = []
         for loss in losses:
             self.losses[loss.cause] += loss.count
         for task in group:
@@ -529,7 +542,8 @@ class JournalCopy:
         self.is_due = False
         self.ready = threading.Event()  # one short step is left, or the copy has failed
         self._journal = journal
-        self._ended, self._released = threading.Event(), threading.Event()
+        self._ended = threading.Event()
+        self._released = threading.Event()
         self._error: Exception | None = None
         self._holds = False
 
@@ -544,7 +558,8 @@ class JournalCopy:
             raise self._error
 
     def finish(self, *, holds: bool = True) -> None:
-        self._holds, self.is_due = holds, True
+        self._holds = holds
+        self.is_due = True
         self._wake()
 
     def wait_until_whole(self) -> None:
@@ -661,7 +676,8 @@ class RemovalTask(JournalTask[int], Generic[Item]):
         may_wait: bool = False,
     ) -> None:
         super().__init__(lambda connection: work(connection, items), done, may_wait=may_wait)
-        self.work, self.items = work, items
+        self.work = work
+        self.items = items
 
 
 class DependentWrites:

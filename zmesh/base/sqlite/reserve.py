@@ -72,7 +72,8 @@ class Reserve:
 
     def hold_up_to(self, size: int) -> None:
         """Hold as many of these bytes as the disk has, before another program takes them."""
-        step, held = size, 0
+        step = size
+        held = 0
         while step >= BLOCK_BYTES and held < size:
             held += step if self._hold(held + step) else 0
             step //= 2
@@ -115,7 +116,8 @@ class JournalReserve:
     """
 
     def __init__(self, path: Path, connection: sqlite3.Connection) -> None:
-        self._path, self._connection = path, connection
+        self._path = path
+        self._connection = connection
         self._page_bytes = int(connection.execute("PRAGMA page_size").fetchone()[0])
         self._reserve = reserve_of(path)
         self._allowance = 0  # bytes that may be stored before the next look at the disk
@@ -159,7 +161,8 @@ class JournalReserve:
     def empty_log(self) -> None:
         """Move the log's pages into the file, and keep only the reserve that is needed then."""
         self._reserve.release()
-        self._allowance, size = 0, LEAST_BYTES
+        self._allowance = 0
+        size = LEAST_BYTES
         with suppress(sqlite3.Error, OSError):  # another program was quicker to take the space
             self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
             size = _for_deleting(self._sizes()[0])

@@ -91,8 +91,13 @@ class KeyedAgents:
         A process gets no requests while it ``is_gone``, and its lease is revoked when it ``has_ended``.
         """
         self.name = checked_lock_name(name)  # the same on all nodes
-        self._store, self._clock, self._incidents, self._process = store, runtime.clock, runtime.incidents, process
-        self._ttl_s, self._trust_s, self._has_ended = checked_lock_ttl(ttl_s), trust_s, has_ended
+        self._store = store
+        self._clock = runtime.clock
+        self._incidents = runtime.incidents
+        self._process = process
+        self._ttl_s = checked_lock_ttl(ttl_s)
+        self._trust_s = trust_s
+        self._has_ended = has_ended
         self._request_timeout_s = request_timeout_s
         self._table = SlotTable(name, store, is_gone)
         self._slots = self._table.slots
@@ -127,10 +132,14 @@ class KeyedAgents:
         else:
             check_seconds(timeout_s=timeout_s)
         try:
-            slot, question = self._slots[crc32(data) % SLOTS], LENGTHS[len(data)] + data + payload
+            slot = self._slots[crc32(data) % SLOTS]
+            question = LENGTHS[len(data)] + data + payload
         except TypeError:
             raise UsageError(f"a payload is bytes, not {type(payload).__name__}: encode it first") from None
-        began, used, asked, turn = self._clock(), self._open.get(key, 0), slot.asked, TURN.get()
+        began = self._clock()
+        used = self._open.get(key, 0)
+        asked = slot.asked
+        turn = TURN.get()
         if turn is not None and not turn.is_over:
             return await self._ask_in_turn(turn, key, slot, question, timeout_s, idempotent=idempotent)
         if asked and used < KEY_WINDOW_BYTES and not idempotent and (agent := self._agent) is not None:
@@ -157,7 +166,8 @@ class KeyedAgents:
     ) -> AgentMessage:
         """Wait for room in the key's window, and repeat the request until the slot has its next owner."""
         timeout_s = self._time_for(began, timeout_s)
-        deadline, size = began + timeout_s, len(question) + REQUEST_BYTES
+        deadline = began + timeout_s
+        size = len(question) + REQUEST_BYTES
         if not await self._acquire(key, size, deadline):
             raise self._no_answer(key, timeout_s)
         try:
@@ -194,7 +204,8 @@ class KeyedAgents:
         """Raise if a request that nobody has taken should not wait for an owner."""
         if self._store.absence and self._clock() - self._absent_since >= ABSENT_S:
             raise MinorityPartition(f"{AgentKey(self.name, key)} has not got the request: {self._store.absence}")
-        turn, is_own = TURN.get(), slot.owner == self._own_agent.agent_id
+        turn = TURN.get()
+        is_own = slot.owner == self._own_agent.agent_id
         holds_up_rest = self._host is not None and self._host.is_resting and turn is not None and not turn.is_over
         if (self._is_closing and is_own) or ((holds_up_rest or self._is_leaving) and not self._is_offered):
             raise PeerLost(
@@ -270,7 +281,8 @@ class KeyedAgents:
         except (TimeoutError, RequestTimeout, asyncio.CancelledError) as error:
             if not wait.circle:
                 raise
-            reason, first = explain_circle(wait.circle), turn.agent
+            reason = explain_circle(wait.circle)
+            first = turn.agent
             self._incidents.report(IncidentKind.KEYED_CIRCLE, source=f"{first.name}/{first.key}", reason=reason)
             if isinstance(error, asyncio.CancelledError):
                 raise
@@ -308,7 +320,8 @@ class KeyedAgents:
         return error
 
     def _no_answer(self, key: str, timeout_s: float) -> RequestTimeout:
-        agent, within = AgentKey(self.name, key), f"within {round(timeout_s, 3) or timeout_s:g} s"
+        agent = AgentKey(self.name, key)
+        within = f"within {round(timeout_s, 3) or timeout_s:g} s"
         if self._store.absence:
             return RequestTimeout(f"{agent} did not answer {within}: {self._store.absence}")
         if (node := self.node_of(key)) is None:

@@ -46,9 +46,15 @@ class KeyedHost:
         has_ended: Callable[[str], bool],
     ) -> None:
         """``entry`` is that of this node. The lease of a process is revoked when it ``has_ended``."""
-        self._table, self._runner, self._store, self._incidents = table, runner, store, incidents
-        self._entry, self._ttl_s, self._has_ended = entry, ttl_s, has_ended
-        self._name, self._own = table.name, entry.agent_id
+        self._table = table
+        self._runner = runner
+        self._store = store
+        self._incidents = incidents
+        self._entry = entry
+        self._ttl_s = ttl_s
+        self._has_ended = has_ended
+        self._name = table.name
+        self._own = entry.agent_id
         self._term: Lock | None = None
         self._trust: AdaptiveLease | None = None
         self._notes = LeaseValidityTable(table.name, store)
@@ -80,7 +86,8 @@ class KeyedHost:
         """Keep an entry among the hosts, and make another one when its lease is lost."""
         retry = OfferRetry(self._name, self._store)
         while True:
-            place, entry = f"{self._table.prefix}node/{self._entry.process}/", msgspec.msgpack.encode(self._entry)
+            place = f"{self._table.prefix}node/{self._entry.process}/"
+            entry = msgspec.msgpack.encode(self._entry)
             term = Lock(self._store, place, self._ttl_s, None, entry, trust_s=self._entry.least_trust_s)
             try:
                 await term.acquire()
@@ -128,7 +135,10 @@ class KeyedHost:
 
     def review(self) -> None:
         """Act on the table, which may have changed."""
-        table, term, trust, own = self._table, self._term, self._trust, self._own
+        table = self._table
+        term = self._term
+        trust = self._trust
+        own = self._own
         for number, slot in enumerate(table.slots):
             if slot.owner != own:
                 self._runner.drop(number)
@@ -144,8 +154,10 @@ class KeyedHost:
 
     def _follow_plan(self, term: Lock, place: Host) -> None:
         """Take free slots, use those of this node, and hand over those that it has too many of."""
-        table, own = self._table, self._own
-        free, taken = [], []
+        table = self._table
+        own = self._own
+        free = []
+        taken = []
         moves = self._moves = plan(table.hosts.values(), [slot.owner for slot in table.slots])
         for number, slot in enumerate(table.slots):
             if number in self._moving or (slot.owner == own and slot.lease != place.lease):
@@ -195,7 +207,8 @@ class KeyedHost:
 
     async def _hand_over(self, number: int) -> None:
         """End the agents of a slot, and hand it over to another node, or make it free."""
-        slot, key = self._table.slots[number], self._table.key_of(number)
+        slot = self._table.slots[number]
+        key = self._table.key_of(number)
         revision = slot.revision
         is_vacant = await self._runner.vacate(number, lambda: number in self._moves, lambda: self.is_resting)
         if not is_vacant or number not in self._moves:
@@ -221,7 +234,8 @@ class KeyedHost:
 
     def nodes_changed(self) -> None:
         """Revoke the leases of hosts that have died or restarted, if this node is the first one that is alive."""
-        hosts, term = self._table.hosts.values(), self._term
+        hosts = self._table.hosts.values()
+        term = self._term
         living = [host for host in hosts if not self._table.is_gone(host.entry.process)]
         first = min(living, key=lambda host: host.since, default=None)
         self._is_first = term is not None and first is not None and first.entry.process == self._entry.process

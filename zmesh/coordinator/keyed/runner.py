@@ -46,7 +46,9 @@ HAND_OVER_S: Final = 300.0  # until its handler is cancelled
 MAX_IDLE_STOPS: Final = 128  # at a time: each may write its state, and a flood of writes would time out
 MAX_WAITING: Final = 4096  # requests for one key; the senders of further ones try again
 
-SERVED, NOT_HERE = b"\0", b"\1"  # the first byte of an answer from an agent, and the whole answer that says "ask again"
+# the first byte of an answer from an agent, and the whole answer that says "ask again"
+SERVED = b"\0"
+NOT_HERE = b"\1"
 CUT_OFF: Final = "the agent's node was cut off: whether the agent acted on the request is unknown"
 HUNG: Final = "the handler took too long, and was cancelled: whether the agent acted on the request is unknown"
 
@@ -80,7 +82,9 @@ class RunningKey:
     __slots__ = ("agent", "data", "is_ending", "name", "slot", "turn", "used_at", "waiting")
 
     def __init__(self, name: AgentKey, data: bytes, slot: ServedSlot) -> None:
-        self.name, self.data, self.slot = name, data, slot
+        self.name = name
+        self.data = data
+        self.slot = slot
         self.agent: KeyedAgent | None = None
         self.used_at = 0.0
         self.turn: Turn | None = None
@@ -109,9 +113,14 @@ class KeyedRunner:
     """Runs the agents of the slots that this node serves."""
 
     def __init__(self, name: str, factory: Factory, store: StrongStore, runtime: NodeContext, idle_s: float) -> None:
-        self._name, self._factory, self._store, self._incidents = name, factory, store, runtime.incidents
-        self._idle_s, self._stop_s = idle_s, runtime.with_min_wait(STOP_S)
-        self._clock, self._request_clock = store.clock, runtime.clock
+        self._name = name
+        self._factory = factory
+        self._store = store
+        self._incidents = runtime.incidents
+        self._idle_s = idle_s
+        self._stop_s = runtime.with_min_wait(STOP_S)
+        self._clock = store.clock
+        self._request_clock = runtime.clock
         self._slots = [ServedSlot() for _ in range(SLOTS)]
         self._busy: dict[RunningKey, Turn] = {}
         self._stopping = 0  # turns of ``stop()``
@@ -143,9 +152,12 @@ class KeyedRunner:
         """
         data = message.payload
         begin = data[0] + 1
-        key, message.payload = data[1:begin], data[begin:]
-        slot, now = self._slots[crc32(key) % SLOTS], self._clock()
-        running, term = slot.keys.get(key), self._term
+        key = data[1:begin]
+        message.payload = data[begin:]
+        slot = self._slots[crc32(key) % SLOTS]
+        now = self._clock()
+        running = slot.keys.get(key)
+        term = self._term
         if running is None or running.turn is not None or not slot.is_open or now >= self._held_until or term is None:
             return self._answer_later(message, key, slot) if key else self._follow(message.payload)
         running.used_at = now
@@ -221,7 +233,8 @@ class KeyedRunner:
         return await result if inspect.isawaitable(result) else result
 
     def _made(self, running: RunningKey) -> KeyedAgent:
-        fence, key = running.slot.fence, running.name.key
+        fence = running.slot.fence
+        key = running.name.key
         if fence is None:
             raise MinorityPartition(CUT_OFF)  # never: the turns of a slot that is not served are interrupted
         state = StrongValue(self._store, f"{self._name}/{key}", TIMEOUT_S, lambda: fence)
@@ -286,7 +299,8 @@ class KeyedRunner:
             return  # it has ended already
         self._stopping -= turn.message is None
         turn.end()
-        running.turn, slot = None, running.slot
+        running.turn = None
+        slot = running.slot
         del self._busy[running]
         if turn in slot.awaited:
             del slot.awaited[turn]
@@ -301,7 +315,9 @@ class KeyedRunner:
         if running.turn is not None:
             return
         if running.is_ending:
-            agent, running.agent, running.is_ending = running.agent, None, False
+            agent = running.agent
+            running.agent = None
+            running.is_ending = False
             if getattr(agent, "stop", None):
                 turn = self._begin_turn(running, None, self._clock())
                 turn.end_by(min(turn.began_at + self._stop_s, self._ends_at))
@@ -401,15 +417,18 @@ class KeyedRunner:
         slot = self._slots[number]
         if slot.fence is None and not self._is_closing:
             if term is not self._term:
-                self._term, self._held_until = term, 0.0
-            slot.fence, slot.is_open = fence, True
+                self._term = term
+                self._held_until = 0.0
+            slot.fence = fence
+            slot.is_open = True
 
     def drop(self, number: int) -> None:
         """Stop serving a slot now: turn its requests away, cancel its handlers, and stop its agents."""
         slot = self._slots[number]
         if slot.fence is None:
             return
-        slot.fence, slot.is_open = None, False
+        slot.fence = None
+        slot.is_open = False
         self._interrupt(self._turns_of(slot))
         for running in list(slot.keys.values()):
             self._turn_away(running)
@@ -430,7 +449,9 @@ class KeyedRunner:
         The slot pauses, so that no turn begins. If its turns do not end soon, it serves its other keys again, and
         pauses anew when those turns have ended. Keys that are busy in turn could keep it for ever, so the pauses grow.
         """
-        slot, began, pause_s = self._slots[number], self._clock(), PAUSE_S
+        slot = self._slots[number]
+        began = self._clock()
+        pause_s = PAUSE_S
         try:
             while is_wanted():
                 slot.is_open = False
@@ -473,7 +494,8 @@ class KeyedRunner:
 
     async def _outlast(self, slot: ServedSlot, is_wanted: Callable[[], bool], is_urgent: Callable[[], bool]) -> None:
         """Wait for the turns that have kept a slot from moving."""
-        urgent_since, source = inf, f"{self._name}/{next(iter(slot.awaited)).agent.key}"
+        urgent_since = inf
+        source = f"{self._name}/{next(iter(slot.awaited)).agent.key}"
         try:
             while slot.awaited and is_wanted():
                 now = self._clock()

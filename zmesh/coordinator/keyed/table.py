@@ -94,7 +94,9 @@ class SlotTable:
 
     def __init__(self, name: str, store: StrongStore, is_gone: Callable[[str], bool]) -> None:
         """A process gets no requests while it ``is_gone``."""
-        self.name, self.prefix, self.is_gone = name, f"{WORK}{name}/", is_gone
+        self.name = name
+        self.prefix = f"{WORK}{name}/"
+        self.is_gone = is_gone
         self._store = store
         self.hosts: dict[str, Host] = {}  # by key
         self.slots = [Slot() for _ in range(SLOTS)]
@@ -138,7 +140,9 @@ class SlotTable:
                 self.hosts.pop(item.key, None)
             elif kind == "slot":
                 slot = self.slots[int(name)]
-                slot.owner, slot.revision, slot.lease = int(item.value or b"0"), item.mod_revision, item.lease
+                slot.owner = int(item.value or b"0")
+                slot.revision = item.mod_revision
+                slot.lease = item.lease
                 slot.was_free = item.version == 1
         self.mark_gone()
         review()

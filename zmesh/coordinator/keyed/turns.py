@@ -78,7 +78,9 @@ class Turn:
 
     def __init__(self, agent: AgentKey, message: AgentMessage | None, now: float) -> None:
         """``message`` is None for the turn in which the agent stops."""
-        self.agent, self.message, self.began_at = agent, message, now
+        self.agent = agent
+        self.message = message
+        self.began_at = now
         self.task: asyncio.Task[Any] | None = None  # set when the agent's code begins
         self.ends_at: float | None = None  # when it is abandoned
         self.is_interrupted = self.is_abandoned = self.is_over = False
@@ -87,7 +89,8 @@ class Turn:
         self._steps: Generator[Any, Any, Any] | None = None
 
     def __await__(self) -> Generator[Any, Any, Any]:
-        steps, error = self._steps, None
+        steps = self._steps
+        error = None
         if steps is None or self.is_abandoned:
             raise TurnAbandoned
         self.task, token = asyncio.current_task(), TURN.set(self)
@@ -134,7 +137,11 @@ class Turn:
 
     def end(self) -> None:
         """Mark the turn as over. Tasks that the agent has started keep it in their context."""
-        self.is_over, self.message, self.task, self._steps, self._seen = True, None, None, None, None
+        self.is_over = True
+        self.message = None
+        self.task = None
+        self._steps = None
+        self._seen = None
 
     async def follow(self, probe: DeadlockProbe) -> Circle:
         """Pass a probe on to the agents that this one waits for. Returns the circle, or nothing."""
@@ -163,7 +170,10 @@ class Wait:
     ) -> None:
         """Made by the task that requests, within ``scope``, which ends the request if it is in a circle."""
         self.circle: Circle = []  # the last one found
-        self._turn, self._key, self._scope, self._send = turn, key, scope, send
+        self._turn = turn
+        self._key = key
+        self._scope = scope
+        self._send = send
         self._task = asyncio.current_task()
         turn.waits[self] = None
 
@@ -177,7 +187,8 @@ class Wait:
 
     async def search(self) -> None:
         """Send probes, ever more rarely, for as long as the request is open."""
-        loop, pause_s = asyncio.get_running_loop(), PROBE_S
+        loop = asyncio.get_running_loop()
+        pause_s = PROBE_S
         while self._is_open:
             await self.probe(int(loop.time() * 1e6), [])
             pause_s *= PROBE_GROWTH

@@ -57,7 +57,8 @@ class StepScope:
     __slots__ = ("blocked", "failed", "key", "run", "seen")
 
     def __init__(self, run: Execution, key: str) -> None:
-        self.run, self.key = run, key
+        self.run = run
+        self.key = key
         self.seen: dict[bytes, int] = {}
         self.failed: dict[bytes, list[tuple[str, int]]] = {}  # keys of steps that have raised, and their tries
         self.blocked = 0  # the steps and waits that are open in it
@@ -118,20 +119,29 @@ class Execution(Call):
     ) -> None:
         """``proved`` is called when the job turns out not to end its node."""
         super().__init__(bench.server.threads, bench.server.step_threads)
-        self.job_id, self.revision = job_id, revision  # of the claim
+        # of the claim
+        self.job_id = job_id
+        self.revision = revision
         self.is_settled = False  # the store knows that this run is over
-        self._bench, self._proved = bench, proved
-        self._ledger, self._runtime, self._keys = bench.ledger, bench.ledger.runtime, bench.ledger.keys
-        self._fence, self._data = at(self._keys.open + job_id, revision), self._keys.data(record)
+        self._bench = bench
+        self._proved = proved
+        self._ledger = bench.ledger
+        self._runtime = bench.ledger.runtime
+        self._keys = bench.ledger.keys
+        self._fence = at(self._keys.open + job_id, revision)
+        self._data = self._keys.data(record)
         self._record = self._stored = record  # as it is, and as the store has it
         self._stored_at = revision
-        self._root, self._caller = StepScope(self, record.token), record.caller
+        self._root = StepScope(self, record.token)
+        self._caller = record.caller
         self._task: asyncio.Task[Any] | None = None
         self._trouble: NetworkError | None = None
         self._unused: dict[str, bytes] = {}  # what earlier starts have recorded, by key
         self._kept: dict[str, JobStep | None] = {}  # all keys of its data, the steps in their order
         self._data_bytes = 0
-        self._retried, self._obstacle = 0, ""  # its writes that are tried again, and why one does not fit
+        # its writes that are tried again, and why one does not fit
+        self._retried = 0
+        self._obstacle = ""
         self._active = 1  # scopes in which nothing is open
         self._busy_threads = 0
         self._has_place = True
@@ -139,7 +149,9 @@ class Execution(Call):
         self._idle: asyncio.Event | None = None  # while it comes to rest
         self._open: dict[object, asyncio.Task[Any] | None] = {}  # the task of each step and wait
         self._wakes: list[int] = []
-        self._telling, self._seating, self._asking = asyncio.Lock(), asyncio.Lock(), asyncio.Lock()
+        self._telling = asyncio.Lock()
+        self._seating = asyncio.Lock()
+        self._asking = asyncio.Lock()
         self.bell = asyncio.Event()  # an answer may have come
 
     @property
@@ -159,7 +171,8 @@ class Execution(Call):
 
     async def run(self, data: Sequence[KeyValue]) -> None:
         """Run the function, and store its outcome. Raises the store's errors, such as ``Refused``."""
-        self._task, tracing = asyncio.current_task(), self._runtime.tracing
+        self._task = asyncio.current_task()
+        tracing = self._runtime.tracing
         try:
             arguments = self._load(data)
             with tracing.work(f"job {self._ledger.function}", self._record.trace, job_id=self.job_id):
@@ -182,19 +195,22 @@ class Execution(Call):
     def _load(self, data: Sequence[KeyValue]) -> bytes:
         arguments = None
         for each in sorted(data, key=lambda each: each.create_revision):
-            name, self._kept[each.key] = each.key.removeprefix(self._data), None
+            name = each.key.removeprefix(self._data)
+            self._kept[each.key] = None
             self._data_bytes += len(each.value)
             if name == JOB_ARGUMENTS:
                 self._caller, arguments = caller_of(each.value)
             elif name.startswith(JOB_STEP):
                 recorded = _read_step(each.value)
-                self._kept[each.key], self._unused[each.key] = recorded.step, recorded.result
+                self._kept[each.key] = recorded.step
+                self._unused[each.key] = recorded.result
         if arguments is None:
             raise InvalidArguments(f"{self._ledger.function}: the job has no arguments")
         return arguments
 
     async def _call(self, payload: bytes) -> bytes:
-        record, server = self._record, self._bench.server
+        record = self._record
+        server = self._bench.server
         if record.losses >= self._bench.attempts:
             raise NodesLost(
                 f"its node has ended or stood still {record.losses} times while it ran, without a new step. It may "
@@ -220,7 +236,8 @@ class Execution(Call):
                 self._task.uncancel()
 
     async def _finish(self, result: bytes) -> None:
-        keys, token = self._keys, self._record.token
+        keys = self._keys
+        token = self._record.token
         outer = (self._kept[key] for key in self._unused if "." not in key.removeprefix(self._data))
         if unused := [step for step in outer if step is not None and step.kind != "sleep"]:
             names = ", ".join(dict.fromkeys(step.name for step in unused))
@@ -229,11 +246,13 @@ class Execution(Call):
                 "work may have been done twice. Unless its code has changed, take times and random values from a step"
             )
             self._runtime.incidents.report(IncidentKind.JOB_STEPS_UNUSED, source=self._ledger.function, reason=reason)
-        writes, size = [Put(keys.result + self.job_id, result)], len(result)
+        writes = [Put(keys.result + self.job_id, result)]
+        size = len(result)
         if steps := [step for step in self._kept.values() if step is not None]:
             writes.append(Put(keys.timeline + token, _write(steps[-TIMELINE_STEPS:])))
             size += len(writes[-1].value)
-        data, at_once = list(self._kept), OPERATIONS - 8
+        data = list(self._kept)
+        at_once = OPERATIONS - 8
         done = replace(without_error(without_worker_fields(self._record)), state=JobState.DONE, data_bytes=0)
         # An answer may have come that was never read, or a write may be under way.
         has_more = len(data) > at_once or bool(self._record.question_id) or self._root.blocked > 0
@@ -241,7 +260,9 @@ class Execution(Call):
             await delete_all(self._ledger.store, data[at_once:])
 
     async def _fail(self, raised: BaseException) -> None:
-        server, record, error = self._bench.server, without_worker_fields(self._record), raised
+        server = self._bench.server
+        record = without_worker_fields(self._record)
+        error = raised
         while isinstance(error, BaseExceptionGroup) and not isinstance(error, server.raises):
             error = error.exceptions[0]  # the text of a TaskGroup's error names no cause
         error_type, text = describe_error(error)
@@ -249,7 +270,8 @@ class Execution(Call):
         is_final = isinstance(error, NodesLost) or (isinstance(error, InvalidArguments) and not error.is_of_call)
         if isinstance(error, server.raises) and not is_final:
             listed = expected_error(error, server.raises)
-            record, is_final = replace(record, error_type=listed.error_type, details=listed.details), True
+            record = replace(record, error_type=listed.error_type, details=listed.details)
+            is_final = True
         else:
             logger.error("the job %r of %s has raised", self.job_id, self._ledger.function, exc_info=raised)
         record = replace(record, failures=record.failures + 1, data_bytes=self._data_bytes)
@@ -331,7 +353,8 @@ class Execution(Call):
 
     def close(self) -> None:
         """Cancel the steps and waits that are left, and free the place as soon as no thread works for this run."""
-        self.is_stopped, self._task = True, None
+        self.is_stopped = True
+        self._task = None
         for task in self._open.values():
             if task is not None and not task.cancelling():
                 task.cancel()
@@ -473,9 +496,11 @@ class Execution(Call):
                 txn = Txn((self._fence, at(key, self._stored_at)), (status, *writes), (Get(self._fence.key), Get(key)))
                 done = await self._ask(self._transact(txn))
                 if done.succeeded:
-                    self._stored, self._stored_at = wanted, done.revision
+                    self._stored = wanted
+                    self._stored_at = done.revision
                     return
-                claim, stored = item(done, 0), item(done, 1)
+                claim = item(done, 0)
+                stored = item(done, 1)
                 if claim is None or claim.mod_revision != self.revision:
                     self.lose()
                 self._stored_at = 0 if stored is None else stored.mod_revision
@@ -536,7 +561,8 @@ class Execution(Call):
     async def _record_step(
         self, key: str, name: str, kind: str, began_ms: int, data: bytes, *writes: Operation, ended_ms: int = 0
     ) -> None:
-        runtime, record = self._runtime, self._record
+        runtime = self._runtime
+        record = self._record
         step = JobStep(name[:NAME_CHARS], kind, runtime.node_id, began_ms, ended_ms or runtime.wall_ms())
         value = _write(StepRecord(step, checked_size(data, f"the step {step.name}")))
         if len(self._kept) > MAX_STEPS or self._data_bytes + len(value) > MAX_DATA_BYTES:
@@ -546,7 +572,8 @@ class Execution(Call):
             )
         if self.is_stopped:
             raise asyncio.CancelledError
-        self._kept[key], self._data_bytes = step, self._data_bytes + len(value)
+        self._kept[key] = step
+        self._data_bytes = self._data_bytes + len(value)
         if record.losses or self._data_bytes - record.data_bytes > NOTED_BYTES:
             self._record = replace(record, losses=0, data_bytes=self._data_bytes)
         if record.question_id and not self._asking.locked():  # an earlier start has asked, and this one does not
@@ -566,7 +593,8 @@ class Execution(Call):
         return self._sleep(*self._next_step(b"sleep %.2f" % seconds if is_round else b"sleep"), seconds)
 
     async def _sleep(self, scope: StepScope, key: str, seconds: float) -> None:
-        wall_ms, data = self._runtime.wall_ms, self._unused.pop(key, None)
+        wall_ms = self._runtime.wall_ms
+        data = self._unused.pop(key, None)
         if data is None:
             until_ms = wall_ms() + int(seconds * 1000)
             await self._record_step(key, "sleep", "sleep", wall_ms(), _write(until_ms), ended_ms=until_ms)
@@ -592,7 +620,8 @@ class Execution(Call):
         question_id = key[-32:]
         answer_key = f"{self._data}{JOB_ANSWER}{question_id}"
         async with self.aside(scope), self._asking:
-            began_ms, complaint = self._runtime.wall_ms(), ""
+            began_ms = self._runtime.wall_ms()
+            complaint = ""
             if self._record.question_id == question_id:  # an earlier start has asked it
                 complaint = self._record.complaint
             question = encodable(question[:MAX_TEXT_CHARS])

@@ -43,7 +43,9 @@ class Job(Generic[R]):
         self.function = function  # the name of its function
         self.id = checked_id(job_id)  # by which any process finds it
         self.is_new = is_new  # whether the call that has returned this object has stored the job
-        self._ledger_of, self._read, self._raises = ledger_of, read, raises
+        self._ledger_of = ledger_of
+        self._read = read
+        self._raises = raises
 
     async def status(self) -> JobStatus:
         """How far the job is now."""
@@ -52,7 +54,8 @@ class Job(Generic[R]):
 
     async def watch(self) -> AsyncGenerator[JobStatus]:
         """Yield the status now, and each new one, until the job has ended. A slow reader misses some."""
-        ledger, last = await self._ledger_of(self.function), None
+        ledger = await self._ledger_of(self.function)
+        last = None
         async with aclosing(ledger.changes(self.id)) as changes:
             async for record, found in changes:
                 status = ledger.status_of(record, found)
@@ -75,12 +78,15 @@ class Job(Generic[R]):
 
     async def _outcome(self, timeout_s: float | None) -> bytes:
         check_timeout(timeout_s)
-        ledger, scope = await self._ledger_of(self.function), current_scope()
-        began, seen = ledger.store.clock(), None
+        ledger = await self._ledger_of(self.function)
+        scope = current_scope()
+        began = ledger.store.clock()
+        seen = None
         with suppress(MinorityPartition):  # a job that has ended gives its result at once, however short the timeout
             seen = await ledger.look(self.id, min(ledger.timeout_s, max(LOOK_S, timeout_s or 0.0)))
         if seen is not None and seen.record.has_ended:
-            record, result = seen.record, seen.result
+            record = seen.record
+            result = seen.result
         else:
             async with nullcontext() if scope is None else scope.run.aside(scope):
                 record = await self._end(ledger, seen, timeout_s, began)
@@ -97,7 +103,8 @@ class Job(Generic[R]):
         self, ledger: JobStore, seen: JobSnapshot | None, timeout_s: float | None, began: float
     ) -> JobRecord:
         left_s = None if timeout_s is None else began + timeout_s - ledger.store.clock()
-        record, obstacle = None if seen is None else seen.record, ""
+        record = None if seen is None else seen.record
+        obstacle = ""
         try:
             async with asyncio.timeout(left_s), aclosing(ledger.changes(self.id, seen)) as changes:
                 async for record, _ in changes:

@@ -1,4 +1,7 @@
-"""``JobIndex``: a copy of the statuses of one function's jobs, for lists and counts. It is kept only while it is used."""
+"""``JobIndex``: a copy of the statuses of one function's jobs, for lists and counts.
+
+It is kept only while it is used.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,8 @@ LAG_S: Final = 1.0  # for a change that this node knows of to arrive here too
 
 class JobIndex:
     def __init__(self, ledger: JobStore) -> None:
-        self._ledger, self._tasks = ledger, ledger.runtime.tasks
+        self._ledger = ledger
+        self._tasks = ledger.runtime.tasks
         self._jobs: dict[str, KeyValue] = {}  # the oldest first
         self._index: dict[bytes | str, dict[str, None]] = {}  # keys, by the first byte of their value and by owner
         self._open_bytes = Counter[str]()  # of the backlog, by owner
@@ -36,7 +40,8 @@ class JobIndex:
         workers = await self._refresh()
         numbers = {state.value: len(self._index.get(mark, ())) for mark, state in STATE_BY_MARK.items()}
         if not workers:
-            numbers["queued"], numbers["running"] = numbers["queued"] + numbers["running"], 0
+            numbers["queued"] = numbers["queued"] + numbers["running"]
+            numbers["running"] = 0
         queued = self._statuses(self._jobs.values(), JobState.QUEUED, None)
         oldest = next(queued, None) if numbers["queued"] else None
         return JobCounts(
@@ -60,7 +65,8 @@ class JobIndex:
     async def check_share(self, owner: str, job_id: str | None) -> None:
         """Raise ``BacklogFull`` if an owner has as much of the backlog as is free, so that some is left for others."""
         ledger = self._ledger
-        room, _ = await ledger.count_room(), await self._refresh()
+        room = await ledger.count_room()
+        _ = await self._refresh()
         if 0 < room <= self._open_bytes[owner] and f"{ledger.keys.status}{job_id or ''}" not in self._jobs:
             raise BacklogFull(
                 f"the unfinished jobs of {owner!r} fill their share of the room for {ledger.function}, so this one was "
@@ -73,7 +79,8 @@ class JobIndex:
 
     def _statuses(self, items: Iterable[KeyValue], state: JobState | None, owner: str | None) -> Iterator[JobStatus]:
         """Most of those that do not match are not decoded."""
-        marks, owned = self._marks_of(state), self._index.get(owner, {}) if owner else self._jobs
+        marks = self._marks_of(state)
+        owned = self._index.get(owner, {}) if owner else self._jobs
         for each in items:
             if each.value.startswith(marks) and each.key in owned and (record := read_record(each.value)):
                 status = self._ledger.status_of(record, each)
@@ -82,7 +89,8 @@ class JobIndex:
 
     async def _refresh(self) -> int:
         """Returns the number of workers. Asking for it shows that the store answers, and that this node may read."""
-        self._is_used, needed = True, self._ledger.latest
+        self._is_used = True
+        needed = self._ledger.latest
         while True:
             workers = await self._ledger.count_workers()
             if self._keeping is None or self._keeping.done():
@@ -113,7 +121,10 @@ class JobIndex:
             await asyncio.gather(watching, return_exceptions=True)
 
     def _forget(self) -> None:
-        self._jobs, self._index, self._open_bytes, self._revision = {}, {}, Counter(), -1
+        self._jobs = {}
+        self._index = {}
+        self._open_bytes = Counter()
+        self._revision = -1
 
     async def _load(self) -> None:
         items, revision = await self._ledger.store.items(self._ledger.keys.status, self._ledger.timeout_s)

@@ -14,7 +14,9 @@ from zmesh.state.strong.access_check import JOBS
 
 MAX_VALUE_BYTES: Final = VALUE_BYTES - KIB  # of arguments, a step, an answer or a result; the rest is for its heading
 MAX_ID_CHARS: Final = 200
-LEAST_WEIGHT, MOST_WEIGHT = 10, 20  # a job counts as 2**weight bytes of the backlog
+# a job counts as 2**weight bytes of the backlog
+LEAST_WEIGHT = 10
+MOST_WEIGHT = 20
 
 
 class JobState(enum.StrEnum):

@@ -30,7 +30,10 @@ class JobRetention:
     """Any node that has ended a job may trim, and several may do it at once."""
 
     def __init__(self, store: StrongStore, keys: JobKeys, runtime: NodeContext, limit_bytes: int) -> None:
-        self._store, self._keys, self._runtime, self._tasks = store, keys, runtime, runtime.tasks
+        self._store = store
+        self._keys = keys
+        self._runtime = runtime
+        self._tasks = runtime.tasks
         self._limit_bytes = limit_bytes
         self._added_bytes = 0
         self._is_due = False
@@ -44,7 +47,8 @@ class JobRetention:
             self.trim_soon()
 
     def trim_soon(self) -> None:
-        self._is_due, self._added_bytes = True, 0
+        self._is_due = True
+        self._added_bytes = 0
         if self._trimming is None or self._trimming.done():
             with without_deadline():
                 self._trimming = self._tasks.spawn(self._trim(), "removal of ended jobs")
@@ -65,7 +69,8 @@ class JobRetention:
 
     def _surplus(self, entries: Sequence[KeyValue]) -> list[tuple[KeyValue, EndedJob]]:
         oldest_key = f"{self._keys.ended}{self._runtime.wall_ms() - KEPT_MS:015d}"
-        surplus, size = [], 0
+        surplus = []
+        size = 0
         for number, entry in enumerate(reversed(entries)):
             try:
                 note = _read_note(entry.value)
@@ -79,7 +84,8 @@ class JobRetention:
 
     async def _remove(self, batch: Sequence[tuple[KeyValue, EndedJob]]) -> None:
         """The status goes first, so that the job cannot be retried without its steps. Its entry goes last."""
-        keys, writes = self._keys, list[Operation]()
+        keys = self._keys
+        writes = list[Operation]()
         for entry, note in batch:
             token = entry.key.rpartition(" ")[2]
             writes.append(Delete(keys.timeline + token))

@@ -52,8 +52,10 @@ class StalledWrites:
         explain: Callable[[MinorityPartition], Awaitable[None]] | None = None,
     ) -> T:
         """Repeat a write that has raised ``error``. ``explain`` is called whenever it did not fit."""
-        clock, jobs = asyncio.get_running_loop().time, self._jobs.setdefault(function, [])
-        began, pause_s = clock(), 0.0
+        clock = asyncio.get_running_loop().time
+        jobs = self._jobs.setdefault(function, [])
+        began = clock()
+        pause_s = 0.0
         jobs.append(job_id)
         try:
             while True:

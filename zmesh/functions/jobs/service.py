@@ -39,8 +39,11 @@ class Jobs:
 
     def __init__(self, node: NodeParts, catalog: Catalog, ledger_of: Callable[[str], Awaitable[JobStore]]) -> None:
         """``ledger_of`` leads to the network's present node."""
-        self._node, self._catalog, self._ledger_of = node, catalog, ledger_of
-        self._runtime, self._processes = node.plane.runtime, node.coordination._processes
+        self._node = node
+        self._catalog = catalog
+        self._ledger_of = ledger_of
+        self._runtime = node.plane.runtime
+        self._processes = node.coordination._processes
         self._store = self._processes.store
         self._ledgers: dict[str, JobStore] = {}
         self._boards: dict[str, JobIndex] = {}
@@ -144,7 +147,8 @@ class Jobs:
             raise UsageError(f"a job is {', '.join(JobState)}, not {state!r:.60}")
         if function is not None and not self._is_visible(check_durable_name(function)):
             self._runtime.access.check(Act.ASK, function)
-        wanted, lists = None if state is None else JobState(state), []
+        wanted = None if state is None else JobState(state)
+        lists = []
         for name in await self._functions():
             if function in (None, name):
                 newest = await self._board(name).newest(wanted, owner, int(before) if before else inf)

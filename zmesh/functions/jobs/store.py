@@ -77,7 +77,8 @@ class _Waiter:
     __slots__ = ("bell", "item", "must_read")
 
     def __init__(self) -> None:
-        self.bell, self.must_read = asyncio.Event(), True
+        self.bell = asyncio.Event()
+        self.must_read = True
         self.item: KeyValue | None = None
 
 
@@ -85,12 +86,17 @@ class JobStore:
     """The jobs of one function. Methods raise ``MinorityPartition`` and ``Refused``, as the store does."""
 
     def __init__(self, function: str, processes: ProcessDirectory, runtime: NodeContext, limit_bytes: int) -> None:
-        store, self._has_ended = processes.store, processes.has_ended
-        self.function, self.store, self.keys, self.runtime = function, store, JobKeys(function), runtime
+        store = processes.store
+        self._has_ended = processes.has_ended
+        self.function = function
+        self.store = store
+        self.keys = JobKeys(function)
+        self.runtime = runtime
         self.archive = JobRetention(store, self.keys, runtime, limit_bytes // BACKLOG_SHARE)
         self.timeout_s = runtime.with_min_wait(ANSWER_S)
         self.latest = 0  # the revision of the last change of a status that this node has made or seen
-        self._tasks, self._limit_bytes = runtime.tasks, limit_bytes // BACKLOG_SHARE
+        self._tasks = runtime.tasks
+        self._limit_bytes = limit_bytes // BACKLOG_SHARE
         self._room_bytes = self._limit_bytes  # of the backlog, when it was last counted
         self._below: dict[int, int] = {}  # by weight: a spawn needs a count of jobs that is lower than this
         self._waiters: dict[str, dict[_Waiter, None]] = {}  # by the key of a status
@@ -106,8 +112,11 @@ class JobStore:
         self, job_id: str | None, arguments: bytes, owner: str, tags: Mapping[str, str]
     ) -> tuple[str, bool]:
         """Store a job, unless there is one with this id. Returns the id, and whether the job is new."""
-        runtime, keys, token = self.runtime, self.keys, message_sources.get()[1]()
-        job_id, now_ms = job_id or token, runtime.wall_ms()
+        runtime = self.runtime
+        keys = self.keys
+        token = message_sources.get()[1]()
+        job_id = job_id or token
+        now_ms = runtime.wall_ms()
         weight = weight_of(len(arguments) + sum(len(name) + len(text) for name, text in tags.items()) * 2)
         record = JobRecord(
             token=token,
@@ -120,7 +129,8 @@ class JobStore:
             data_bytes=len(arguments),
             trace=runtime.tracing.headers() or {},
         )
-        count, status = keys.count("in", weight), keys.status + job_id
+        count = keys.count("in", weight)
+        status = keys.status + job_id
         stored = Put(keys.data(record) + JOB_ARGUMENTS, from_caller(runtime.node_id, arguments))
         writes = Put(count, b""), stored, *keys.opening(job_id, record)
         while True:
@@ -248,9 +258,12 @@ class JobStore:
         ``seen`` saves the first read, unless the watch has passed a later change on already.
         """
         with self._waiting(self.keys.status + job_id) as waiter:
-            revision, last = 0, None
+            revision = 0
+            last = None
             if seen is not None and self._is_fed and self._fed_until <= seen.revision and self._workers:
-                waiter.must_read, revision, last = False, seen.status.mod_revision, (seen.record, seen.status)
+                waiter.must_read = False
+                revision = seen.status.mod_revision
+                last = (seen.record, seen.status)
             while True:
                 await waiter.bell.wait()
                 waiter.bell.clear()
@@ -292,7 +305,8 @@ class JobStore:
                 if self._waiters:
                     await self._review_workers()
                 else:
-                    self._feeding, self._is_fed = None, False
+                    self._feeding = None
+                    self._is_fed = False
                     return
             try:
                 watching.result()
@@ -317,7 +331,8 @@ class JobStore:
             incidents.end(IncidentKind.JOBS_WAITING, source=self.function)
 
     async def _begin_anew(self) -> None:
-        self._is_fed, self._fed_until = True, inf
+        self._is_fed = True
+        self._fed_until = inf
         self._ring_all(must_read=True)
 
     def _ring_all(self, *, must_read: bool = False) -> None:
@@ -335,7 +350,9 @@ class JobStore:
                 waiter.bell.set()
 
     def _fail_all(self, error: NetworkError) -> None:
-        self._failure, self._feeding, self._is_fed = error, None, False
+        self._failure = error
+        self._feeding = None
+        self._is_fed = False
         self._ring_all()
 
     # -- changing ------------------------------------------------------------------------------------------------------
@@ -343,7 +360,8 @@ class JobStore:
     async def answer(self, job_id: str, data: bytes, question_id: str | None) -> None:
         """Store an answer. Only a worker can check it, so this waits a moment for its verdict."""
         record, found = await self.read(job_id)
-        asked, has_workers = record.question_id, bool(self._workers)
+        asked = record.question_id
+        has_workers = bool(self._workers)
         key = f"{self.keys.data(record)}{JOB_ANSWER}{asked}"
         while True:
             if record.state is not JobState.ASKING or record.question_id != asked:

@@ -29,14 +29,16 @@ class WorkerSupervisor:
     """A ``Drainable`` of ``Coordination``."""
 
     def __init__(self, node: NodeParts) -> None:
-        self._node, self._runtime = node, node.plane.runtime
+        self._node = node
+        self._runtime = node.plane.runtime
         self._processes = node.coordination._processes
         self._tasks = Tasks(self._runtime.incidents)  # not the node's: nothing waits for a job that hangs
         self._benches: dict[int, WorkerContext] = {}  # by the function's agent
         self._shifts: dict[int, asyncio.Task[None]] = {}  # likewise, while it is to have a worker
         self._workers: dict[int, Worker] = {}  # likewise
         self._leaving: dict[Worker, asyncio.Task[None]] = {}
-        self._numbers, self._suspects = count(1), asyncio.Lock()
+        self._numbers = count(1)
+        self._suspects = asyncio.Lock()
         self._stalls = StalledWrites(self._runtime.incidents)
         self._is_following = False
         self._runtime.access.on_policy.append(self.nodes_changed)
@@ -59,7 +61,9 @@ class WorkerSupervisor:
                 self._shifts[agent_id] = self._tasks.supervise("worker of jobs", partial(self._work, agent_id))
 
     async def _work(self, agent_id: int) -> None:
-        bench, incidents, waited_s = self._benches[agent_id], self._runtime.incidents, 0.0
+        bench = self._benches[agent_id]
+        incidents = self._runtime.incidents
+        waited_s = 0.0
         while True:
             name = f"{self._processes.own()} {next(self._numbers)}"
             worker = self._workers[agent_id] = Worker(
@@ -92,7 +96,8 @@ class WorkerSupervisor:
                 self.nodes_changed()
 
     def _end_shift(self, agent_id: int) -> None:
-        shift, worker = self._shifts.pop(agent_id, None), self._workers.pop(agent_id, None)
+        shift = self._shifts.pop(agent_id, None)
+        worker = self._workers.pop(agent_id, None)
         self._runtime.incidents.end(IncidentKind.JOBS_WAITING, source=source_of(self._benches[agent_id].server.name))
         if shift is not None and worker is not None:
             worker.stop_claiming()

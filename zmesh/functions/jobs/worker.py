@@ -51,9 +51,14 @@ class Worker:
         suspects: asyncio.Lock,
     ) -> None:
         """``name`` begins with the node's name and incarnation. Only while ``is_well`` are jobs claimed."""
-        self._name, self._bench, self._processes = name, bench, processes
-        self._is_well, self._suspects = is_well, suspects
-        self._ledger, self._store, self._keys = bench.ledger, bench.ledger.store, bench.ledger.keys
+        self._name = name
+        self._bench = bench
+        self._processes = processes
+        self._is_well = is_well
+        self._suspects = suspects
+        self._ledger = bench.ledger
+        self._store = bench.ledger.store
+        self._keys = bench.ledger.keys
         self._loop = asyncio.get_running_loop()
         self._workers: dict[str, tuple[int, float]] = {}  # their leases, and since when they are known
         self._share = 0, 1  # this worker's position among them, and their number
@@ -63,8 +68,10 @@ class Worker:
         self._free = OrderedDict[str, float](), OrderedDict[str, float]()  # its share, and the others, with their times
         self._taken: dict[str, asyncio.Task[None]] = {}  # that it claims or runs
         self._runs: dict[str, Execution] = {}
-        self._news, self._failed = asyncio.Event(), self._loop.create_future()
-        self._lease, self._lost = 0, asyncio.Event()
+        self._news = asyncio.Event()
+        self._failed = self._loop.create_future()
+        self._lease = 0
+        self._lost = asyncio.Event()
         self._is_leaving = self._has_left = False
         self._review_timer: asyncio.TimerHandle | None = None
 
@@ -126,7 +133,8 @@ class Worker:
 
     async def _be_listed(self) -> None:
         """A lost lease stops no job: only the claim of another worker does."""
-        store, keys = self._store, self._keys
+        store = self._store
+        keys = self._keys
         while self._is_to_be_listed():
             lost = self._lost = asyncio.Event()
             self._lease = (await patiently(partial(store.grant, LEASE_S, lost=lost.set))).lease_id
@@ -153,7 +161,8 @@ class Worker:
     def review(self) -> None:
         """End the leases of workers that are gone. Call this when nodes, the policy or ``is_well`` have changed."""
         self._news.set()
-        now, patience_s = self._loop.time(), self._ledger.runtime.with_min_wait(UNHEARD_S)
+        now = self._loop.time()
+        patience_s = self._ledger.runtime.with_min_wait(UNHEARD_S)
         if self._review_timer is not None:
             self._review_timer.cancel()
         unheard = []
@@ -295,7 +304,8 @@ class Worker:
 
     def _ended(self, job_id: str, attempt: _Attempt, _task: object) -> None:
         del self._taken[job_id]
-        run, entry = self._runs.pop(job_id, None), self._jobs.get(job_id)
+        run = self._runs.pop(job_id, None)
+        entry = self._jobs.get(job_id)
         attempt.prove()
         if run is not None:
             run.close()
@@ -349,11 +359,14 @@ class Worker:
 
     async def _claim(self, job_id: str, attempt: _Attempt, record: JobRecord) -> Sequence[KeyValue] | None:
         """Make a run, and return the job's data. Returns None if another worker was faster."""
-        keys, entry, former = self._keys, attempt.entry, attempt.record.worker
+        keys = self._keys
+        entry = attempt.entry
+        former = attempt.record.worker
         is_free = [at(entry.key, entry.mod_revision)]
         if former not in ("", self._name):
             is_free.append(at(keys.worker + former, 0))
-        writes, data = keys.opening(job_id, record), keys.data(record)
+        writes = keys.opening(job_id, record)
+        data = keys.data(record)
         write = partial(self._store.transact, Txn(tuple(is_free), (Range(data), *writes), (Get(entry.key),)))
         try:
             done = await write(ANSWER_S)
@@ -384,7 +397,8 @@ class _Attempt:
         record = read_record(entry.value)
         if record is None:
             raise LookupError(entry.key)  # never: only records are queued
-        self.entry, self.record = entry, record
+        self.entry = entry
+        self.record = record
         self.has_place = True  # until a run has it
         self.is_held_elsewhere = False  # its worker is listed again, which the watch has not told yet
         self.suspicion: tuple[asyncio.Lock, asyncio.TimerHandle] | None = None
@@ -392,6 +406,7 @@ class _Attempt:
     def prove(self) -> None:
         """Let the next suspect run."""
         if self.suspicion is not None:
-            (lock, timer), self.suspicion = self.suspicion, None
+            (lock, timer) = self.suspicion
+            self.suspicion = None
             timer.cancel()
             lock.release()

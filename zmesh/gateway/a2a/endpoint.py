@@ -51,7 +51,9 @@ from zmesh.gateway.services.functions import ASK, Problem, chosen, function_name
 PROTOCOL: Final = "1.0"
 CALL_S: Final = 600.0  # for a function that is not durable; A2A lets no client name a limit
 CARD_S: Final = 10  # how long a client may keep a card
-TEXT, DATA, FILE = "text/plain", "application/json", "application/octet-stream"
+TEXT = "text/plain"
+DATA = "application/json"
+FILE = "application/octet-stream"
 BODIES: Final = (
     "",
     DATA,
@@ -76,7 +78,9 @@ _REASONS: Final = {  # by ``Problem.error``; all others are internal errors
 
 async def card(request: Request) -> Response:
     """Clients learn from a card how to send their token. Without one it is the same for all names, served or not."""
-    name, gateway, info = request.path_params["name"], gateway_of(request), None
+    name = request.path_params["name"]
+    gateway = gateway_of(request)
+    info = None
     if request.headers.get("authorization"):
         caller = gateway.authenticate(request)
         gateway.load.count(caller.name)
@@ -91,7 +95,9 @@ async def card(request: Request) -> Response:
 
 def _card(request: Request, name: str, info: FunctionInfo | None) -> Json:
     text = usage = "Send a token with the request for this card, or ask for the extended card, to see what it does."
-    inputs, outputs, version = [TEXT, DATA], [TEXT, DATA], "unknown"
+    inputs = [TEXT, DATA]
+    outputs = [TEXT, DATA]
+    version = "unknown"
     if info is not None:
         text = info.description or f"The function {name}."
         usage = f"{text}\n\n{_usage(info)}"
@@ -117,7 +123,8 @@ def _usage(info: FunctionInfo) -> str:
     """A card has no field for a schema, so it goes into the text that models read."""
     if not info.arguments.get("properties"):
         return "It takes no arguments: any message starts it."
-    schema, name = msgspec.json.encode(info.arguments).decode(), text_parameter(info)
+    schema = msgspec.json.encode(info.arguments).decode()
+    name = text_parameter(info)
     if name is None:
         return f"Send its arguments as one JSON object, in a data part or as the whole text. Its schema: {schema}"
     what = "Plain text" if takes_text(info.arguments["properties"][name]) else "A text with only a value"
@@ -129,7 +136,8 @@ def _public_url(request: Request) -> str:
 
     Anybody can send these headers, but changes only the card that they get themselves: no shared cache may keep it.
     """
-    headers, scope = request.headers, request.scope
+    headers = request.headers
+    scope = request.scope
 
     def forwarded(what: str) -> str:
         """Each proxy adds to the end, so the first value is from the one that the client has called."""
@@ -233,9 +241,13 @@ async def _as_stream(request: Request, info: FunctionInfo, message: ClientMessag
 
 async def _call(request: Request, info: FunctionInfo, message: ClientMessage) -> Json:
     """Call a function that is not durable. Each item of a generator is a part, but texts are joined."""
-    caller, gateway = caller_of(request), gateway_of(request)
-    agent, to = await gateway.agent_of(caller), chosen(gateway.network, info.name)
-    parts, size, is_bytes = list[Json](), 0, returns_bytes(info)
+    caller = caller_of(request)
+    gateway = gateway_of(request)
+    agent = await gateway.agent_of(caller)
+    to = chosen(gateway.network, info.name)
+    parts = list[Json]()
+    size = 0
+    is_bytes = returns_bytes(info)
     try:
         values = values_of(agent, to, info, arguments_in(message.parts, info), timeout_s=CALL_S)
         with with_nearest(caller, to):

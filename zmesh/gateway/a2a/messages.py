@@ -106,7 +106,8 @@ class RpcRequest:
         try:
             content = decode_json(_DECODER.decode, body.removeprefix(b"\xef\xbb\xbf"))
         except msgspec.DecodeError as error:
-            content, self._unreadable = outline(body), str(error)
+            content = outline(body)
+            self._unreadable = str(error)
         self._fields: Json = content if isinstance(content, dict) else {}
         self._id = self._fields.get("id") if type(self._fields.get("id")) in (str, int, float) else None
 
@@ -231,7 +232,8 @@ def _text_goes_to(info: FunctionInfo, given: Json) -> str | None:
 
 def _by_name(value: object, info: FunctionInfo, given: Json) -> Json:
     """Data is the arguments by name, or else the value of the only parameter that is missing."""
-    parameters, name = info.arguments.get("properties", {}), _text_goes_to(info, given)
+    parameters = info.arguments.get("properties", {})
+    name = _text_goes_to(info, given)
     if isinstance(value, dict) and (name is None or name in value or not _is_object(parameters[name])):
         return value
     if name is None:

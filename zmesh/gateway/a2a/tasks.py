@@ -135,7 +135,9 @@ class FunctionTasks:
         """The tasks that have changed last come first."""
         found = sorted(filter(wanted.admits, await self._jobs.list(self.function, limit=MOST_SEARCHED)), key=_place)
         left = [status for status in found if not wanted.page_token or _place(status) < wanted.page_token]
-        tasks, size, last = list[Json](), 0, ""
+        tasks = list[Json]()
+        size = 0
+        last = ""
         while left and len(tasks) < wanted.page_size and size < PAGE_BYTES:
             status = left.pop()
             tasks.append(_task(status))
@@ -152,7 +154,9 @@ class JobTask:
 
     def __init__(self, job: OutsiderJob, status: JobStatus, answered: str = "", *, is_repeated: bool = False) -> None:
         """``status`` is the first that the client gets. ``answered`` is the question that this request has answered."""
-        self._job, self._status, self._answered = job, status, answered
+        self._job = job
+        self._status = status
+        self._answered = answered
         self._has_arrived = is_repeated and (status.has_ended or status.state is JobState.ASKING)
 
     async def described(self) -> Json:
@@ -185,7 +189,8 @@ class JobTask:
             return
         async with contextlib.aclosing(self._job.watch()) as statuses:
             async for found in statuses:
-                before, self._status = self._status, _working(found) if is_answered(found, self._answered) else found
+                before = self._status
+                self._status = _working(found) if is_answered(found, self._answered) else found
                 if _visible(before) == _visible(self._status):
                     continue
                 yield self._status

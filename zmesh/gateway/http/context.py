@@ -122,7 +122,8 @@ class Gateway:
             self._checking.cancel()
         if "_tokens" in vars(self):
             self._tokens.close()
-        callers, self._callers = self._callers, {}
+        callers = self._callers
+        self._callers = {}
         await asyncio.gather(*self._leaving, *(self._close(agent, *rest) for agent, rest in callers.items()))
         await self.tasks.close()
 

@@ -113,7 +113,8 @@ async def job_events(request: Request, _: NoTerms) -> Response:
 @operation("GET", "/v1/jobs/{function}/{id}/result", ResultTerms, Any)
 async def job_result(request: Request, params: ResultTerms) -> Response:
     """Wait for the result of a job. If you disconnect, or the time is over, the job goes on."""
-    found, timeout_s = await _job(request), params.timeout_s or gateway_of(request).network.config.request_timeout_s
+    found = await _job(request)
+    timeout_s = params.timeout_s or gateway_of(request).network.config.request_timeout_s
     try:
         result = await while_wanted(request, found.result_json(None if found.found.has_ended else timeout_s))
     except RequestTimeout as error:

@@ -21,7 +21,8 @@ def add_functions(description: dict[str, Any], functions: Iterable[FunctionInfo]
     """Add operations to the description of the gateway. OpenAPI prefers their paths to ``/v1/request/{to}``."""
     general = description["paths"]["/v1/request/{to}"]["post"]
     params = [each for each in general["parameters"] if each["name"] in _TERMS]
-    schemas, names = _Schemas(description["components"]["schemas"]), set[str]()
+    schemas = _Schemas(description["components"]["schemas"])
+    names = set[str]()
     for info in functions:
         name = "_".join(["call", *re.findall(r"[A-Za-z0-9]+", info.name)])
         if _folded(name) in names or name == "call":
@@ -39,7 +40,8 @@ def add_functions(description: dict[str, Any], functions: Iterable[FunctionInfo]
 def _add_jobs(paths: dict[str, Any], info: FunctionInfo, suffix: str, call: dict[str, object], result: object) -> None:
     """The two operations of jobs that have the function's own types."""
     path = f"/v1/jobs/{quote(info.name, safe='')}"
-    spawn, wait = paths["/v1/jobs/{function}"]["post"], paths["/v1/jobs/{function}/{id}/result"]["get"]
+    spawn = paths["/v1/jobs/{function}"]["post"]
+    wait = paths["/v1/jobs/{function}/{id}/result"]["get"]
 
     def own(general: dict[str, Any], name: str) -> dict[str, Any]:
         parameters = [each for each in general["parameters"] if each["name"] != "function"]
@@ -58,7 +60,8 @@ def _folded(name: str) -> str:
 def _operation(info: FunctionInfo, name: str, schemas: _Schemas, problem: object) -> dict[str, object]:
     summary, _, more = info.description.partition("\n\n")
     title = "".join(word[:1].upper() + word[1:] for word in name.split("_")[1:])
-    arguments, result = schemas.of({**info.arguments, "title": f"{title}Arguments"}), schemas.of(info.result)
+    arguments = schemas.of({**info.arguments, "title": f"{title}Arguments"})
+    result = schemas.of(info.result)
     text = {"schema": {"type": "string"}}
     events = {"text/event-stream": text | {"x-events": {"item" if info.stream else "result": result}}}
     plain = (
@@ -108,11 +111,13 @@ class _Schemas:
             return schema
         beside: dict[str, Any] = {key: schema.pop(key) for key in ("default", "x-default") if key in schema}
         if (name := self._names.get(key := f"{title} {sorted(schema.items())!r}")) is None:
-            name, number = title, 1
+            name = title
+            number = 1
             while _folded(name) in self._taken:
                 name = f"{title}{(number := number + 1)}"
             self._taken.add(_folded(name))
-            self._names[key], self._components[name] = name, {"title": name, **schema}
+            self._names[key] = name
+            self._components[name] = {"title": name, **schema}
         return {"$ref": _COMPONENTS + name, **beside}
 
 

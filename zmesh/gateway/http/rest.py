@@ -227,9 +227,12 @@ async def request(request: Request, params: RequestTerms) -> Response:
 
     ``to`` is the id of an agent, a capability, or the name of a function. If you disconnect, the handler is cancelled.
     """
-    to, payload = destination_of(request, params), await body_of(request)
-    network, caller = gateway_of(request).network, caller_of(request)
-    agent, name = await gateway_of(request).agent_of(caller), function_at(network, to)
+    to = destination_of(request, params)
+    payload = await body_of(request)
+    network = gateway_of(request).network
+    caller = caller_of(request)
+    agent = await gateway_of(request).agent_of(caller)
+    name = function_at(network, to)
     if name is not None and is_json(payload):
         wants_events = EVENTS in request.headers.get("accept", "")
         for info in await network.functions(name):
@@ -295,7 +298,8 @@ async def stream(request: Request, params: StreamTerms) -> Response:
 @operation("POST", "/v1/send/{to:path}", SendTerms, Sent, status=202, has_body=True)
 async def send(request: Request, params: SendTerms) -> Response:
     """Send a message to an agent."""
-    to, payload = destination_of(request, params), await body_of(request)
+    to = destination_of(request, params)
+    payload = await body_of(request)
     agent = await gateway_of(request).agent_of(caller_of(request))
     priority = MessagePriority[params.priority.upper()]
     with with_nearest(caller_of(request), to):
@@ -346,7 +350,8 @@ async def publish(request: Request, params: PublishTerms) -> Response:
     """Publish a message to a group."""
     group = request.path_params["group"]
     caller_of(request).check(Act.PUBLISH, group)
-    payload, agent = await body_of(request), await gateway_of(request).agent_of(caller_of(request))
+    payload = await body_of(request)
+    agent = await gateway_of(request).agent_of(caller_of(request))
     priority = MessagePriority[params.priority.upper()]
     receipt = await agent.publish(group, payload, key=params.key, priority=priority, durable=params.durable)
     return answer(Sent(receipt.message_id), 202)
@@ -411,7 +416,8 @@ async def _heard(request: Request, group: str, params: ListenTerms) -> Events:
         while True:
             await backlog.news.wait()
             if backlog.missed:
-                count, backlog.missed = backlog.missed, 0
+                count = backlog.missed
+                backlog.missed = 0
                 yield "missed", Missed(count)
             elif (message := backlog.take()) is not None:
                 yield "message", _told(message)
@@ -501,10 +507,13 @@ async def state(request: Request, params: ListTerms) -> Response:
 @operation("GET", "/v1/state/{key:path}", StrongTerms, Payload)
 async def value(request: Request, params: StrongTerms) -> Response:
     """The value of a key: bytes unchanged, everything else as JSON."""
-    key, headers, found = request.path_params["key"], dict[str, str](), list[Any]()
+    key = request.path_params["key"]
+    headers = dict[str, str]()
+    found = list[Any]()
     if params.strong:
         if (item := await _shared(request).get_strong(key)) is not None:
-            found, headers = [item[0]], {"ETag": f'"{item[1]}"'}
+            found = [item[0]]
+            headers = {"ETag": f'"{item[1]}"'}
     else:
         kinds = await _shared(request).contents(key)
         found = [kinds["versioned"]] if "versioned" in kinds else list(kinds.values())  # the value that ``put`` wrote
@@ -515,7 +524,8 @@ async def value(request: Request, params: StrongTerms) -> Response:
 
 def _condition(request: Request, params: StrongTerms) -> int | None:
     """The revision that a strong key must still have; 0 means that it must not exist. Raises ``UsageError``."""
-    unwanted, wanted = request.headers.get("if-none-match"), request.headers.get("if-match")
+    unwanted = request.headers.get("if-none-match")
+    wanted = request.headers.get("if-match")
     if wanted is None and unwanted is None:
         return None
     if not params.strong:
@@ -537,7 +547,8 @@ async def put(request: Request, params: PutTerms) -> Response:
     A strong key can be written only if nobody has changed it: send the ``ETag`` that it was read with as ``If-Match``,
     or ``If-None-Match: *`` for a key that must be new. Else the status is 412. For this you must be allowed to read it.
     """
-    key, shared = request.path_params["key"], _shared(request)
+    key = request.path_params["key"]
+    shared = _shared(request)
     shared.check_write(key)
     payload = await body_of(request)
     revision = _condition(request, params)
@@ -551,7 +562,9 @@ async def put(request: Request, params: PutTerms) -> Response:
 @operation("DELETE", "/v1/state/{key:path}", StrongTerms, Deleted)
 async def delete(request: Request, params: StrongTerms) -> Response:
     """Remove a key. With ``If-Match``, a strong key is only removed if it has not changed."""
-    key, shared, revision = request.path_params["key"], _shared(request), _condition(request, params)
+    key = request.path_params["key"]
+    shared = _shared(request)
+    revision = _condition(request, params)
     was_there = await (shared.delete_strong(key, revision=revision) if params.strong else shared.delete(key))
     return answer(Deleted(key, was_there))
 

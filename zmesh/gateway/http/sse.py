@@ -21,12 +21,14 @@ Events = AsyncGenerator[tuple[str, object], None]  # names, and data for JSON
 
 SILENCE_S: Final = 10.0  # then a comment is sent, which keeps proxies connected and detects a lost caller
 FIRST_S: Final = 1.0  # errors within this time still get their own HTTP status
-EVENTS, LINES = "text/event-stream", "application/jsonl"
+EVENTS = "text/event-stream"
+LINES = "application/jsonl"
 
 
 async def while_wanted(request: Request, work: Awaitable[T]) -> T:
     """Await work only while the caller is connected. An unread body is dropped. Raises ``ClientDisconnect``."""
-    leaving, has_ended = asyncio.ensure_future(_until_gone(request)), False
+    leaving = asyncio.ensure_future(_until_gone(request))
+    has_ended = False
     limit = asyncio.timeout(None)
     try:
         async with limit:
@@ -57,7 +59,8 @@ class EventResponse(StreamingResponse):
     def __init__(self, parts: AsyncGenerator[bytes], end: Callable[[], Awaitable[None]], form: str = EVENTS) -> None:
         headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}  # for nginx, which would buffer the events
         super().__init__(parts, media_type=form, headers=headers)
-        self._parts, self._end = parts, end
+        self._parts = parts
+        self._end = end
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:

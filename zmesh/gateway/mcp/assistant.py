@@ -35,7 +35,9 @@ from zmesh.gateway.services.subscriptions import OFFER, GroupPaused, Memberships
 if TYPE_CHECKING:  # the tools are described before the library is loaded
     from zmesh import Agent, AgentNetwork, FunctionInfo, MissedMessages
 
-FIRST_ID, IDS = 1_000_000_000, 1_000_000_000  # derived from the assistants' names, so that they stay the same
+# derived from the assistants' names, so that they stay the same
+FIRST_ID = 1_000_000_000
+IDS = 1_000_000_000
 MOST_WAIT_S: Final = 600.0
 MOST_MESSAGES: Final = 20  # that one call reads
 MOST_REPEATED: Final = 200  # that are kept while one answer after the other is late
@@ -166,7 +168,8 @@ class Inbox:
 
     def take_missed(self) -> int:
         """The number of published messages that were dropped since the last call."""
-        missed, self._missed = self._missed, 0
+        missed = self._missed
+        self._missed = 0
         return missed
 
     async def read(self, call: ToolRequest, wait_s: float, seen: int | None) -> tuple[list[Letter], list[Letter]]:
@@ -182,7 +185,8 @@ class Inbox:
                 self._end(letter)
         self._news.set()
         self._news = news = asyncio.Event()
-        self._reader, self._read_last = call.message, repeated
+        self._reader = call.message
+        self._read_last = repeated
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(min(wait_s, PATIENT_S / 2) if repeated else wait_s):
                 while news is self._news and not self._unread():
@@ -482,7 +486,8 @@ class Assistant:
         """Call a function that 'describe' lists, and wait for its result. Of a stream you get the list of its items.
         A durable function starts a job: if you get its id, follow it with 'job'.
         """
-        info, limit_s = await function_named(self._rights, name), min(timeout_s, MOST_WAIT_S)
+        info = await function_named(self._rights, name)
+        limit_s = min(timeout_s, MOST_WAIT_S)
         if info.durable:
             return await AssistantJobs(self._rights).start(info, arguments or {}, _call.get())
         result = await result_of(self._rights, self._here[1], info, arguments or {}, _call.get(), limit_s)
@@ -511,7 +516,8 @@ class Assistant:
     async def ask(self, to: str, text: str, timeout_s: float = DEFAULT_TIMEOUT_S) -> object:
         """Ask an agent, and wait for its answer."""
         _, own = self._here
-        found, hear = self._destination(to), progress_to(_call.get(), itertools.count(1))
+        found = self._destination(to)
+        hear = progress_to(_call.get(), itertools.count(1))
         with with_nearest(self._rights, found):
             answer = await own.request(found, text.encode(), timeout_s=min(timeout_s, MOST_WAIT_S), on_progress=hear)
         return answer.payload.decode(errors="backslashreplace")

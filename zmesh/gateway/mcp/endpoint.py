@@ -97,7 +97,9 @@ class Answers:
 
     def __init__(self, assistant: Assistant, received: Received, version: str, functions: Sequence[str]) -> None:
         self._functions = functions
-        self._assistant, self._version, self._requests = assistant, version, received.requests
+        self._assistant = assistant
+        self._version = version
+        self._requests = received.requests
         self._told: asyncio.Queue[dict[str, object] | None] = asyncio.Queue()  # None: a request has ended
         for error in received.errors:
             self._told.put_nowait(error)
@@ -165,7 +167,8 @@ async def receive(request: Request) -> Response:
         except RpcError as error:
             status = 404 if error.error["code"] == UNKNOWN_METHOD else 400
             return answer(error.response(received.requests[0]["id"]), status)
-    caller, assistants = caller_of(request), _assistants_of(request)
+    caller = caller_of(request)
+    assistants = _assistants_of(request)
     session = request.headers.get(SESSION, "")
     for given_up in received.cancelled:
         assistants.cancel((caller.name, session, given_up))

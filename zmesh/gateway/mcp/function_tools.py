@@ -101,8 +101,11 @@ async def result_of(
     rights: ClientRights, agent: Agent, info: FunctionInfo, arguments: object, call: ToolRequest, timeout_s: float
 ) -> object:
     """Call a function for an assistant. Returns its result, or the list of its items. Raises ``NetworkError``."""
-    steps, to = itertools.count(1), chosen(rights.network, info.name)
-    loop, told_at, size = asyncio.get_running_loop(), -inf, 0
+    steps = itertools.count(1)
+    to = chosen(rights.network, info.name)
+    loop = asyncio.get_running_loop()
+    told_at = -inf
+    size = 0
     found: list[msgspec.Raw] = []
     hear = progress_to(call, steps)
     values = values_of(agent, to, info, encoded_arguments(info, arguments), hear, timeout_s=timeout_s)

@@ -93,7 +93,8 @@ class AssistantJobs:
         """Answer or cancel a job, wait for it, and describe it."""
         if cancel and answer is not None:
             raise UsageError("either answer a job or cancel it")
-        job, answered = await self._jobs.job(job_id), ""
+        job = await self._jobs.job(job_id)
+        answered = ""
         if cancel:
             await job.cancel()
         elif answer is not None:
@@ -164,7 +165,8 @@ def _task(status: JobStatus) -> Json:
 
 async def _detailed(job: OutsiderJob) -> Json:
     """An error that the function lists in ``raises`` is a tool's result. Only other errors make a task fail."""
-    status, task = job.found, _task(job.found)
+    status = job.found
+    task = _task(job.found)
     if status.state == "asking":
         asked = {"mode": "form", "message": status_text(status), "requestedSchema": _form(status.schema)}
         return task | {"inputRequests": {status.question_id: {"method": "elicitation/create", "params": asked}}}

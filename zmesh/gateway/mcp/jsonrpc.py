@@ -40,8 +40,13 @@ INSTRUCTIONS: Final = (
     "You are an agent of a mesh, with other agents: programs, services and assistants on several machines. See who is "
     "there with 'who', and read your messages now and then: others may wait for your answer."
 )
-NOT_JSON, INVALID_REQUEST, UNKNOWN_METHOD, INVALID_PARAMS, INTERNAL_ERROR = -32700, -32600, -32601, -32602, -32603
-MISSING_CAPABILITY, UNSUPPORTED_VERSION = -32021, -32022
+NOT_JSON = -32700
+INVALID_REQUEST = -32600
+UNKNOWN_METHOD = -32601
+INVALID_PARAMS = -32602
+INTERNAL_ERROR = -32603
+MISSING_CAPABILITY = -32021
+UNSUPPORTED_VERSION = -32022
 
 Id = str | int | float
 Message = dict[str, Any]  # a request or a notification of the assistant
@@ -135,7 +140,9 @@ def read(data: bytes, version: str = "") -> Received:
 def _add(received: Received, message: object) -> None:
     if not isinstance(message, dict):
         raise RpcError(INVALID_REQUEST, "a message is one JSON object")
-    method, request, params = message.get("method"), _id_in(message, "id"), _object_in(message, "params")
+    method = message.get("method")
+    request = _id_in(message, "id")
+    params = _object_in(message, "params")
     if not isinstance(method, str):
         if "result" not in message and "error" not in message:
             raise RpcError(INVALID_REQUEST, "a request has a method, which is a text", request=request)
@@ -167,7 +174,8 @@ def check(message: Message, version: str = "") -> bool:
 
     ``version`` is the one that the transport names, if any.
     """
-    method, meta = message["method"], meta_of(message)
+    method = message["method"]
+    meta = meta_of(message)
     is_implied = version == CURRENT or (not version and (CAPABILITIES in meta or method == "server/discover"))
     spoken = meta.get(VERSION, CURRENT if is_implied else version or WITH_INITIALIZE[0])
     if not isinstance(spoken, str):
@@ -270,7 +278,8 @@ async def _call(
     toolbox: Toolbox, message: Message, notify: Notify, functions: Sequence[str], *, takes_tasks: bool
 ) -> dict[str, object]:
     """Run a tool, and return its text. Its error is returned as text too, so that the assistant can react to it."""
-    params, meta = message["params"], meta_of(message)
+    params = message["params"]
+    meta = meta_of(message)
     token = _id_in(meta, "progressToken")
 
     def report(progress: float, text: str) -> None:
@@ -278,7 +287,8 @@ async def _call(
             told = {"progressToken": token, "progress": progress, "message": text}
             notify({"jsonrpc": "2.0", "method": "notifications/progress", "params": told})
 
-    name, arguments = params.get("name"), params.get("arguments") or {}
+    name = params.get("name")
+    arguments = params.get("arguments") or {}
     if not isinstance(name, str) or not isinstance(arguments, dict):
         raise RpcError(INVALID_PARAMS, "a call has the name of a tool, and an object of arguments")
     began = -inf if message.get("is_batched") else asyncio.get_running_loop().time()

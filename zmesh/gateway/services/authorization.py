@@ -1,8 +1,9 @@
 """The one check for outsiders, at every door: HTTP, WebSocket, MCP, A2A and the commands of ``zmesh``.
 
-A door carries out each request inside ``with AuthorizedRequest(rights)``, and the code of the request calls ``rights.check``
-before it acts. The permit remembers these checks, makes them again when the policy or the token changes, and interrupts
-the request if one fails. What outlasts a request, such as a membership in a group, uses ``rights.listen``.
+A door carries out each request inside ``with AuthorizedRequest(rights)``, and the code of the request calls
+``rights.check`` before it acts. The permit remembers these checks, makes them again when the policy or the token
+changes, and interrupts the request if one fails. What outlasts a request, such as a membership in a group, uses
+``rights.listen``.
 
 ``zmesh mcp`` imports this module before the library is loaded.
 """
@@ -222,7 +223,8 @@ class Caller(ClientRights):
     def _is_within_limits(self, act: str, target: str | int) -> bool:
         if (limits := self._limits) is None:
             return True
-        everybody, acts = limits.actor("", ()), zmesh.security.Act
+        everybody = limits.actor("", ())
+        acts = zmesh.security.Act
         if isinstance(target, str):
             return limits.find(everybody, acts(act), target) is not None
         agent = self.network.registry.agent(target)
@@ -234,7 +236,8 @@ class Caller(ClientRights):
             known = self._tokens.known()
         except KeystoreError:
             known = {}
-        token, at_ms = self._token, now_ms()
+        token = self._token
+        at_ms = now_ms()
         if not (self._is_valid and known.get(token.digest) is token and at_ms < token.expires_ms):
             self.compare(known, at_ms)
         return self._is_valid
@@ -254,7 +257,8 @@ class Caller(ClientRights):
             raise self._refused(error, "token", "go on", _why_invalid(self._token))
 
     def _follow(self) -> Listener:
-        stop, watched = super()._follow(), self._tokens.watch(self)
+        stop = super()._follow()
+        watched = self._tokens.watch(self)
 
         def stop_both() -> None:
             stop()
@@ -303,7 +307,9 @@ class AuthorizedRequest:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.rights._forget(self._review)
-        task, self._task, self.is_open = self._task, None, False
+        task = self._task
+        self._task = None
+        self.is_open = False
         if self._is_cancelling and task is not None and not task.uncancel() and self.loss is not None:
             raise self.loss from None
         if error is not None:
@@ -335,14 +341,16 @@ class AuthorizedRequest:
 
 async def with_changes(rights: ClientRights, items: AsyncIterator[T]) -> AsyncGenerator[T | None]:
     """Yield the items of a generator, and None between them whenever the rights may have changed. Closes it."""
-    news, has_changed = asyncio.Event(), False
+    news = asyncio.Event()
+    has_changed = False
 
     def note_change() -> None:
         nonlocal has_changed
         has_changed = True
         news.set()
 
-    following, stop = None, rights.listen(note_change)
+    following = None
+    stop = rights.listen(note_change)
     try:
         while True:
             following = asyncio.ensure_future(anext(items, None))
@@ -369,7 +377,9 @@ class ValidTokens:
     """The tokens of the gateway's machine, and the callers that must learn when theirs ends."""
 
     def __init__(self, network: AgentNetwork, tokens: Tokens, tasks: Tasks) -> None:
-        self._network, self._tokens, self._tasks = network, tokens, tasks
+        self._network = network
+        self._tokens = tokens
+        self._tasks = tasks
         self._known: Mapping[bytes, Token] = {}
         self._revoked: dict[bytes, Token] = {}
         self._watched: dict[Caller, None] = {}
@@ -392,9 +402,13 @@ class ValidTokens:
             return Caller(self._network, door, self, token)
         address = address or "an unknown address"
         if (token := token or self._revoked.get(digest)) is not None:
-            who, what, rule = f"token {token.name}", f"enter from {address}", _why_invalid(token)
+            who = f"token {token.name}"
+            what = f"enter from {address}"
+            rule = _why_invalid(token)
         else:
-            who, what, rule = address, "enter", "the token is wrong" if text else "there is no token"
+            who = address
+            what = "enter"
+            rule = "the token is wrong" if text else "there is no token"
         with suppress(NetworkError):  # the network was left
             self._network.note_refusal(door, "token", who, what, rule)
         problem = "this token is not valid, or not any more" if text else "this needs a token"

@@ -42,7 +42,8 @@ def is_hidden(rights: ClientRights, agent: AgentNode | None) -> bool:
 
 async def visible_events(rights: ClientRights) -> AsyncGenerator[RegistryEvent]:
     """``registry.watch()`` without hidden agents. When rights change, those concerned are added or removed."""
-    registry, kinds = rights.network.registry, zmesh.RegistryEventKind
+    registry = rights.network.registry
+    kinds = zmesh.RegistryEventKind
     shown: set[tuple[str, int]] = set()  # by node and id
     async with contextlib.aclosing(with_changes(rights, registry.watch())) as events:
         async for event in events:
@@ -105,7 +106,8 @@ async def functions_for(rights: ClientRights) -> list[FunctionInfo]:
 
 def _is_sound(info: FunctionInfo) -> bool:
     """Any agent can say that it is a function. A client would reject a whole list for one wrong description."""
-    parameters, required = info.arguments.get("properties", {}), info.arguments.get("required", [])
+    parameters = info.arguments.get("properties", {})
+    required = info.arguments.get("required", [])
     if not (isinstance(parameters, dict) and isinstance(required, list)):
         return False
     return all(isinstance(each, dict) for each in parameters.values()) and all(type(each) is str for each in required)

@@ -133,8 +133,11 @@ class OutsiderJob:
     """A job that a caller has found or started. Each method checks the caller's rights again."""
 
     def __init__(self, jobs: OutsiderJobs, job: Job[object], found: JobStatus) -> None:
-        self._jobs, self._job = jobs, job
-        self.function, self.id, self.is_new = job.function, job.id, job.is_new
+        self._jobs = jobs
+        self._job = job
+        self.function = job.function
+        self.id = job.id
+        self.is_new = job.is_new
         self.found = found  # its status when it was found or started
 
     async def status(self) -> JobStatus:

@@ -1,4 +1,7 @@
-"""The present state of the mesh for the live page. ``MeshSampler`` asks all nodes once a second while the page is open."""
+"""The present state of the mesh for the live page.
+
+``MeshSampler`` asks all nodes once a second while the page is open.
+"""
 
 from __future__ import annotations
 
@@ -145,13 +148,15 @@ class MeshSampler:
         now = monotonic()
         if self._looking is None or now - self._looked_at > INTERVAL_S / 2:
             # Each watcher awaits this task, and gets its failure.
-            self._looking, self._looked_at = asyncio.create_task(self._look()), now
+            self._looking = asyncio.create_task(self._look())
+            self._looked_at = now
         looking = self._looking
         await asyncio.wait((looking,))  # if one watcher leaves, this continues for the others
         return looking.result()
 
     async def _look(self) -> LiveMesh:
-        network, before = self._network, self._samples
+        network = self._network
+        before = self._samples
         nodes = [node for node in network.registry.nodes() if not node.is_client]
         asked = [node.node_id for node in nodes if node.status is not NodeStatus.DISCONNECTED][:MAX_ASKED]
         jobs, answers = await asyncio.gather(self._jobs_without_worker(), asyncio.gather(*map(self._ask, asked)))
@@ -160,7 +165,8 @@ class MeshSampler:
         # One late answer does not make the problems of a node vanish from the page.
         self._samples = {name: before[name] for name in asked if name in before and _is_recent(before[name])} | now
         pairs = {name: (before[name], now[name]) for name in now if name in before and _is_recent(before[name])}
-        agents, info = network.registry.agents(), network.info()
+        agents = network.registry.agents()
+        info = network.info()
         return LiveMesh(
             at_ms=now_ms(),
             node_id=info.node_id,
@@ -207,7 +213,8 @@ class MeshSampler:
         return _Sample(monotonic(), activity)
 
     def _node(self, info: NodeInfo, pair: tuple[_Sample, _Sample] | None) -> LiveNode:
-        sample, now = self._samples.get(info.node_id), monotonic()
+        sample = self._samples.get(info.node_id)
+        now = monotonic()
         is_unanswered = now - self._silent_since.get(info.node_id, now) > UNANSWERED_S
         problems = None if sample is None else sample.activity.problems
         return LiveNode(info, None if pair is None else _rates(*pair), problems, is_unanswered)
@@ -256,7 +263,8 @@ def _rate(before: int, now: int, earlier: _Sample, later: _Sample) -> float:
 
 
 def _rates(earlier: _Sample, later: _Sample) -> NodeRates:
-    before, now = earlier.activity.statistics, later.activity.statistics
+    before = earlier.activity.statistics
+    now = later.activity.statistics
 
     def rate(*names: str) -> float:
         return _rate(

@@ -40,7 +40,10 @@ class Memberships:
     def __init__(self, rights: ClientRights, agent: Agent, tasks: Tasks, on_pause: Callable[[str], None]) -> None:
         """``on_pause`` is called with the reason, after it was added to ``paused``."""
         self.paused: dict[tuple[str, str], str] = {}  # the reasons, by act and target
-        self._rights, self._agent, self._tasks, self._on_pause = rights, agent, tasks, on_pause
+        self._rights = rights
+        self._agent = agent
+        self._tasks = tasks
+        self._on_pause = on_pause
         self._capabilities = agent.capabilities
         self._groups: dict[str, _Terms] = {}
         self._left: set[str] = set()  # those of them that the agent is not in now
@@ -69,7 +72,8 @@ class Memberships:
     ) -> None:
         """See ``Agent.join_group``. Raises ``Refused``."""
         self._rights.decide(SUBSCRIBE, group)
-        before, had_left = self._groups.get(group), group in self._left
+        before = self._groups.get(group)
+        had_left = group in self._left
         self._groups[group] = _Terms(queue, last_values, newest)  # first: the agent is in it even if this is cancelled
         self._has_newest |= newest
         self._left.discard(group)

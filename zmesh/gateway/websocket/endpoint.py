@@ -63,7 +63,9 @@ class Closing(Exception):
 
     def __init__(self, code: int, error: str, text: str) -> None:
         super().__init__(text)
-        self.code, self.error, self.text = code, error, text
+        self.code = code
+        self.error = error
+        self.text = text
 
     @classmethod
     def because(cls, error: NetworkError) -> Closing:

@@ -93,14 +93,19 @@ class ResumeBuffer:
         except (OSError, RuntimeError):
             pass  # the connection broke or was closed; its reader will notice
         finally:
-            outlet.is_busy, outlet.flushing = False, None
+            outlet.is_busy = False
+            outlet.flushing = None
 
     def _take(self) -> list[Line]:
         """The next ops to send; empty if there are none."""
         if self._uncounted:
-            uncounted, self._uncounted = self._uncounted, []
+            uncounted = self._uncounted
+            self._uncounted = []
             return uncounted
-        waiting, sent, lines, size = self._waiting, self._sent, [], 0
+        waiting = self._waiting
+        sent = self._sent
+        lines = []
+        size = 0
         while waiting and size < SENT_TOGETHER_BYTES:
             line = waiting.popleft()
             sent.append(line)
@@ -129,7 +134,8 @@ class ResumeBuffer:
 
     def sift(self, keeps: Callable[[Line], bool]) -> None:
         """Drop some of the ops that were not sent yet."""
-        waiting, self._waiting = self._waiting, deque(filter(keeps, self._waiting))
+        waiting = self._waiting
+        self._waiting = deque(filter(keeps, self._waiting))
         self.size -= sum(map(len, waiting)) - sum(map(len, self._waiting))
         self._wake()
 
@@ -175,7 +181,8 @@ class ResumeBuffer:
         self._wake()
 
     def _wake(self) -> None:
-        waiters, self._room = self._room, []
+        waiters = self._room
+        self._room = []
         for waiter in waiters:
             if not waiter.done():
                 waiter.set_result(None)

@@ -518,7 +518,8 @@ class MsgpackCodec:
         data = received if isinstance(received, bytes) else received.encode()
         unpacker = msgpack.Unpacker(max_buffer_size=len(data))
         unpacker.feed(data)
-        lines, begin = [], 0
+        lines = []
+        begin = 0
         while begin < len(data):
             try:
                 unpacker.skip()

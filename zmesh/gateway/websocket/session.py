@@ -128,7 +128,9 @@ class Session:
 
     def _change_speaker(self, speaker: Agent) -> None:
         """The earlier one stays for the ops that it has begun."""
-        earlier, self._speaker, self._is_speaker_outdated = self._speaker, speaker, False
+        earlier = self._speaker
+        self._speaker = speaker
+        self._is_speaker_outdated = False
         begun = asyncio.gather(
             *(task for number, task in self._tasks.items() if number not in self._watches), return_exceptions=True
         )
@@ -312,8 +314,10 @@ class Session:
     # -- messages of the client ----------------------------------------------------------------------------------------
 
     async def _request(self, request: op.RequestOp) -> Reply:
-        to, payload = self._destination(request), check_content(request.text, request.data)
-        timeout_s, options = request.timeout_s, RequestOptions()
+        to = self._destination(request)
+        payload = check_content(request.text, request.data)
+        timeout_s = request.timeout_s
+        options = RequestOptions()
         if request.idle_timeout_s is not None:
             options["idle_timeout_s"] = request.idle_timeout_s
         elif timeout_s is None:
@@ -383,7 +387,8 @@ class Session:
 
     async def _publish(self, request: op.PublishOp) -> Reply:
         self.caller.check(Act.PUBLISH, request.group)
-        payload, sender = check_content(request.text, request.data), await self._sender()
+        payload = check_content(request.text, request.data)
+        sender = await self._sender()
         receipt = await sender.publish(
             request.group, payload, key=request.key, priority=request.priority, durable=request.durable
         )
@@ -426,7 +431,8 @@ class Session:
 
         A newest message is handled when the client has it, so that the next one is new.
         """
-        size, is_newest = len(message.payload), self._wants_newest(message)
+        size = len(message.payload)
+        is_newest = self._wants_newest(message)
         may_overdraw = (is_newest or message.priority >= MessagePriority.HIGH) and self.buffer.size < MOST_BYTES // 2
         if size > (op.MAX_NEWEST_BYTES if is_newest else op.MAX_PAYLOAD_BYTES):
             self._miss(message.group, 1)
@@ -453,7 +459,8 @@ class Session:
         """Report dropped messages as soon as there is room, before any newer message."""
         if not self._missed or self.buffer.is_full:
             return
-        missed, self._missed = self._missed, Counter()
+        missed = self._missed
+        self._missed = Counter()
         for group, count in missed.items():
             self._tell(op.MissedOp(count, group))
 

@@ -83,7 +83,8 @@ class SpanProgress:
         """Wake all that wait for this stage, or for an earlier one."""
         self.is_kept |= stage == KEPT
         for its_stage in range(stage + 1):
-            waiting, self._waiting[its_stage] = self._waiting[its_stage], {}
+            waiting = self._waiting[its_stage]
+            self._waiting[its_stage] = {}
             for future in waiting:
                 if not future.done():
                     future.set_result(None)
@@ -203,7 +204,8 @@ class DurableReceipts:
     def ended(self, run: SentSpan, cause: str, error: str) -> None:
         """Report that messages were handled, or never will be. They may be parts of several runs that were stored."""
         for followed, progress in self._find(run):
-            first, last = max(run.first, followed.first), min(run.last, followed.last)
+            first = max(run.first, followed.first)
+            last = min(run.last, followed.last)
             progress.ended(first - followed.moved_by, last - followed.moved_by, cause, error)
 
     def close(self, error: NetworkError) -> None:

@@ -107,7 +107,9 @@ def runs_of(
     ids: list[str] = []
     terms, changes = NO_TERMS, {terms.at: terms for terms in post.options}
     for at, message in enumerate(post.messages):
-        number, after, payload = message.number, message.after, message.payload
+        number = message.number
+        after = message.after
+        payload = message.payload
         if (
             run is not None
             and at not in changes
@@ -137,7 +139,10 @@ def runs_of(
         else:
             if run is not None:
                 yield from _with_ids(run, ids, before)
-            before, ttl_ms, room, ids = after, message.ttl_ms, RUN_BYTES, []
+            before = after
+            ttl_ms = message.ttl_ms
+            room = RUN_BYTES
+            ids = []
             is_sealed = message.message_type >= SEALED
             terms = changes.get(at, terms)
             origin = terms.origin and (terms.origin if is_own else node_id)  # no peer speaks for another node
@@ -241,7 +246,8 @@ class DurableInbox:
         self._restored = self.table.load_now()
 
     def start(self) -> None:
-        now, wall_ms = self._runtime.clock(), self._runtime.wall_ms()
+        now = self._runtime.clock()
+        wall_ms = self._runtime.wall_ms()
         restored = [part for stored in self._restored for part in self._restore(stored, now, wall_ms)]
         self._restored = []
         lasts = {SequenceKey(*key): last for key, last in self.table.last_numbers.items()}
@@ -303,7 +309,8 @@ class DurableInbox:
                 return
             reason = f"durable messages cannot be stored, and are sent again: {error}"
             self._incidents.begin(IncidentKind.JOURNAL_FAILED, source="new messages", reason=reason)
-            now, wall_ms = self._runtime.clock(), self._runtime.wall_ms()
+            now = self._runtime.clock()
+            wall_ms = self._runtime.wall_ms()
             self.machine.undo(now, [run_of(stored, now, wall_ms) for stored in fresh])
             self.held_bytes -= size
             self._room_made()
@@ -362,7 +369,8 @@ class DurableInbox:
         )
 
     def _stored(self, judged: list[tuple[SequenceKey, int | None]], fresh: list[StoredSpan]) -> None:
-        now, wall_ms = self._runtime.clock(), self._runtime.wall_ms()
+        now = self._runtime.clock()
+        wall_ms = self._runtime.wall_ms()
         for stored in fresh:
             self._runs[stored.row] = stored
             self._note_shared(stored)
@@ -481,7 +489,8 @@ class DurableInbox:
             busy = self.machine.blocked_after(now, stream, STALLED_S / 2)
             return busy if busy is not None and self.machine.suspend(now, stream, SUSPENSION_S) else None
         self.machine.suspend(now, stream, SUSPENSION_S)
-        stored, last = dispatched.stored, dispatched.next - (not dispatched.is_busy)
+        stored = dispatched.stored
+        last = dispatched.next - (not dispatched.is_busy)
         for number in range(last + 1, dispatched.last + 1):
             if (attempt := stored.attempts.get(number, 0)) > 0:  # counted in advance
                 self._updates.count(stored, number, attempt - 1)
@@ -525,7 +534,8 @@ class DurableInbox:
     def held_up(self, now: float, for_s: float) -> Iterator[tuple[int, str, float]]:
         """Where messages wait for an agent that shows no sign of work: the agent, its message's id, and how long."""
         for dispatched in self._dispatcher.unfinished():
-            silent_s, run = now - max(dispatched.began_at, dispatched.seen_at), dispatched.run
+            silent_s = now - max(dispatched.began_at, dispatched.seen_at)
+            run = dispatched.run
             if silent_s < for_s or dispatched.next > run.last:
                 continue
             if not dispatched.is_busy or dispatched.next < run.last or any(self.machine.waiting_runs(run.stream)):
@@ -546,7 +556,8 @@ class DurableInbox:
 
     def _go_on(self, dispatched: DispatchedSpan) -> None:
         """Process the progress of messages that were given to a handler."""
-        now, run = self._runtime.clock(), dispatched.run
+        now = self._runtime.clock()
+        run = dispatched.run
         if dispatched.next > dispatched.reported:
             dispatched.reported = dispatched.next
             has_begun_next = not dispatched.is_over or dispatched.error is not None
@@ -630,7 +641,8 @@ class DurableInbox:
                 sender if self._mesh.home_of(sender) in (None, stored.origin) else NOBODY for sender in stored.senders
             ]
         senders = stored.senders[run.first - stored.first : 1 + run.last - stored.first]
-        node_id, is_sealed = stored.sender_node, stored.message_type >= SEALED
+        node_id = stored.sender_node
+        is_sealed = stored.message_type >= SEALED
         may_send = {
             sender: self._mesh.may_reach(node_id, sender, stored.to_agent, stored.group, is_sealed)
             for sender in dict.fromkeys(senders)
@@ -700,7 +712,8 @@ class DurableInbox:
         """Give messages to their agent. Sealed ones, which share one sender, stay sealed in the journal."""
         stored = dispatched.stored
         if stored.message_type >= SEALED:
-            node_id, payloads = stored.second_text or self._runtime.node_id, stored.payloads or ()
+            node_id = stored.second_text or self._runtime.node_id
+            payloads = stored.payloads or ()
             try:
                 purpose = purpose_of_message(stored.senders[0], stored.to_agent)
                 dispatched.opened = unsealed(self._runtime, node_id, payloads, purpose)
@@ -721,7 +734,8 @@ class DurableInbox:
         """Read the payloads of a run, and of the next ones of its stream. Returns False if they are damaged."""
         if stored.payloads is not None:
             return True
-        wanted, size = {stored.row: stored}, stored.payload_bytes
+        wanted = {stored.row: stored}
+        size = stored.payload_bytes
         for upcoming in self.machine.upcoming(run.stream, READ_AHEAD):
             ahead = self._runs[upcoming.row]
             size += ahead.payload_bytes
@@ -743,7 +757,8 @@ class DurableInbox:
 
     def _make_dead_letter(self, effect: MakeDeadLetter) -> None:
         run = effect.run
-        stored, (message_id,) = self._runs[run.row], self._ids_of(run)
+        stored = self._runs[run.row]
+        (message_id,) = self._ids_of(run)
         self._note_lost(LossCause.DEAD_LETTER, run, effect.error)
         self._tell_outcome(run, "handler_error", effect.error)
         self._report_dead_letter(message_id, stored.to_agent, effect.error)
@@ -822,7 +837,8 @@ class DurableInbox:
         """Give dead letters to handlers again, with no attempt counted. Returns how many there were."""
         await self._updates.written()
         found: list[StoredSpan] = await wait_for_callback(lambda done: self.table.replay(letters, done))
-        now, wall_ms = self._runtime.clock(), self._runtime.wall_ms()
+        now = self._runtime.clock()
+        wall_ms = self._runtime.wall_ms()
         runs = [run for stored in found for run in self._restore(stored, now, wall_ms)]
         self.note_outcome([stored.message_id for stored in found], 0)
         self._do(self.machine.readmit(now, runs))
@@ -983,7 +999,8 @@ class InboxUpdates:
     def write(self, *, is_urgent: bool = False) -> None:
         """Write what was collected."""
         self._is_scheduled = False
-        attempts, self._attempts = self._attempts, {}
+        attempts = self._attempts
+        self._attempts = {}
         deletes = self._writing is None and self._ended.count > 0 and (is_urgent or self._is_due)
         if (attempts or deletes) and not self._is_gathering:
             self._is_gathering = True
@@ -1076,10 +1093,14 @@ class DispatchedSpan:
 
     def messages(self, origin: Origin, token: int, clock: Callable[[], float]) -> Iterator[ReceivedMessage]:
         """Yield the messages, as long as the handler returns from each. The others get their turn later."""
-        run, stored = self.run, self.stored
-        message_type, priority = MESSAGE_TYPES[stored.message_type], PRIORITIES[stored.priority]
+        run = self.run
+        stored = self.stored
+        message_type = MESSAGE_TYPES[stored.message_type]
+        priority = PRIORITIES[stored.priority]
         skipped = run.first - stored.first
-        ids, senders, payloads = stored.ids_from(run.first), stored.senders, self.opened or stored.payloads or []
+        ids = stored.ids_from(run.first)
+        senders = stored.senders
+        payloads = self.opened or stored.payloads or []
         for at in range(skipped, skipped + 1 + self.last - run.first):
             if self.is_busy or self.is_over or self.error is not None:
                 return
@@ -1141,7 +1162,8 @@ class InboxDispatcher:
             dispatched.is_over = True
             self._go_on(dispatched)
             return
-        token, self._next = self._next, self._next + 1
+        token = self._next
+        self._next = self._next + 1
         self._given[token] = dispatched
         origin = self._origins.get((stored.sender_node, stored.group))
         if origin is None:
@@ -1170,7 +1192,8 @@ class InboxDispatcher:
 
     def shorten(self, dispatched: DispatchedSpan, last: int) -> None:
         """Give the handler no message after ``last``."""
-        dispatched.run, dispatched.last = dispatched.run._replace(last=last), last
+        dispatched.run = dispatched.run._replace(last=last)
+        dispatched.last = last
         if last < dispatched.next:
             dispatched.is_over = True
             self._given = {token: each for token, each in self._given.items() if each is not dispatched}
@@ -1213,7 +1236,8 @@ class InboxDispatcher:
             text = f"its handler showed no sign of work for {self._silence_s:g} s: let it await message.progress()"
             self._mailboxes.handlers.stop(dispatched.origin, token, text)
             if silent_s > self._silence_s + CANCEL_GRACE_S:
-                dispatched.error, dispatched.is_busy = text, False
+                dispatched.error = text
+                dispatched.is_busy = False
                 self._moved[token] = dispatched
                 self._schedule()
         return self._look_at if self._given else inf

@@ -108,7 +108,8 @@ class Recipients:
 
     def may_pass_on(self, job: StoredSpan, to_agent: int) -> bool:
         """Another node judges the job as one of this node's own. So this node checks its first sender too."""
-        own, node_id = self._runtime.node_id, self.home_of(to_agent)
+        own = self._runtime.node_id
+        node_id = self.home_of(to_agent)
         if node_id is None or node_id == own:
             return node_id == own
         senders = [(own, NOBODY), *((job.sender_node, sender) for sender in dict.fromkeys(job.senders))]
@@ -131,7 +132,8 @@ class Recipients:
             found = [one for one in self._listed(wanted) if one != from_agent]
         else:
             with suppress(UnknownAgent):
-                capable, may_offer = self._registry.capable(wanted.name), self._runtime.access.may_offer
+                capable = self._registry.capable(wanted.name)
+                may_offer = self._runtime.access.may_offer
                 found = [agent_id for agent_id, node_id, _ in capable if may_offer(node_id, wanted.name)]
         return [one for one in found if self.reachability(one) is Reachability.PRESENT]
 
@@ -178,7 +180,8 @@ class Recipients:
         if is_sealed:
             listed = list(filter(self._registry.incarnation_of, older))
             check_sealable(group, has_queues=any(one.to for one in copies), older=listed)
-            copies, older = dict(self._sealed(from_agent, group, copies, data)), []
+            copies = dict(self._sealed(from_agent, group, copies, data))
+            older = []
         withheld = {copy: copies.pop(copy) for copy in list(copies) if not self.may_hear(copy.to_agent, group)}
         if not (copies or older):
             raise UnknownAgent(
@@ -292,9 +295,11 @@ class Recipients:
 
     def _members_to_serve(self, key: tuple[str, str]) -> dict[int, StoredGroupMember]:
         """The members that get copies: those that are present, and those that have not been absent for too long."""
-        members, now_ms = self._members.get(key, {}), self._runtime.wall_ms()
+        members = self._members.get(key, {})
+        now_ms = self._runtime.wall_ms()
         for agent_id, member in list(members.items()):
-            reachability, age_ms = self.reachability(agent_id), now_ms - member.seen_ms
+            reachability = self.reachability(agent_id)
+            age_ms = now_ms - member.seen_ms
             if reachability is Reachability.PRESENT:
                 if age_ms > SEEN_MS:
                     self._put(key, StoredGroupMember(agent_id, now_ms, member.is_lasting))
@@ -366,7 +371,8 @@ class Recipients:
         node_id = outbox.origin.node_id
         if node_id not in self._asked:
             return
-        now, may = self._runtime.clock(), self._runtime.access.may
+        now = self._runtime.clock()
+        may = self._runtime.access.may
         self._unlisted = {agent_id: told for agent_id, told in self._unlisted.items() if now < told[1]}
         for one in note.members:
             if one.is_present and len(self._unlisted) < MAX_MEMBERS and self._registry.home_of(one.agent_id) is None:

@@ -1,8 +1,8 @@
 """Durable messages at their sender: stored in the journal, then posted to the nodes that have their agents.
 
 ``DurableOutbox.submit`` adds a message to a run, and what was submitted in one turn of the event loop is stored
-together. ``messaging/protocol/durable.py`` decides when a run leaves, in a Post with others, and ``DurableBatchQueues`` carries
-Posts over the links. The receiving node answers with notes: what it keeps, and what was handled.
+together. ``messaging/protocol/durable.py`` decides when a run leaves, in a Post with others, and ``DurableBatchQueues``
+carries Posts over the links. The receiving node answers with notes: what it keeps, and what was handled.
 """
 
 from __future__ import annotations
@@ -69,7 +69,8 @@ GATHER_S: Final = 0.02  # between two deletions of a busy node, so that most com
 LOOK_S: Final = 0.5  # between two checks of who is away
 # A member of a queue gets twice as many messages in advance as it has finished between two checks. The others wait
 # here, where they can still go to other members.
-LEAST_AHEAD, MOST_AHEAD = 2, 4096
+LEAST_AHEAD = 2
+MOST_AHEAD = 4096
 TOGETHER: Final = 8  # messages to a queue that share a run at most, because a run goes to one member
 MAX_MOVED_AWAY: Final = 10_000  # streams
 MOVED_TO_IDLE: Final = 10_000  # messages, at each check
@@ -232,7 +233,8 @@ class DurableOutbox:
         self._restored = self.table.load_now()
 
     def start(self) -> None:
-        now, wall_ms = self._runtime.clock(), self._runtime.wall_ms()
+        now = self._runtime.clock()
+        wall_ms = self._runtime.wall_ms()
         runs = []
         for stored in self._restored:
             run = self._enter(stored)
@@ -263,7 +265,8 @@ class DurableOutbox:
 
         ``to`` is a result of ``text_of``, or "" for a message to this agent alone. ``group`` is where it was published.
         """
-        size, trace = len(payload), self._runtime.tracing.headers()
+        size = len(payload)
+        trace = self._runtime.tracing.headers()
         if self.held_bytes + size > self._limit_bytes:
             self.check_room(size)
         self.held_bytes += size
@@ -355,11 +358,13 @@ class DurableOutbox:
         """Number what was submitted in this turn of the loop, and store it together."""
         if self._is_renumbering or not self._submitted:
             return
-        submitted, self._submitted = self._submitted, []
+        submitted = self._submitted
+        self._submitted = []
         self._open.clear()
         for run in submitted:
             stored = run.stored
-            payloads, stream = stored.payloads or [], (stored.to_agent, stored.priority)
+            payloads = stored.payloads or []
+            stream = (stored.to_agent, stored.priority)
             stored.first = self._last_numbers[stream] + 1
             stored.last = self._last_numbers[stream] = stored.first + len(payloads) - 1
             stored.payload_bytes = sum(map(len, payloads))
@@ -389,8 +394,10 @@ class DurableOutbox:
         if error is not None:
             self._not_stored(submitted, error)
             return
-        now, wall_ms = self._runtime.clock(), self._runtime.wall_ms()
-        new, accepted = [], []
+        now = self._runtime.clock()
+        wall_ms = self._runtime.wall_ms()
+        new = []
+        accepted = []
         replaced: dict[SentSpan, list[SentSpan]] = {}  # runs, and their parts that are stored for other agents now
         for submitted_run in submitted:
             stored = submitted_run.stored
@@ -489,7 +496,8 @@ class DurableOutbox:
             moved: dict[SentSpan, StoredSpan] = {}
             for run in self.machine.runs_of(*stream):
                 if run.last >= first:
-                    begin, number = number + 1, number + 1 + run.last - run.first
+                    begin = number + 1
+                    number = number + 1 + run.last - run.first
                     moved[run] = stored = msgspec.structs.replace(self._runs[run], first=begin, last=number)
                     stored.epoch, stored.oldest = self._epoch, self._oldest(*stream)
                     stored.attempts = {at + begin - run.first: count for at, count in stored.attempts.items()}
@@ -509,7 +517,8 @@ class DurableOutbox:
         self._do(self.machine.hold(self._runtime.clock(), *stream, is_held=False))
 
     def _renumbered(self, stream: tuple[int, int], moved: dict[SentSpan, StoredSpan]) -> None:
-        now, wall_ms = self._runtime.clock(), self._runtime.wall_ms()
+        now = self._runtime.clock()
+        wall_ms = self._runtime.wall_ms()
         self._do(self.machine.hold(now, *stream, is_held=True))
         for before, stored in moved.items():
             if before not in self._runs:
@@ -790,7 +799,8 @@ class DurableOutbox:
 
     def _limit(self, agent_id: int) -> None:
         """Limit how many messages a member of queues gets in advance, because others could do them."""
-        now, room = self._runtime.clock(), None
+        now = self._runtime.clock()
+        room = None
         if self._queued[agent_id] and not self._is_leaving:
             room = max(0, self._ahead.get(agent_id, LEAST_AHEAD) - self._shared.ahead[agent_id])
         self._do(self.machine.limit(now, agent_id, room))
@@ -823,7 +833,8 @@ class DurableOutbox:
             return False
         if not self._can_report_on(node_id, stream.to_agent):
             return False
-        now, wall_ms = self._runtime.clock(), self._runtime.wall_ms()
+        now = self._runtime.clock()
+        wall_ms = self._runtime.wall_ms()
         lost = []
         for run in self._shared.beyond(stream.to_agent, stream.priority, stream.last):
             stored = self._runs[run]
@@ -858,7 +869,8 @@ class DurableOutbox:
         A stream gets no answer while some of it is being moved, and the node asks again. It would otherwise drop
         messages that are not stored for another agent yet.
         """
-        shares, moving = [], self._moving_streams()
+        shares = []
+        moving = self._moving_streams()
         for to_agent, priority, last in map(msgspec.structs.astuple, asked):
             if (to_agent, priority) in moving:
                 continue
@@ -962,7 +974,8 @@ class DurableOutbox:
         self._delete()
 
     def _delete(self) -> None:
-        deleted, self._to_delete = self._to_delete, []
+        deleted = self._to_delete
+        self._to_delete = []
         if deleted:
             with suppress(JournalError):  # the node has left: these are sent again, and dropped there as duplicates
                 self.table.delete(deleted)
@@ -1004,7 +1017,8 @@ class DurableOutbox:
             while (damaged := (run.to_agent, run.priority, after)) in self._damaged:
                 after = self._damaged[damaged]
             ttl_ms = max(1, stored.expires_ms - wall_ms) if stored.expires_ms else 0
-            its_payloads, first = payloads[run], run.first
+            its_payloads = payloads[run]
+            first = run.first
             while first < run.last and stored.attempts.get(first) == ENDED:  # it is posted for the second time
                 first += 1
             if first > run.first:

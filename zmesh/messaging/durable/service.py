@@ -155,7 +155,8 @@ class DurableMessages:
                     "this node has no disk to keep durable messages on, as a client has none: send without durable=True"
                 )
             self._journal, outbox, inbox = await in_thread(self._read, self._storage)
-            self.outbox, self.inbox = outbox, inbox
+            self.outbox = outbox
+            self.inbox = inbox
         self._reviews = (
             OrphanedWork(self._runtime, self.locator, inbox, outbox),
             WaitingMessages(self._runtime, inbox, outbox),
@@ -307,7 +308,8 @@ class DurableMessages:
         """Like ``publish``, for a member that the policy no longer lets hear the group: its copy is a dead letter."""
         if self.inbox is None:
             raise NotJoined("this node has left the mesh: join again, then publish")
-        runtime, node_id = self._runtime, self.locator.home_of(copy.to_agent) or self._runtime.node_id
+        runtime = self._runtime
+        node_id = self.locator.home_of(copy.to_agent) or self._runtime.node_id
         kind = MessageType.BROADCAST + SEALED * is_sealed
         message_id = f"{new_epoch():012x}:{copy.to_agent:x}:{priority}:1"
         head = copy.to_agent, priority, 1, 1, [from_agent], kind, message_id, runtime.wall_ms(), 0
@@ -580,7 +582,8 @@ class PendingBatches:
             return waiting.post.journal_id == arrived.post.journal_id and waiting.session is not arrived.session
 
         if any(is_superseded(each) for each in self._waiting):
-            waiting, self._waiting = self._waiting, deque()
+            waiting = self._waiting
+            self._waiting = deque()
             for each in waiting:
                 if is_superseded(each):
                     each.release()
@@ -690,7 +693,8 @@ class StoredDeadLetters:
         wall_ms, _ = message_sources.get()
         outbox, epoch = OutboxTable(self._journal, wall_ms()), new_epoch()
         for run in runs:
-            stream, run.epoch = (run.to_agent, run.priority), epoch
+            stream = (run.to_agent, run.priority)
+            run.epoch = epoch
             run.first = run.last = outbox.last_numbers[stream] = outbox.last_numbers[stream] + 1
         wait_for(lambda done: outbox.append(runs, done))
         self._delete(letters)

@@ -75,7 +75,9 @@ class DurableBatchQueues:
         self._runtime = runtime
         self._link_to = link_to
         self._deliver_here = deliver_here
-        self._in_memory, self._read, self._make = in_memory, read, make
+        self._in_memory = in_memory
+        self._read = read
+        self._make = make
         self._connection_lost = connection_lost
         self._queues: dict[str, _PostQueue] = {}
 
@@ -112,7 +114,8 @@ class DurableBatchQueues:
     async def _send_queue(self, node_id: str, queue: _PostQueue) -> None:
         while queue.waiting or queue.unsent:
             if queue.unsent is not None:
-                (route, payload), queue.unsent = queue.unsent, None
+                (route, payload) = queue.unsent
+                queue.unsent = None
                 await self._send_slowly(node_id, queue, route, payload)
                 continue
             wanted = queue.waiting[0]
@@ -135,8 +138,10 @@ class DurableBatchQueues:
         if queue.is_lost or (queue.link is not None and queue.link is not link):
             self._lost(node_id, queue)  # all that left over the old link is sent again, this Post too
             return None
-        queue.link, queue.times_forgotten = link, link.times_forgotten
-        route, payload = Route(link, Kind.DURABLE_BATCH, 0, 0, 0, 0, 0), encode_durable(post)
+        queue.link = link
+        queue.times_forgotten = link.times_forgotten
+        route = Route(link, Kind.DURABLE_BATCH, 0, 0, 0, 0, 0)
+        payload = encode_durable(post)
         if len(payload) > INLINE_BYTES or link.budget <= 0 or link.closed is not None:
             return route, payload
         link.append(route, payload)
@@ -211,8 +216,10 @@ class DurableBatchAcks:
 
     def handled(self, run: ReceivedSpan, outcome: str, error: str, epoch: int, *, may_wait: bool) -> None:
         """Report the outcome of messages."""
-        key, handled = run.stream, self._note(run.stream.journal_id, may_wait=may_wait).handled
-        numbers, rest = range(run.first, run.last + 1), map(repeat, (outcome, error[:MAX_ERROR_CHARS], epoch))
+        key = run.stream
+        handled = self._note(run.stream.journal_id, may_wait=may_wait).handled
+        numbers = range(run.first, run.last + 1)
+        rest = map(repeat, (outcome, error[:MAX_ERROR_CHARS], epoch))
         handled += map(DurableOutcome, repeat(key.to_agent), repeat(key.priority), numbers, *rest)
 
     async def heard_by(self, node_id: str) -> None:
@@ -245,8 +252,11 @@ class DurableBatchAcks:
             self._send_all()
 
     def _send_all(self) -> None:
-        notes, self._open, self._is_scheduled = self._open, {}, False
-        ended, self._ended = self._ended, {}
+        notes = self._open
+        self._open = {}
+        self._is_scheduled = False
+        ended = self._ended
+        self._ended = {}
         for stream, last in ended.items():
             notes[stream.journal_id].ended.append(SequencePosition(stream.to_agent, stream.priority, last))
         for note in notes.values():

@@ -112,7 +112,8 @@ class StoredSpan(Struct):
 
     def part(self, first: int, last: int, payloads: list[bytes]) -> StoredSpan:
         """Some messages as a run of their own, with the attempts that the first has had. ``payloads`` are of all."""
-        begin, end = first - self.first, 1 + last - self.first
+        begin = first - self.first
+        end = 1 + last - self.first
         return replace(
             self,
             first=first,
@@ -343,7 +344,8 @@ class InboxTable(SpanTable):
         In each stream the numbers must ascend, also between calls. If the message before one could not be stored,
         ``done`` gets a ``JournalError``.
         """
-        streams, rows = self._table.streams, []
+        streams = self._table.streams
+        rows = []
         for run in runs:
             check(len(run.journal_id) == JOURNAL_ID_BYTES, "a journal id of 16 bytes")
             key = _INBOX_KEY.pack(run.journal_id, run.to_agent, run.priority)
@@ -379,7 +381,8 @@ class InboxTable(SpanTable):
         forgotten; each message is identified by the row that it would have by itself. Deleting a run twice is harmless.
         ``done`` gets the number of deleted runs.
         """
-        doomed, forgotten = [run.row for run in runs], [(row,) for row in counted]
+        doomed = [run.row for run in runs]
+        forgotten = [(row,) for row in counted]
         shorter = [(run.row, run.first) for run in begun if run.first <= run.last]
         letters = list(new_dead_letters)
 
@@ -521,7 +524,10 @@ def _attempts_checksum(row: int, attempts: int) -> int:
 
 
 class EpochTable:
-    """The ``ProducerHistory`` of a table's streams: a row of ``meta`` for each. Creating this blocks, as it reads them."""
+    """The ``ProducerHistory`` of a table's streams: a row of ``meta`` for each.
+
+    Creating this blocks, as it reads them.
+    """
 
     def __init__(self, journal: MessageJournal, table: str) -> None:
         self._journal = journal
@@ -551,7 +557,8 @@ class EpochTable:
         """Note the epoch of a run that follows the number ``after``. Call ``store`` for the run next."""
         epochs = self.of(key)
         if epochs.note(run.epoch, after, run.oldest):
-            self._epochs[key], self._unsaved[key] = epochs, None
+            self._epochs[key] = epochs
+            self._unsaved[key] = None
         if key in self._unsaved:
             self._to_write[key] = None
 
@@ -566,7 +573,8 @@ class EpochTable:
         def write(connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
             sink(connection, rows)
             for key, begun in written.items():
-                name, value = f"{self._prefix}{key.hex()}", msgpack.encode(begun)
+                name = f"{self._prefix}{key.hex()}"
+                value = msgpack.encode(begun)
                 row = name, value, crc32(name.encode() + value)
                 connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?, ?)", row)
 
@@ -619,7 +627,8 @@ class MemberTable:
 
     def store(self, group: str, queue: str, members: Iterable[StoredGroupMember]) -> None:
         """Replace the stored members of a group and queue."""
-        name, value = f"{_MEMBERS}{group}{_MARKS}{queue}", msgpack.encode(list(members))
+        name = f"{_MEMBERS}{group}{_MARKS}{queue}"
+        value = msgpack.encode(list(members))
         row = name, value, crc32(name.encode() + value)
         self._journal.submit(lambda connection: connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?, ?)", row))
 
@@ -711,7 +720,8 @@ class DeadLetterTable:
         found = []
         query = "SELECT letter, row, head, failure FROM dead_letters ORDER BY letter"
         for letter, row, head, failure in connection.execute(query).fetchall():
-            opened, why = open_head(row, head), _open_failure(letter, row, failure)
+            opened = open_head(row, head)
+            why = _open_failure(letter, row, failure)
             if opened is None or why is None:
                 self._set_aside(connection, letter)
             else:
@@ -726,7 +736,8 @@ class DeadLetterTable:
 
     def take(self, connection: sqlite3.Connection, letter: int) -> tuple[int, bytes, bytes] | None:
         """Remove a letter. Returns its original row, or None if the letter is missing or damaged."""
-        query, self._taken = "SELECT row, head, payload, failure FROM dead_letters WHERE letter = ?", None
+        query = "SELECT row, head, payload, failure FROM dead_letters WHERE letter = ?"
+        self._taken = None
         for row, head, payload, failure in connection.execute(query, (letter,)).fetchall():
             if open_row(row, head, payload) is None or _open_failure(letter, row, failure) is None:
                 self._set_aside(connection, letter)
@@ -798,7 +809,8 @@ class MessageTable:
         """
         lasts: dict[int, int] = {}
         for row, head, _ in rows:
-            stream, follows = row >> NUMBER_BITS, int.from_bytes(head[_FOLLOWS], "little")
+            stream = row >> NUMBER_BITS
+            follows = int.from_bytes(head[_FOLLOWS], "little")
             last = lasts.get(stream)
             if last is None:
                 last = self.streams.last(connection, stream)
@@ -982,7 +994,10 @@ def _stream_checksum(stream: int, key: bytes, last: int) -> int:
 _FIELDS: Final = struct.Struct("<QQQQqqBBIIB")
 _FOLLOWS: Final = slice(24, 32)  # the bytes of ``follows`` in a head
 _COUNT: Final = struct.Struct("<I")
-SEVERAL, MIXED, TRACED, EXTENDED = 0x80, 0x40, 0x20, 0x10
+SEVERAL = 0x80
+MIXED = 0x40
+TRACED = 0x20
+EXTENDED = 0x10
 _MARKS: Final = "\0"
 SHARED: Final = "\1"
 _payloads_decoder: Final = msgpack.Decoder(list[bytes])
@@ -1018,22 +1033,29 @@ def seal(stream: int, run: StoredSpan) -> Row:
     """
     check(0 < run.first <= run.last <= MAX_NUMBER, "a number from 1 to 2^43 - 1")
     row = run.row = stream << NUMBER_BITS | run.last
-    payloads, senders, kind = run.payloads or [], run.senders, run.message_type
-    payload, several = payloads[0], b""
+    payloads = run.payloads or []
+    senders = run.senders
+    kind = run.message_type
+    payload = payloads[0]
+    several = b""
     if len(payloads) > 1:
         kind |= SEVERAL
-        payload, several = msgpack.encode(payloads), _COUNT.pack(len(payloads))
+        payload = msgpack.encode(payloads)
+        several = _COUNT.pack(len(payloads))
         if senders.count(senders[0]) != len(senders):
             kind |= MIXED
             several += struct.pack(f"<{len(senders)}Q", *senders)
-    name, text, trace = run.message_id.encode(), run.second_text, b""
+    name = run.message_id.encode()
+    text = run.second_text
+    trace = b""
     if run.group or run.is_shared:
         text = f"{text}{_MARKS}{SHARED if run.is_shared else ''}{run.group}"
     if run.trace is not None:
         kind |= TRACED
         trace = msgpack.encode(run.trace)
         trace += _COUNT.pack(len(trace))
-    fields, extension = (run.epoch, run.wanted, run.node, run.origin, run.earlier_attempts, run.is_suspect), b""
+    fields = (run.epoch, run.wanted, run.node, run.origin, run.earlier_attempts, run.is_suspect)
+    extension = b""
     if fields != _NO_EXTENSION:
         kind |= EXTENDED
         extension = msgpack.encode(fields)
@@ -1067,7 +1089,8 @@ def open_head(row: int, head: object) -> StoredSpan | None:
     )
     if own != row:
         return None
-    at, count = _FIELDS.size, 1
+    at = _FIELDS.size
+    count = 1
     if kind & SEVERAL:
         (count,) = _COUNT.unpack_from(body, at)
         at += _COUNT.size
@@ -1075,7 +1098,8 @@ def open_head(row: int, head: object) -> StoredSpan | None:
     if kind & MIXED:
         senders = list(struct.unpack_from(f"<{count}Q", body, at))
         at += 8 * count
-    trace, extension = None, _NO_EXTENSION
+    trace = None
+    extension = _NO_EXTENSION
     if kind & EXTENDED:
         body, tail = _split_tail(body)
         extension = _extension_decoder.decode(tail)

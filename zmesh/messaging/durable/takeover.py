@@ -1,8 +1,8 @@
 """Stored messages that nobody attends to.
 
 The sender of a job gives it to another agent if the first one is gone or stuck. If the sender is gone too,
-``OrphanedWork`` does that in its place: it moves the job from this node's inbox to its outbox. ``WaitingMessages`` names
-the messages that still wait for an agent after that.
+``OrphanedWork`` does that in its place: it moves the job from this node's inbox to its outbox. ``WaitingMessages``
+names the messages that still wait for an agent after that.
 """
 
 from __future__ import annotations
@@ -57,10 +57,12 @@ class OrphanedWork:
         if now < self._look_at:
             return self._look_at
         self._look_at = now + LOOK_S
-        before, self._since = self._since, {}
+        before = self._since
+        self._since = {}
         streams = self._inbox.shared_streams()
         for stream, sender in streams.items():
-            is_served, has_sender = self._inbox.machine.is_served(stream.to_agent), self._mesh.is_there(sender)
+            is_served = self._inbox.machine.is_served(stream.to_agent)
+            has_sender = self._mesh.is_there(sender)
             if (is_served and has_sender) or not any(self._jobs(stream, is_served=is_served, with_first=True)):
                 continue
             since = self._since[stream] = before.get(stream, now)
@@ -96,7 +98,8 @@ class OrphanedWork:
 
         ``with_first``: also the run that is handed out, of which some messages may not have begun.
         """
-        machine, found = self._inbox.machine, dict[tuple[object, ...], list[int]]()
+        machine = self._inbox.machine
+        found = dict[tuple[object, ...], list[int]]()
         for run in machine.unended_runs(stream) if with_first else machine.waiting_runs(stream):
             stored = self._inbox.stored_of(run)
             if not run.is_shared:
@@ -121,7 +124,9 @@ class OrphanedWork:
 
     async def _take_over(self, stream: SequenceKey, *, is_served: bool) -> None:
         """Store some jobs in the outbox, then delete them from the inbox. After a crash between, both have them."""
-        machine, stored, at_once = self._inbox.machine, [], self._at_once
+        machine = self._inbox.machine
+        stored = []
+        at_once = self._at_once
         try:
             # A job that waits for its next attempt stays.
             busy = machine.blocked_after(self._runtime.clock(), stream, 0.0) if is_served else None
@@ -163,7 +168,8 @@ class WaitingMessages:
         if now < self._review_at:
             return self._review_at
         self._review_at = now + REVIEW_S
-        unserved, unreached = self._inbox.machine.unserved(), self._outbox.unreached()
+        unserved = self._inbox.machine.unserved()
+        unreached = self._outbox.unreached()
         self._since = {agent: self._since.get(agent, now) for agent in (*unserved, *unreached)}
         overdue = {agent for agent, since in self._since.items() if now - since >= WAITING_S}
         waiting = self._find(overdue.intersection(unserved), overdue.intersection(unreached))

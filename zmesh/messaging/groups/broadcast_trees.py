@@ -105,7 +105,8 @@ class BroadcastTrees:
 
     def add_member(self, node_id: str, incarnation: int, certificate: bytes, *, is_client: bool) -> None:
         """Add a node, or its new incarnation."""
-        before, now = self._members.get(node_id), self._runtime.clock()
+        before = self._members.get(node_id)
+        now = self._runtime.clock()
         if before is not None and before.incarnation != incarnation:
             self._first_receivers.pop(node_id, None)
             if self._overlay.down(now, node_id):
@@ -216,7 +217,8 @@ class BroadcastTrees:
 
     def receive(self, outbox: Outbox, record_group: RecordGroup, credit_bytes: int, credit_window: CreditWindow) -> int:
         """Process records of a neighbour, ``credit_bytes`` bytes each. Returns how many of them are still held."""
-        sender, held = outbox.origin.node_id, 0
+        sender = outbox.origin.node_id
+        held = 0
         for payload in record_group.payloads:
             try:
                 message = decode_tree(payload)
@@ -648,7 +650,8 @@ class NeighbourLink:
 
     def clear(self) -> None:
         """Drop the messages that wait."""
-        queue, self._queue = self._queue, deque()
+        queue = self._queue
+        self._queue = deque()
         for waiting in queue:
             _is_done(waiting, None)
 

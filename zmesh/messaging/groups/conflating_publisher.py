@@ -1,8 +1,8 @@
 """The publisher's side for members that want only the newest message (docs/spec/05-broadcast.md, section 11).
 
-Such a subscription has a ``ConflationBuffer`` for each priority. A lane keeps the newest message of each subject, and sends a
-*round* of them when the subscriber has asked for one. So nobody waits for the subscriber, and a message that a newer
-one replaces has never left this node. ``viewers.py`` is the other side.
+Such a subscription has a ``ConflationBuffer`` for each priority. A lane keeps the newest message of each subject, and
+sends a *round* of them when the subscriber has asked for one. So nobody waits for the subscriber, and a message that a
+newer one replaces has never left this node. ``viewers.py`` is the other side.
 """
 
 from __future__ import annotations
@@ -52,7 +52,8 @@ def latest_of(group: str, frame: PublishedMessages) -> tuple[list[LatestMessage]
         for at in sorted(last.values()):
             if at > begin:
                 replaced.append((record_group.from_agent, first + begin, at - begin))
-            key, begin = "" if record_group.keys is None else record_group.keys[at], at + 1
+            key = "" if record_group.keys is None else record_group.keys[at]
+            begin = at + 1
             fields = first + at, frame.timestamp, record_group.payloads[at], False, trace_of(record_group)
             messages.append(LatestMessage(group, record_group.from_agent, key, *fields))
         first += len(record_group.payloads)
@@ -71,7 +72,8 @@ class LatestMessages:
     def put(self, message: LatestMessage) -> Iterator[tuple[LatestMessage, LossCause]]:
         """Add a message. Yields those that are lost by that; a retained one is no loss."""
         subject = subject_of(message)
-        before, self.by_subject[subject] = self.by_subject.get(subject), message
+        before = self.by_subject.get(subject)
+        self.by_subject[subject] = message
         self.size += len(message.payload)
         if before is not None:
             self.size -= len(before.payload)
@@ -109,8 +111,11 @@ class ConflationBuffer:
 
     def take_round(self) -> tuple[list[LatestMessage], int]:
         """Take a frame of small messages, or a large one. Also returns how many subjects of a question that covers."""
-        asked, self.asked = self.asked, []
-        waiting, size, covered = self.waiting, 0, 0
+        asked = self.asked
+        self.asked = []
+        waiting = self.waiting
+        size = 0
+        covered = 0
         chosen: dict[Subject, None] = {}
         for subject in asked or waiting.by_subject:
             if (message := waiting.by_subject.get(subject)) is not None:
@@ -158,7 +163,8 @@ class ConflatingPublisher:
             self._index.add(group_of(topic) or "", (node_id, topic))
             self._matching.clear()
         for buffer in self.buffers[node_id, topic]:
-            buffer.is_wanted, buffer.not_from = True, not_from
+            buffer.is_wanted = True
+            buffer.not_from = not_from
             self._send_soon(buffer)
         return True
 
@@ -239,7 +245,8 @@ class ConflatingPublisher:
         return id_prefix_of(self._runtime.node_id, self._runtime.incarnation, topic_of(message.group))
 
     def _lose(self, buffer: ConflationBuffer, message: LatestMessage, cause: LossCause, detail: str) -> None:
-        prefix, sender = self._prefix_of(message), message.from_agent
+        prefix = self._prefix_of(message)
+        sender = message.from_agent
         self._runtime.losses.record(
             cause, prefix, message.number, detail=detail, to_node=buffer.node_id, from_agent=sender
         )
@@ -269,8 +276,10 @@ class ConflatingPublisher:
             self._due[buffer] = None
 
     def _send_due(self) -> None:
-        due, self._due = self._due, {}
-        runtime, copies = self._runtime, dict[bytes, None]()
+        due = self._due
+        self._due = {}
+        runtime = self._runtime
+        copies = dict[bytes, None]()
         for buffer in sorted(due, key=lambda buffer: -buffer.priority):
             messages, covered = buffer.take_round()
             buffer.is_wanted |= self._is_leaving

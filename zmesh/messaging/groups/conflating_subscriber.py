@@ -1,9 +1,10 @@
 """Members of groups that want only the newest message, here called *viewers*. ``newest.py`` is the publisher's side.
 
-A ``ConflatingSubscriber`` gives its agent one message of a priority at a time. Only when the agent is ready for another does it ask
-the publisher for the next round, so that is the newest there is. A message may still grow old on this node: the process
-was frozen, or the agent was busy with the message of another publisher. Then the viewer first asks whether there is a
-newer one. The viewers of a node share their subscriptions, and a ``ConflatedFeed`` is one of these at one publisher.
+A ``ConflatingSubscriber`` gives its agent one message of a priority at a time. Only when the agent is ready for another
+does it ask the publisher for the next round, so that is the newest there is. A message may still grow old on this node:
+the process was frozen, or the agent was busy with the message of another publisher. Then the viewer first asks whether
+there is a newer one. The viewers of a node share their subscriptions, and a ``ConflatedFeed`` is one of these at one
+publisher.
 """
 
 from __future__ import annotations
@@ -192,7 +193,8 @@ class ConflatingSubscriber:
         """Give the agent what it is ready for, by priority. Called from the loop, never from a task."""
         self._is_asking = False
         for priority in sorted(range(PRIORITIES), reverse=self._overtaken < FAIRNESS_INTERVAL):
-            by_feed, in_flight = self._pending[priority], self._in_flight[priority]
+            by_feed = self._pending[priority]
+            in_flight = self._in_flight[priority]
             while by_feed and not in_flight.held_bytes and self._step(by_feed, in_flight):
                 pass
 
@@ -240,18 +242,22 @@ class ConflatingSubscriber:
         if now - pending.fresh_at[subject] <= max(STALE_S, feed.round_s) or not feed.topic:
             return True
         if not feed.asked:
-            feed.asked, feed.asked_at = list(islice(pending.waiting.by_subject, MAX_ASKED)), now
+            feed.asked = list(islice(pending.waiting.by_subject, MAX_ASKED))
+            feed.asked_at = now
             self._unicast.send_control(feed.node_id, RoundRequest(feed.topic, feed.priority, feed.asked))
         wait_s = feed.asked_at + ANSWER_S - now
         if wait_s <= 0.001:  # a timer may be a millisecond early
             return True
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._is_asking = self._runtime.loop.call_later(wait_s, self.wake), True
+        self._timer = self._runtime.loop.call_later(wait_s, self.wake)
+        self._is_asking = True
         return False
 
     def _deliver(self, feed: ConflatedFeed, message: LatestMessage, in_flight: InFlightCredit) -> None:
-        runtime, node_id, group = self._runtime, feed.node_id, message.group
+        runtime = self._runtime
+        node_id = feed.node_id
+        group = message.group
         if feed.topic == b"" and not any(matches(group_of(topic) or "", group) for topic in self.topics):
             return  # the agent has left the group
         access = runtime.access
@@ -294,7 +300,8 @@ class DueSubscribers:
 
     def _advance(self) -> None:
         """The one that has waited longest goes first: a handler that blocks the loop makes the others' messages old."""
-        subscribers, self._subscribers = self._subscribers, {}
+        subscribers = self._subscribers
+        self._subscribers = {}
         for subscriber in sorted(subscribers, key=lambda subscriber: subscriber.served_at):
             subscriber.advance()
 
@@ -325,7 +332,8 @@ class ConflatingSubscribers:
 
     def join(self, agent_id: int, group: str, last: int) -> bytes:
         """Add an agent, which wants ``last`` retained messages first. Returns the topic of its subscription."""
-        topic, subscriber = conflated_topic_of(group), self._by_agent.get(agent_id)
+        topic = conflated_topic_of(group)
+        subscriber = self._by_agent.get(agent_id)
         if subscriber is None:
             subscriber = ConflatingSubscriber(self._runtime, self._unicast, self._mailboxes[agent_id], self._due)
             self._by_agent[agent_id] = subscriber
@@ -401,7 +409,9 @@ class ConflatingSubscribers:
     def forget_peer(self, node_id: str) -> None:
         """The messages of a publisher that is gone are still handed over, without questions to it."""
         for feed in self._feeds.pop(node_id, {}).values():
-            feed.is_owed, feed.asked, feed.asked_at = False, [("", 0, "")], -inf
+            feed.is_owed = False
+            feed.asked = [("", 0, "")]
+            feed.asked_at = -inf
 
     def _feed(self, node_id: str, incarnation: int, topic: bytes, priority: int) -> ConflatedFeed:
         feed = self._feeds.get(node_id, {}).get((topic, priority))
@@ -424,7 +434,8 @@ class ConflatingSubscribers:
 
     def receive_copy(self, node_id: str, incarnation: int, data: bytes) -> None:
         """Take the copy of an urgent round from the publish socket. Raises ``ProtocolViolation``."""
-        round_, may_publish = decode_unicast(data), self._runtime.access.may_publish
+        round_ = decode_unicast(data)
+        may_publish = self._runtime.access.may_publish
         if not isinstance(round_, ConflatedRound) or not _fits_topic(round_):
             raise ProtocolViolation("malformed_frame", "a frame for viewers that is no round of theirs")
         if round_.incarnation == incarnation and round_.topic in self.by_topic:
@@ -435,7 +446,9 @@ class ConflatingSubscribers:
                 subscriber.put(feed, self._for(subscriber, node_id, wanted), self._runtime.clock())
 
     def _take(self, node_id: str, round_: ConflatedRound, known_by: float) -> None:
-        runtime, topic, now = self._runtime, round_.topic, self._runtime.clock()
+        runtime = self._runtime
+        topic = round_.topic
+        now = self._runtime.clock()
         if topic not in self.by_topic:
             return  # left a moment ago
         may_publish = runtime.access.may_publish
@@ -443,11 +456,15 @@ class ConflatingSubscribers:
             runtime.loop.call_later(ANSWER_S, self._take, node_id, round_, known_by)  # its record has not arrived
             return
         feed = self._feed(node_id, round_.incarnation, topic, round_.priority)
-        delay_ms, confirmed = runtime.wall_ms() - round_.sent_ms, feed.asked[: round_.covered]
+        delay_ms = runtime.wall_ms() - round_.sent_ms
+        confirmed = feed.asked[: round_.covered]
         if round_.covered:  # it was asked for just now: this shows how long a round takes
-            feed.asked, feed.delay_ms, feed.round_s = [], delay_ms, min(now - feed.asked_at, 2 * ANSWER_S)
+            feed.asked = []
+            feed.delay_ms = delay_ms
+            feed.round_s = min(now - feed.asked_at, 2 * ANSWER_S)
         else:
-            feed.is_owed, feed.delay_ms = True, min(feed.delay_ms, delay_ms)
+            feed.is_owed = True
+            feed.delay_ms = min(feed.delay_ms, delay_ms)
             feed.round_s *= ROUND_FADING
         for subscriber in self.by_topic[topic]:
             wanted = [one for one in round_.messages if self._is_wanted(subscriber, topic, one)]
@@ -464,7 +481,8 @@ class ConflatingSubscribers:
 
     def take_frame(self, origin: Origin, incarnation: int, frame: PublishedMessages) -> None:
         """Take the messages that a publisher of an earlier version sends to all its subscribers."""
-        group, node_id = origin.group or "", origin.node_id
+        group = origin.group or ""
+        node_id = origin.node_id
         if not (subscribers := self.of(group)) or frame.is_durable:
             return
         messages, replaced = latest_of(group, frame)
@@ -483,7 +501,8 @@ class ConflatingSubscribers:
         self, subscriber: ConflatingSubscriber, node_id: str, messages: Iterable[LatestMessage]
     ) -> list[LatestMessage]:
         """Leave out the agent's own messages, and those of groups of which it gets every message anyway."""
-        agent_id, is_received_by = subscriber.agent_id, self._members.is_received_by
+        agent_id = subscriber.agent_id
+        is_received_by = self._members.is_received_by
         own = agent_id if node_id == self._runtime.node_id else None
         return [one for one in messages if one.from_agent != own and not is_received_by(agent_id, topic_of(one.group))]
 

@@ -50,8 +50,11 @@ logger = logging.getLogger("zmesh.publish")
 
 # -- topics ------------------------------------------------------------------------------------------------------------
 
-NORMAL, HIGH = int(MessagePriority.NORMAL), int(MessagePriority.HIGH)
-_TYPE, _RANK = MessageType.BROADCAST, MessagePriority.NORMAL  # looked up once
+NORMAL = int(MessagePriority.NORMAL)
+HIGH = int(MessagePriority.HIGH)
+# looked up once
+_TYPE = MessageType.BROADCAST
+_RANK = MessagePriority.NORMAL
 
 BROADCAST_TOPIC: Final = b"*\0"
 GROUP: Final = b"g"[0]  # the first byte of a group's topic
@@ -128,7 +131,9 @@ def published_messages(
     record_group: TopicRecordGroup, first: int, timestamp: int, origin: Origin, trace: TraceHeaders | None
 ) -> Iterator[ReceivedMessage]:
     """The messages of a run published to a topic, made one by one when they are needed."""
-    payloads, sender, keys = record_group.payloads, record_group.from_agent, record_group.keys
+    payloads = record_group.payloads
+    sender = record_group.from_agent
+    keys = record_group.keys
     messages: Iterator[ReceivedMessage]
     if len(payloads) == 1 and keys is None:
         name = f"{origin.id_prefix}{first:x}"
@@ -169,12 +174,15 @@ class Newcomers:
     """Publishers that are not known yet. Their frames count as lost, and are sent again once the record is here."""
 
     def __init__(self, runtime: NodeContext) -> None:
-        self._access, self._wait_s = runtime.access, runtime.with_min_wait(UNKNOWN_S)
+        self._access = runtime.access
+        self._wait_s = runtime.with_min_wait(UNKNOWN_S)
         self._until: dict[str, float] = {}  # by node
 
     def postpone(self, now: float, origin: Origin, record_groups: Iterable[TopicRecordGroup]) -> bool:
         """Whether to postpone messages, because it is not known yet whether their agents may publish."""
-        node_id, group, may_publish = origin.node_id, origin.group, self._access.may_publish
+        node_id = origin.node_id
+        group = origin.group
+        may_publish = self._access.may_publish
         for record_group in record_groups:
             if may_publish(node_id, group, record_group.from_agent) is None:
                 return now < self._until.setdefault(node_id, now + self._wait_s)
@@ -291,8 +299,11 @@ class LocalMembers:
             if opened is None or (origin.group and frame.is_durable):
                 return 0
             frame = opened
-        mailboxes, first, record_groups = self._mailboxes, frame.first, frame.record_groups
-        members, slow_consumers = self._found.get(topic) or self._receivers_of(topic), self.slow_consumers
+        mailboxes = self._mailboxes
+        first = frame.first
+        record_groups = frame.record_groups
+        members = self._found.get(topic) or self._receivers_of(topic)
+        slow_consumers = self.slow_consumers
         is_plain = frame.options is None and frame.priority == NORMAL
         credit_bytes = frame.size // (
             len(record_groups[0].payloads)
@@ -373,11 +384,13 @@ class LocalMembers:
 
     def _apply_options(self, batch: Batch, frame: PublishedMessages) -> None:
         if (options := frame.options) is not None:
-            batch.messages, batch.priority = messages_with_options(batch.messages, options), options.priority
+            batch.messages = messages_with_options(batch.messages, options)
+            batch.priority = options.priority
             if options.ttl_ms:
                 batch.deadline = self._clock() + options.ttl_ms / 1000
         if frame.priority != NORMAL:
-            batch.messages, batch.priority = with_priority(batch.messages, frame.priority), frame.priority
+            batch.messages = with_priority(batch.messages, frame.priority)
+            batch.priority = frame.priority
 
     def on_missed(self, agent_id: int, callback: Callable[[MissedMessages], object] | None) -> None:
         """Set the callback for messages that an agent will never get, or None."""

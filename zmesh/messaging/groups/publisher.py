@@ -283,7 +283,8 @@ class Groups:
         """Publish a durable message for nodes of earlier versions. All others get it from its sender's journal."""
         topic = await self._topic_to_read(from_agent, group)
         await topic.wait_for_room(len(payload))
-        kind, priority = MessageType.BROADCAST, MessagePriority.NORMAL
+        kind = MessageType.BROADCAST
+        priority = MessagePriority.NORMAL
         options = BroadcastOptions(message_id, self._runtime.wall_ms(), kind, priority, 0)
         topic.send_alone(from_agent, payload, options=options)
 
@@ -334,7 +335,8 @@ class Groups:
 
     def _reconcile_pauses(self) -> None:
         """Report the groups that agents here have joined, and that the policy does not let this node hear."""
-        access, own = self._runtime.access, self._runtime.node_id
+        access = self._runtime.access
+        own = self._runtime.node_id
         joined = [group for group, _ in self.memberships()]
         joined += [group for queues in self._in_queues.values() for group in queues]
         forbidden = dict.fromkeys(group for group in joined if not access.allows(Act.SUBSCRIBE, group))
@@ -469,10 +471,12 @@ class Groups:
                 self._connect_all(is_in_groups=True)
             if not is_conflated:
                 self.subscriptions.replay(topic_of(group), agent_id, last)
-                topic, other = self._members.join(agent_id, group, last), conflated_topic_of(group)
+                topic = self._members.join(agent_id, group, last)
+                other = conflated_topic_of(group)
                 self.publisher.deliver_retained(group, agent_id, last)
             elif agent_id in self._mailboxes:
-                topic, other = self._conflating_subscribers.join(agent_id, group, last), topic_of(group)
+                topic = self._conflating_subscribers.join(agent_id, group, last)
+                other = topic_of(group)
             else:  # closed a moment ago
                 subscribed.set_result([])
                 return
@@ -486,7 +490,8 @@ class Groups:
     def _join_queue(self, agent: GroupMember, group: str, queue: str, last: int) -> None:
         if last:
             raise UsageError("a queue gets no retained messages: join without queue=, or without last and last_values")
-        group, queue = checked_group(group), checked_queue(queue)
+        group = checked_group(group)
+        queue = checked_queue(queue)
         if len(agent.queues) >= MAX_QUEUES and group not in agent.queues:
             raise UsageError(f"an agent is in {MAX_QUEUES} queues at most")
         self._unsubscribe(agent.agent_id, group)
@@ -556,7 +561,8 @@ class Groups:
         ``address`` is its publish endpoint, if known. ``is_wide`` says that the mesh is too large for all nodes to
         subscribe to each other.
         """
-        node_id, incarnation = record.node_id, record.incarnation
+        node_id = record.node_id
+        incarnation = record.incarnation
         self.set_wide(is_wide)
         self.trees.add_member(node_id, incarnation, record.certificate, is_client=record.client)
         before = self._peers.get(node_id)
@@ -974,7 +980,8 @@ class Publisher:
 
     def _subscribe_pattern(self, node_id: str, name: bytes) -> bool:
         """Make the node a subscriber of all matching topics, or of their newest messages. False if it has too many."""
-        pattern, is_conflated = group_of(name) or "", name[0] == CONFLATED
+        pattern = group_of(name) or ""
+        is_conflated = name[0] == CONFLATED
         if not (
             self.conflating_publisher.subscribe(node_id, name) if is_conflated else self._patterns.add(node_id, pattern)
         ):
@@ -993,8 +1000,10 @@ class Publisher:
 
     def take_positions(self, node_id: str, controls: list[TopicControl]) -> Iterator[TopicControl]:
         """Handle the usual notes, of which a subscriber sends one for each name. Yields the others, in their turn."""
-        runtime, topics = self._runtime, self._topics
-        now, is_allowed = runtime.clock(), runtime.access.policy is None and self._may_subscribe(node_id, ">")
+        runtime = self._runtime
+        topics = self._topics
+        now = runtime.clock()
+        is_allowed = runtime.access.policy is None and self._may_subscribe(node_id, ">")
         for control in controls:
             topic = topics.get(control.topic) if is_allowed and control.kind is POSITION else None
             if topic is not None and control.incarnation == runtime.incarnation:
@@ -1065,7 +1074,8 @@ class Publisher:
 
     def _check_lagging(self) -> None:
         """End the problem of each subscriber that has caught up, or is gone."""
-        incidents, kind = self._runtime.incidents, IncidentKind.LAGGING_SUBSCRIBER
+        incidents = self._runtime.incidents
+        kind = IncidentKind.LAGGING_SUBSCRIBER
         for node_id in [problem.source for problem in incidents.problems() if problem.kind == kind]:
             subscribers = (topic.machine.subscribers.get(node_id) for topic in self._behind)
             if node_id in self._away or not any(one is not None and one.lagging for one in subscribers):

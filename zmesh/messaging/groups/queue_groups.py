@@ -73,9 +73,11 @@ class Queues:
         self, from_agent: int, group: str, payload: bytes, key: str = "", priority: int = MessagePriority.NORMAL
     ) -> Sequence[QueuedMessage]:
         """Send a message to one member of each queue of the group; waits for room. Empty if the group has no queue."""
-        tracing, encoded = self._runtime.tracing, key.encode()
+        tracing = self._runtime.tracing
+        encoded = key.encode()
         envelope = b"%b\0%c%b%b" % (group.encode(), len(encoded), encoded, payload)
-        queued, trace = [], tracing.headers() if tracing.is_on else None
+        queued = []
+        trace = tracing.headers() if tracing.is_on else None
         for queue in self._registry.queues_of(group):
             message = QueuedMessage(self._requests, queue, group, from_agent, envelope, priority, trace)
             if self._unhandled < MAX_UNHANDLED:
@@ -141,7 +143,9 @@ class Queues:
                 if isinstance(error, PeerLost):
                     continue
                 raise
-            message.destination, message.outbox, message.number = destination, outbox, number
+            message.destination = destination
+            message.outbox = outbox
+            message.number = number
             if outbox not in self._unasked:
                 self._unasked[outbox] = []
                 self._sent.setdefault(outbox, {})
@@ -155,7 +159,9 @@ class Queues:
 
     def _route(self, message: QueuedMessage, destination: Destination, outbox: Outbox) -> Route:
         """The messages of a run have one group, since a policy refuses all of them or none."""
-        from_agent, priority, trace = message.from_agent, message.priority, message.trace
+        from_agent = message.from_agent
+        priority = message.priority
+        trace = message.trace
         if (last := self._routes.get(destination)) is not None and last[0] == message.group:
             route = last[1]
             if route.outbox is outbox and (route.from_agent, route.priority, route.trace) == (
@@ -176,7 +182,10 @@ class Queues:
             self._runtime.loop.call_soon(self._ask)
 
     def _ask(self) -> None:
-        unasked, self._unasked, self._routes, self._is_ask_due = self._unasked, {}, {}, False
+        unasked = self._unasked
+        self._unasked = {}
+        self._routes = {}
+        self._is_ask_due = False
         for outbox, numbers in unasked.items():
             if outbox.closed is None:
                 self._status.ask(outbox, numbers)
@@ -244,14 +253,19 @@ class Queues:
 
     def _end(self, message: QueuedMessage, error: NetworkError | None = None) -> None:
         message.leave_member()
-        message.is_over, message.error, message.envelope = True, error, b""
+        message.is_over = True
+        message.error = error
+        message.envelope = b""
         self._free_slot()
         if message.changed is not None:
             message.notify_change()
 
     def _close(self) -> None:
         """Follow no message any more, since the node leaves. None has failed for that: their members have them."""
-        sent, self._sent, self._unasked, self._has_left = self._sent, {}, {}, True
+        sent = self._sent
+        self._sent = {}
+        self._unasked = {}
+        self._has_left = True
         for messages in sent.values():
             for message in messages.values():
                 message.is_abandoned = True
@@ -284,7 +298,8 @@ class QueuedMessage(Struct, eq=False):
             self.destination = None
 
     def notify_change(self) -> None:
-        changed, self.changed = self.changed, None
+        changed = self.changed
+        self.changed = None
         if changed is not None:
             changed.set()
 
@@ -296,7 +311,9 @@ class QueuedMessage(Struct, eq=False):
     async def acknowledged(self) -> None:
         """Wait until a member's node has the message."""
         while not self.is_over:
-            outbox, number, changed = self.outbox, self.number, self._next_change()
+            outbox = self.outbox
+            number = self.number
+            changed = self._next_change()
             try:
                 if outbox is not None and self.destination is not None:
                     await self.requests.unless_dead(outbox, outbox.acknowledged(number))

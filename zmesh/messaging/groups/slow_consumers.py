@@ -1,8 +1,8 @@
 """Keeps one agent that does not take its published messages from stopping a group for all others.
 
-The agents of a node share the credit of each publisher. ``SlowConsumers`` knows how much of it each agent holds. If one has
-held a publisher up for ``HOLD_UP_S``, it becomes a *laggard*: its credit is returned, and nobody waits for it. It gets
-messages for as long as it has room, and is told of those that it misses.
+The agents of a node share the credit of each publisher. ``SlowConsumers`` knows how much of it each agent holds. If one
+has held a publisher up for ``HOLD_UP_S``, it becomes a *laggard*: its credit is returned, and nobody waits for it. It
+gets messages for as long as it has room, and is told of those that it misses.
 """
 
 from __future__ import annotations
@@ -48,7 +48,8 @@ class ConsumerCredit(Struct, eq=False):
     since: float = 0.0  # from when it has not been empty
 
     def release(self, size: int) -> None:
-        consumer, source = self.consumer, self.source
+        consumer = self.consumer
+        source = self.source
         self.size -= size
         consumer.held_bytes -= size
         consumer.released_bytes += size
@@ -108,7 +109,8 @@ class SlowConsumers:
 
     def hold(self, credit: ConsumerCredit, size: int) -> int:
         """Count bytes that the agent has not finished at once. Returns how many of them use the source's credit."""
-        consumer, source = credit.consumer, credit.source
+        consumer = credit.consumer
+        source = credit.source
         if consumer not in self._holding:
             self._holding[consumer] = None
             self._runtime.timers.wake()
@@ -153,7 +155,8 @@ class SlowConsumers:
         self._check_at = now + CHECK_INTERVAL_S
         for consumer in list(self._holding):
             if consumer.released_bytes != consumer.checked_bytes:
-                consumer.checked_bytes, consumer.progress_at = consumer.released_bytes, now
+                consumer.checked_bytes = consumer.released_bytes
+                consumer.progress_at = now
             if consumer.lagged_bytes:
                 self._check_slow_consumer(consumer)
             if not consumer.lagged_bytes:
@@ -179,7 +182,8 @@ class SlowConsumers:
             self._stop_waiting(consumer)
 
     def _stop_waiting(self, consumer: Consumer) -> None:
-        credits_held, consumer.credits_held = consumer.credits_held, {}
+        credits_held = consumer.credits_held
+        consumer.credits_held = {}
         consumer.lagged_bytes = consumer.held_bytes
         for source, credit in credits_held.items():
             credit.source = None
@@ -189,7 +193,9 @@ class SlowConsumers:
         """End its gaps when half of its room is free, and wait for it again when it has nearly caught up."""
         if consumer.held_bytes > self._room_bytes // 2:
             return
-        gaps, consumer.gaps, consumer.urgent_bytes = consumer.gaps, {}, 0
+        gaps = consumer.gaps
+        consumer.gaps = {}
+        consumer.urgent_bytes = 0
         for origin, (first, count) in gaps.items():
             self._missed(consumer.agent_id, origin, first, count)
         if consumer.held_bytes <= consumer.lagged_bytes // 4:

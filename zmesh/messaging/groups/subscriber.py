@@ -296,17 +296,21 @@ class Subscriptions:
         except ProtocolViolation as violation:
             self._runtime.refuse(peer.node_id, violation)
             return
-        statistics, record_groups, size = self._runtime.statistics, frame.record_groups, len(data)
+        statistics = self._runtime.statistics
+        record_groups = frame.record_groups
+        size = len(data)
         statistics.frames_received += 1
         statistics.bytes_received += size
         if frame.incarnation != peer.incarnation:
             statistics.dropped_stale += 1
             return
-        now, record_group = self._runtime.clock(), record_groups[0]
+        now = self._runtime.clock()
+        record_group = record_groups[0]
         if self._newcomers.postpone(now, feed.origin, record_groups):
             return  # treat the frame as lost, so that it is sent again
         if body is not None:
-            record_group.payloads[0], size = body, size + len(body)
+            record_group.payloads[0] = body
+            size = size + len(body)
         count = (
             len(record_group.payloads)
             if len(record_groups) == 1
@@ -413,7 +417,8 @@ class Subscriptions:
         for topic in [topic for topic, expected in idle.items() if peer.idle.get(topic) == expected]:
             peer.unsubscribe(topic)
             del idle[topic]
-        peer.idle, peer.idle_until = idle, now + IDLE_FEED_S
+        peer.idle = idle
+        peer.idle_until = now + IDLE_FEED_S
 
     def _apply(
         self, feed: TopicFeed, effects: Iterable[SubscriberEffect[PublishedMessages]], expected: int = 0
@@ -428,7 +433,8 @@ class Subscriptions:
             elif isinstance(effect, Overtaken):
                 expected += effect.count
             elif isinstance(effect, Lost):
-                prefix, node_id = feed.origin.id_prefix, feed.node_id
+                prefix = feed.origin.id_prefix
+                node_id = feed.node_id
                 where = "broadcasts" if feed.origin.group is None else f"group {feed.origin.group!r}"
                 why = "the policy forbade this node to hear them" if feed.was_forbidden else "this node lagged behind"
                 self._runtime.losses.record(
@@ -477,7 +483,8 @@ class Subscriptions:
 
     def _report_all(self) -> None:
         self._report_timer = None
-        unreported, self.unreported = self.unreported, {}
+        unreported = self.unreported
+        self.unreported = {}
         now = self._runtime.clock()
         for feed in unreported:
             if not feed.is_subscribed:
@@ -555,7 +562,8 @@ class PeerSubscription:
             return
         if self._subscription is not None:
             self._subscription.close()
-        self.address, self._subscription = address, None
+        self.address = address
+        self._subscription = None
         self._connect()
 
     def _connect(self) -> None:
@@ -874,7 +882,9 @@ class RetainedReplay:
 
     def receive(self, page: RetainedPage) -> None:
         """Process a page of retained messages, for this agent or another."""
-        may_publish, node_id, group = self._runtime.access.may_publish, self.node_id, self.feed.origin.group
+        may_publish = self._runtime.access.may_publish
+        node_id = self.node_id
+        group = self.feed.origin.group
         records = [
             RetainedMessage(r.number, r.timestamp, r.from_agent, r.key, r.payload)
             for r in page.records
@@ -906,7 +916,8 @@ class RetainedReplay:
         if self.feed.replays.get(self.agent_id) is not self:
             return  # dropped a moment ago
         self.done.set()
-        deferred, self._deferred = self._deferred, {}
+        deferred = self._deferred
+        self._deferred = {}
         for first, batch in deferred.items():
             count = batch.left
             batch.credit_window.release((count - self._deliver(batch, first)) * batch.credit_bytes)

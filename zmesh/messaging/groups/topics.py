@@ -96,7 +96,8 @@ class FlushBatch:
 
     def __init__(self, runtime: NodeContext, links: LinkTable) -> None:
         self._links = links
-        self.now, self.timestamp = runtime.clock(), runtime.wall_ms()
+        self.now = runtime.clock()
+        self.timestamp = runtime.wall_ms()
         self.frames: dict[str, list[bytes]] = {}  # by node
 
     def open(self, node_id: str) -> bool:
@@ -128,7 +129,8 @@ class TopicFlusher:
         self._due[topic] = None
 
     def _flush(self) -> None:
-        due, self._due = list(self._due), {}
+        due = list(self._due)
+        self._due = {}
         if len(due) >= MANY_TOPICS:
             batch = FlushBatch(self._runtime, self._links)
             due = [topic for topic in due if not topic.flush_into(batch)]
@@ -215,7 +217,9 @@ class PublishedTopic(SendQueue):
         else:
             self._payloads = payloads = [payload]
             self._record_groups = [TopicRecordGroup(from_agent, payloads)]
-            self.sender, self._priority, self._trace = from_agent, NORMAL, None
+            self.sender = from_agent
+            self._priority = NORMAL
+            self._trace = None
             self._parts.flusher.add(self)
         self.budget -= len(payload) + RECORD_OVERHEAD_BYTES
         number = self._next
@@ -254,7 +258,9 @@ class PublishedTopic(SendQueue):
     def _open_record_group(self, from_agent: int, key: str, trace: TraceHeaders | None) -> TopicRecordGroup:
         keys: list[str] | None = [] if key else None
         payloads: list[bytes] = []
-        self._payloads, self.sender, self._trace = payloads, -1, trace
+        self._payloads = payloads
+        self.sender = -1
+        self._trace = trace
         if trace is not None:
             self.budget -= sum(len(name) + len(value) for name, value in trace.items())
         record_group: TopicRecordGroup
@@ -264,7 +270,8 @@ class PublishedTopic(SendQueue):
         elif trace is not None:
             record_group = TracedTopicRecordGroup(from_agent, payloads, keys, trace)
         else:
-            record_group, self.sender = TopicRecordGroup(from_agent, payloads, keys), -1 if key else from_agent
+            record_group = TopicRecordGroup(from_agent, payloads, keys)
+            self.sender = -1 if key else from_agent
         if not self._record_groups:
             self._parts.flusher.add(self)
         self._record_groups.append(record_group)
@@ -281,7 +288,8 @@ class PublishedTopic(SendQueue):
     ) -> int:
         """Number a message and send it in a frame of its own, with its terms and its trace. Returns the number."""
         self.flush()
-        self._options, self._priority = options, priority
+        self._options = options
+        self._priority = priority
         record_group = self._open_record_group(from_agent, key, trace)
         record_group.payloads.append(payload)
         if record_group.keys is not None:
@@ -293,7 +301,8 @@ class PublishedTopic(SendQueue):
 
     def readers(self) -> list[str]:
         """The nodes with agents in the group, as far as this node knows, and this node itself."""
-        group, parts = self.origin.group or "", self._parts
+        group = self.origin.group or ""
+        parts = self._parts
         names = [
             *self.machine.subscribers,
             *parts.patterns.matching(group),
@@ -312,8 +321,12 @@ class PublishedTopic(SendQueue):
 
         This is ``_send`` for the usual case: a program with a name for each sensor has a frame for each message.
         """
-        record_groups, machine, parts, group = self._record_groups, self.machine, self._parts, self.origin.group
-        size, frames = self._base - self.budget, batch.frames
+        record_groups = self._record_groups
+        machine = self.machine
+        parts = self._parts
+        group = self.origin.group
+        size = self._base - self.budget
+        frames = batch.frames
         if (
             not record_groups
             or self._priority != NORMAL
@@ -328,8 +341,10 @@ class PublishedTopic(SendQueue):
             # Only the publish socket limits what waits for a subscriber that is no longer waited for.
             if subscriber.lagging or not (node_id in frames or batch.open(node_id)):
                 return False
-        self._record_groups, self.sender = [], -1
-        first, runtime = machine.next_record, self._runtime
+        self._record_groups = []
+        self.sender = -1
+        first = machine.next_record
+        runtime = self._runtime
         data = self.topic + encode(TopicFrame(WIRE_VERSION, runtime.incarnation, first, batch.timestamp, record_groups))
         machine.published(batch.now, self._next - first, data)
         for node_id in machine.subscribers:
@@ -350,7 +365,8 @@ class PublishedTopic(SendQueue):
     def end_tick(self) -> None:
         """Send what was appended in this turn of the loop, and hand the turn's frames to the agents of this node."""
         self.flush()
-        undelivered, self._undelivered = self._undelivered, []
+        undelivered = self._undelivered
+        self._undelivered = []
         for frame in undelivered:
             self.release(frame.size - self._parts.members.deliver(self.topic, self.origin, frame, self, is_own=True))
 
@@ -381,11 +397,17 @@ class PublishedTopic(SendQueue):
             self.update_room()
 
     def _send(self) -> PublishedMessages | None:
-        record_groups, machine, parts, runtime = self._record_groups, self.machine, self._parts, self._runtime
+        record_groups = self._record_groups
+        machine = self.machine
+        parts = self._parts
+        runtime = self._runtime
         if not record_groups or self.closed is not None:
             return None
-        self._record_groups, self.sender = [], -1
-        first, group, statistics = machine.next_record, self.origin.group, runtime.statistics
+        self._record_groups = []
+        self.sender = -1
+        first = machine.next_record
+        group = self.origin.group
+        statistics = runtime.statistics
         count = self._next - first
         frame = PublishedMessages(
             record_groups, first, runtime.wall_ns() // 1_000_000, 0, self._options, self._priority
@@ -446,7 +468,8 @@ class PublishedTopic(SendQueue):
         return LargeFrame(frame.first, frame.priority, self.topic + encoded, body) if is_large else self.topic + encoded
 
     def _send_large(self, frame: LargeFrame) -> None:
-        unicast, size = self._parts.unicast, len(frame.body)
+        unicast = self._parts.unicast
+        size = len(frame.body)
         for node_id, subscriber in self.machine.subscribers.items():
             if unicast.is_too_large(node_id, size):
                 unicast.report_too_large(node_id, self.receipt_prefix, frame.first, size)
@@ -532,14 +555,16 @@ class PublishedTopic(SendQueue):
 
     def send_retained(self, node_id: str, control: TopicControl) -> None:
         """Answer REPLAY or REPLAY_MORE; with a page without records if nothing is retained."""
-        end, retained = self.machine.next_record, self.retained
+        end = self.machine.next_record
+        retained = self.retained
         last = control.position if control.kind is TopicControlKind.REPLAY else 0
         page = ReplayPage(end if last else min(control.position, end), end, ())
         if retained is not None:
             page = retained.page_of_last(last, end) if last else retained.page_from(control.position, end)
         records = [RetainedRecord(r.number, r.timestamp, r.from_agent, r.key, r.payload) for r in page.records]
         answer = RetainedPage(WIRE_VERSION, self._runtime.incarnation, last, page.first, page.until, records)
-        data, parts = encode_retained(self.topic, answer), self._parts
+        data = encode_retained(self.topic, answer)
+        parts = self._parts
         if len(data) <= LAST_CHUNK_BYTES:
             parts.links.link_to_node(node_id).add_repair(data)
         elif not parts.unicast.is_too_large(node_id, len(data)):  # a large record has a page of its own
@@ -550,7 +575,8 @@ class PublishedTopic(SendQueue):
 
     def deliver_retained(self, agent_id: int, last: int) -> None:
         """Give an agent of this node the last retained messages, except its own and those that it gets live."""
-        mailbox, retained = self._parts.mailboxes.get(agent_id), self.retained
+        mailbox = self._parts.mailboxes.get(agent_id)
+        retained = self.retained
         if mailbox is None or retained is None or not last:
             return
         end = self._undelivered[0].first if self._undelivered else self.machine.next_record
@@ -586,7 +612,8 @@ class PublishedTopic(SendQueue):
     @property
     def _credit(self) -> int:
         """Below zero only by urgent frames: a large message must not use up their reserve."""
-        room, room_here = self.machine.room_bytes, self._runtime.window_bytes - self._held_here_bytes
+        room = self.machine.room_bytes
+        room_here = self._runtime.window_bytes - self._held_here_bytes
         if room <= 0 or room_here <= 0:
             return -self._overdrawn_bytes
         self._overdrawn_bytes = 0

@@ -1,8 +1,8 @@
 """Published messages that travel over links: those too large for the publish socket, and the newest ones.
 
 A link already splits a large payload into chunks, lets urgent messages pass between them, and uses shared memory within
-a machine and TLS between machines. ``UnicastChannel`` sends and receives such records. ``LargeMessages`` uses them for the
-ordinary members of groups, ``newest.py`` and ``viewers.py`` for those that want only the newest message.
+a machine and TLS between machines. ``UnicastChannel`` sends and receives such records. ``LargeMessages`` uses them for
+the ordinary members of groups, ``newest.py`` and ``viewers.py`` for those that want only the newest message.
 """
 
 from __future__ import annotations
@@ -92,7 +92,8 @@ class UnicastChannel:
             if record_group.message_type == BODY:
                 self._bodies[node_id] = payload
             else:
-                body, header = self._bodies.pop(node_id, None), decode_unicast(payload)
+                body = self._bodies.pop(node_id, None)
+                header = decode_unicast(payload)
                 self._receivers[type(header)](node_id, header, body)
         return 0
 
@@ -137,6 +138,7 @@ class LargeMessages:
 
     def progressing(self) -> list[tuple[str, bytes]]:
         """The nodes and topics whose large messages have moved on since the last call: they are slow, not stopped."""
-        before, links = self._acked, self._links.by_node
+        before = self._acked
+        links = self._links.by_node
         self._acked = {node_id: links[node_id].sending.acked for node_id, _ in self._in_flight if node_id in links}
         return [one for one in self._in_flight if self._acked.get(one[0], 0) != before.get(one[0], 0)]

@@ -141,7 +141,8 @@ class MessageAccessCheck:
                 if verdict is None and now < until:
                     break
                 waiting.popleft()
-                held, length = 0, len(record_group.payloads)
+                held = 0
+                length = len(record_group.payloads)
                 if verdict:
                     held = self._deliver(outbox, record_group, first, timestamp, credit_bytes, credit_window)
                 else:

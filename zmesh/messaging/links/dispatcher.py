@@ -42,8 +42,11 @@ from zmesh.messaging.tracing import NO_TRACE, OWN_TRACES
 from zmesh.security.crypto.sealing import purpose_of_message
 
 # Looked up once: they are on the hot path.
-REPLY, FAILURE, REQUEST = Kind.REPLY, Kind.FAILURE, Kind.REQUEST
-STREAM, QUEUED = Kind.STREAM, Kind.QUEUED
+REPLY = Kind.REPLY
+FAILURE = Kind.FAILURE
+REQUEST = Kind.REQUEST
+STREAM = Kind.STREAM
+QUEUED = Kind.QUEUED
 
 # Processes a run from an outbox. The third argument is the credit, in bytes, that each record has used. Returns how
 # many of the records still hold their credit, which the ``CreditWindow`` gets back later.
@@ -89,8 +92,8 @@ class RecordDispatcher:
     ) -> int:
         """Dispatch a run whose first record is numbered ``first``.
 
-        Answers go to ``outbox``. Returns how many of the records are still held, with ``credit_bytes`` bytes of credit each,
-        which ``credit_window`` gets back later.
+        Answers go to ``outbox``. Returns how many of the records are still held, with ``credit_bytes`` bytes of credit
+        each, which ``credit_window`` gets back later.
         """
         kind = record_group.kind
         if kind >= REPLY and kind is not STREAM and kind is not QUEUED:
@@ -156,14 +159,17 @@ class RecordDispatcher:
             end,
             record_group.priority,
         )
-        batch.is_stream, batch.is_of_link = kind is STREAM, origin.node_id != self._runtime.node_id
+        batch.is_stream = kind is STREAM
+        batch.is_of_link = origin.node_id != self._runtime.node_id
         batch.trace = NO_TRACE
         if trace := getattr(record_group, "trace", None):
             self._runtime.tracing.follow()
             if parents := getattr(record_group, "parents", None):
-                batch.messages, batch.trace = of_own_traces(messages, parents), OWN_TRACES
+                batch.messages = of_own_traces(messages, parents)
+                batch.trace = OWN_TRACES
             else:
-                batch.messages, batch.trace = of_trace(messages, trace), trace
+                batch.messages = of_trace(messages, trace)
+                batch.trace = trace
         if mailbox.drops and not batch.is_of_link:
             batch.credit_window = UNMETERED
         return mailbox.deliver(batch)

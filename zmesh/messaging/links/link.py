@@ -86,7 +86,9 @@ BURST_GAP_S: Final = 0.0002
 # A view that a handler keeps holds the shared memory of its whole bundle. From this many on, the peer sends no more.
 MAX_PINNED_BUNDLES: Final = 3
 # Looked up once: they are on the hot path.
-REPLY, FAILURE, REQUEST = Kind.REPLY, Kind.FAILURE, Kind.REQUEST
+REPLY = Kind.REPLY
+FAILURE = Kind.FAILURE
+REQUEST = Kind.REQUEST
 DELIVER: Final = Verdict.DELIVER
 
 
@@ -138,9 +140,11 @@ class Link(Outbox):
             runtime.loop, INITIAL_CREDIT_BYTES, Origin(node_id, ""), f"{runtime.node_id}:{session:x}:{node_id}:"
         )
         self._table = table
-        self._runtime, self._timers = runtime, runtime.timers
+        self._runtime = runtime
+        self._timers = runtime.timers
         self._dispatcher = table.dispatcher
-        self._clock, self._wall_ns = runtime.clock, runtime.wall_ns
+        self._clock = runtime.clock
+        self._wall_ns = runtime.wall_ns
         self.node_id = node_id
         self.remote_incarnation = remote_incarnation
         self.session = session
@@ -174,10 +178,12 @@ class Link(Outbox):
         if not self.record_groups or self.repairs:
             self._flush_bare()
         if self.record_groups:
-            record_groups, first = self.take_record_groups(), self.sending.next_record
+            record_groups = self.take_record_groups()
+            first = self.sending.next_record
             count = self.next_record - first
             if self._bundle:
-                bundle, self._bundle = self._bundle, []
+                bundle = self._bundle
+                self._bundle = []
                 sizes = list(map(len, bundle))
                 data = self._encode(first, record_groups, bundle=sizes)
                 self._commit(count, len(data) + sum(sizes), (data, *bundle))
@@ -252,7 +258,8 @@ class Link(Outbox):
             flags |= FLAG_ACK_NOW
         controls = None
         if self.controls:
-            controls, self.controls = self.controls, []
+            controls = self.controls
+            self.controls = []
         now = self._wall_ns() // 1_000_000
         remote = 0 if inbound.is_over else inbound.number
         frame = Frame(
@@ -309,7 +316,8 @@ class Link(Outbox):
             if self._bundle_end != self.next_record or not self._bundle:
                 if self.record_groups:
                     self.flush()  # a bundle belongs to the first records of its frame
-                self._bundle_end, self.frame_bytes = self.next_record, BURST_FRAME_BYTES
+                self._bundle_end = self.next_record
+                self.frame_bytes = BURST_FRAME_BYTES
                 self.refill(self.sending.room_bytes)
             self._burst_until = self._clock() + BURST_GAP_S
             if number := self.add_to_bundle(route, payload, correlation):
@@ -319,7 +327,9 @@ class Link(Outbox):
         return number
 
     def add_to_bundle(self, route: Route, payload: bytes, correlation: int | None = None) -> int:
-        number, size, now = self.next_record, len(payload), self._clock()
+        number = self.next_record
+        size = len(payload)
+        now = self._clock()
         if number != self._bundle_end or self.budget <= 0 or now > self._burst_until or size > BUNDLED_BYTES:
             return 0
         (route.payloads or self.open_record_group(route)).append(b"")
@@ -416,13 +426,15 @@ class Link(Outbox):
 
     def _send_repairs(self) -> None:
         """Send repairs in as few frames as possible. The peer asks again for those that are lost."""
-        repairs, self.repairs = self.repairs, []
+        repairs = self.repairs
+        self.repairs = []
         batch: list[bytes] = []
         size = 0
         for repair in repairs:
             if batch and size + len(repair) > ATTACHMENT_BYTES:
                 self._transmit((self._encode(0, [], 0, batch),))
-                batch, size = [], 0
+                batch = []
+                size = 0
             batch.append(repair)
             size += len(repair)
         self._transmit((self._encode(0, [], 0, batch),))
@@ -456,7 +468,8 @@ class Link(Outbox):
 
         Returns False if an acknowledgement must still be sent. Raises ``ProtocolViolation``.
         """
-        concerns_us, record_groups = frame.receiver_session == self.session, frame.record_groups
+        concerns_us = frame.receiver_session == self.session
+        record_groups = frame.record_groups
         is_plain = (
             record_groups
             and not frame.flags
@@ -795,7 +808,8 @@ class InboundSession:
         self, now: float, frame: ReceivedFrame, size: int, credit_bytes: int, outbox: Outbox
     ) -> int:
         """Returns the bytes of credit that the records still hold."""
-        held, is_large = 0, size > 2 * FRAME_BYTES
+        held = 0
+        is_large = size > 2 * FRAME_BYTES
         for record_group, first in _urgent_first(frame):
             if is_large:  # else a mailbox would count its large messages as small, because other agents got many such
                 credit_bytes = sum(map(len, record_group.payloads)) // len(record_group.payloads) + 1
@@ -814,9 +828,12 @@ class InboundSession:
         if sum(sizes) != len(attachment):
             raise ProtocolViolation("malformed_frame", "a bundle of another size than its attachment")
         self.reassembly.check_total(max(sizes))
-        left, end, is_pinned = iter(sizes), 0, False
+        left = iter(sizes)
+        end = 0
+        is_pinned = False
         for record_group in frame.record_groups:
-            payloads, wants_views = record_group.payloads, self._wants_views(record_group)
+            payloads = record_group.payloads
+            wants_views = self._wants_views(record_group)
             is_pinned = is_pinned or wants_views
             for index, size in zip(range(len(payloads)), left, strict=False):
                 payload = attachment[end : (end := end + size)]
@@ -892,7 +909,8 @@ class InboundSession:
 def _urgent_first(frame: ReceivedFrame) -> list[tuple[RecordGroup, int]]:
     """The frame's runs, urgent messages first, and the number each run begins with."""
     numbered: list[tuple[RecordGroup, int]] = []
-    number, urgent = frame.first, 0
+    number = frame.first
+    urgent = 0
     for record_group in frame.record_groups:
         if record_group.priority >= HIGH and record_group.kind <= REQUEST:
             numbered.insert(urgent, (record_group, number))
@@ -916,7 +934,8 @@ class LinkTable:
         peer_disconnected: Callable[[str], None],
     ) -> None:
         """``find`` asks for the address of a node, which arrives through ``set_peer``."""
-        self.runtime, self._timers = runtime, runtime.timers
+        self.runtime = runtime
+        self._timers = runtime.timers
         self.dispatcher = dispatcher
         self.statistics = runtime.statistics
         self.idle_link_s = idle_link_s
@@ -1050,7 +1069,8 @@ class LinkTable:
     def _link_of(self, node_id: str, frame: Frame) -> Link | None:
         """The link a frame belongs to; None for a frame of a session that is over (docs/spec/03, section 3)."""
         link = self.link_to_node(node_id)
-        sender, inbound = frame.sender_session, link.inbound
+        sender = frame.sender_session
+        inbound = link.inbound
         if frame.flags & FLAG_RESET:
             if frame.receiver_session == link.session:
                 inbound.is_over = inbound.is_over or inbound.number < sender
@@ -1081,7 +1101,8 @@ class LinkTable:
             return
         self._ahead_ms[node_id] = ahead_ms
         alike = [name for name, other_ms in self._ahead_ms.items() if abs(other_ms - ahead_ms) <= CLOCKS_APART_MS]
-        where, span = "ahead of" if ahead_ms > 0 else "behind", show_span(abs(ahead_ms))
+        where = "ahead of" if ahead_ms > 0 else "behind"
+        span = show_span(abs(ahead_ms))
         if len(alike) == 1:
             advice = "set the wrong one, or certificates will end too early or too late"
             text = f"the clock of {node_id} is {span} {where} that of this machine: {advice}"
@@ -1100,7 +1121,8 @@ class LinkTable:
 
     def _send_acks(self) -> None:
         self._ack_timer = None
-        unsettled, self._unsettled = self._unsettled, {}
+        unsettled = self._unsettled
+        self._unsettled = {}
         now = self.runtime.clock()
         for link in unsettled:
             if link.closed is None and not link.settle(now):

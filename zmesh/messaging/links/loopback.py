@@ -76,7 +76,8 @@ class LocalOutbox(Outbox):
         if not self._runtime.timers.is_awake:
             self._runtime.timers.wake()
         record_groups = self.take_record_groups()
-        number, timestamp = self._dispatched, self._runtime.wall_ms()
+        number = self._dispatched
+        timestamp = self._runtime.wall_ms()
         # Set before any handler runs, because a handler may send: its records are numbered behind these.
         self._dispatched = self.next_record
         self._runtime.statistics.messages_sent += self._dispatched - number
@@ -112,7 +113,8 @@ class LocalOutbox(Outbox):
             return
         lightly_loaded = {agent_id for agent_id in self._waiting_for if self._is_lightly_loaded(agent_id)}
         lightly_loaded.difference_update(self.full_mailboxes)
-        room, passing = FRAME_BYTES - self.pending_bytes, []
+        room = FRAME_BYTES - self.pending_bytes
+        passing = []
         for waiter in self._waiters if lightly_loaded else ():
             if room <= 0:
                 break

@@ -267,7 +267,8 @@ class DeliveryStatus:
 
     def _answer_for(self, outbox: Outbox, numbers: range) -> None:
         """Tell at once which of these messages were handled, and the outcomes of the others when they are known."""
-        origin, losses = outbox.origin, self._runtime.losses
+        origin = outbox.origin
+        losses = self._runtime.losses
         if not numbers.start:
             _report_handled(outbox, [0])
         elif self._access_check.is_empty and losses.log.is_clear_from(origin.id_prefix, numbers.start):

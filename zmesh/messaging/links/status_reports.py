@@ -112,7 +112,8 @@ class MessageReports:
             outbox = self._local
         received, origin = self._links.ended_sessions.received(prefix)
         if outbox is not None and outbox.origin.id_prefix == prefix:
-            received, origin = outbox.received_below, outbox.origin
+            received = outbox.received_below
+            origin = outbox.origin
         if origin is not None and (location := self._delivery_status.location_of(origin, identity.number)):
             return report_with(MessageState.DELIVERED, location)
         if identity.number >= received:
@@ -155,7 +156,8 @@ def parse_message_id(message_id: str) -> MessageIdParts | None:
     if len(parts) < 4 or is_durable_id(message_id):
         return None
     try:
-        number, session = int(parts[-1], 16), int(parts[1], 16)
+        number = int(parts[-1], 16)
+        session = int(parts[1], 16)
     except ValueError:
         return None
     # Session numbers are at least as large as a clock in milliseconds. Other ids were chosen by users.

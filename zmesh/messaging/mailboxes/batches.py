@@ -20,8 +20,8 @@ LIST_ITERATOR: Final[type] = type(iter(list[None]()))  # it knows how many are l
 class Batch(msgspec.Struct, eq=False, gc=False):
     """Messages of one run on their way to one agent.
 
-    Each message uses ``credit_bytes`` bytes of credit, which ``credit_window`` gets back. Answers go to ``reply_to``, which is
-    None unless these are requests.
+    Each message uses ``credit_bytes`` bytes of credit, which ``credit_window`` gets back. Answers go to ``reply_to``,
+    which is None unless these are requests.
     """
 
     messages: Iterator[ReceivedMessage]
@@ -99,9 +99,11 @@ class Batch(msgspec.Struct, eq=False, gc=False):
         self.left = len(rest) - count
         if from_its_end:
             self.end -= count
-            self.messages, dropped = iter(rest[: self.left]), rest[self.left :]
+            self.messages = iter(rest[: self.left])
+            dropped = rest[self.left :]
         else:
-            dropped, self.messages = rest[:count], iter(rest[count:])
+            dropped = rest[:count]
+            self.messages = iter(rest[count:])
         return dropped
 
     def count_left(self) -> int:

@@ -128,9 +128,11 @@ class EagerStarter:
 
         The caller keeps that task until it has ended.
         """
-        loop, spare = self._loop, self._spare
+        loop = self._loop
+        spare = self._spare
         if spare is None or spare[0].done():
-            body, context = _TaskBody(), self._context.copy()
+            body = _TaskBody()
+            context = self._context.copy()
             body.send = body.begin
             task = loop.create_task(body, context=context)
         else:
@@ -189,7 +191,8 @@ class _TaskBody(msgspec.Struct, eq=False):
             self.handoff._asyncio_future_blocking = True
             return self.handoff
         self.send = coroutine.send
-        yielded, self.yielded = self.yielded, None
+        yielded = self.yielded
+        self.yielded = None
         if yielded is None and self.handoff is not None:
             return coroutine.send(None)  # the handoff has let the loop take a turn, which is all that it asks for
         return yielded
@@ -201,7 +204,8 @@ class _TaskBody(msgspec.Struct, eq=False):
             self.send = None
             raise error
         self.send = coroutine.send
-        yielded, self.yielded = self.yielded, None
+        yielded = self.yielded
+        self.yielded = None
         if yielded is not None and yielded.cancel():
             # The task was cancelled before it took over. As in any task, what the coroutine waits for is cancelled
             # first.
@@ -309,7 +313,8 @@ async def send_items(outbox: Outbox, message: ReceivedMessage, result: Any, max_
     if stream_state is None:
         stream_state = message._stream_state = StreamState()
     route = answer_route(outbox, ITEM, message.from_agent, message.to_agent or 0)
-    source, number = stream_state.source, message._number
+    source = stream_state.source
+    number = message._number
     async with aclosing(_items_of(result)) as items:
         async for item in items:
             data = _checked(item, max_bytes)
@@ -425,13 +430,15 @@ class ReadMessages:
         if error is None:
             self._reply(message, b"")
             return
-        outbox, message._reply_to = message._reply_to, None
+        outbox = message._reply_to
+        message._reply_to = None
         logger.error("the task that had read %s has failed", for_log(message), exc_info=error)
         self._fail(outbox, message, *describe_error(error))
 
     def take_all(self) -> list[ReceivedMessage]:
         """Take the messages that are not done, because the agent is closed."""
-        unfinished, self._open = self._open, {}
+        unfinished = self._open
+        self._open = {}
         return [message for message in unfinished.values() if message._reply_to is not None]
 
 
@@ -517,7 +524,8 @@ class AgentFailures:
     __slots__ = ("_clock", "_wall_ms", "count", "errors")
 
     def __init__(self, clock: Callable[[], float], wall_ms: Callable[[], int]) -> None:
-        self._clock, self._wall_ms = clock, wall_ms
+        self._clock = clock
+        self._wall_ms = wall_ms
         self.count = 0
         self.errors: dict[str, int] = {}  # the last different ones, oldest first, and when each came last
 

@@ -73,7 +73,9 @@ BUFFERED_WINDOWS: Final = 4  # per link: several agents may be slow at once, whi
 # thousand at once would outlive the garbage collector's young generations, which doubles their cost.
 STARTS_PER_TICK: Final = 48
 START_S: Final = 20e-6  # about the time to start one
-BLOCK, DROP_OLDEST, FAIL = Overflow.BLOCK, Overflow.DROP_OLDEST, Overflow.FAIL
+BLOCK = Overflow.BLOCK
+DROP_OLDEST = Overflow.DROP_OLDEST
+FAIL = Overflow.FAIL
 
 
 class Mailbox:
@@ -98,7 +100,8 @@ class Mailbox:
         self.takes_views = takes_views  # of large payloads, in place of copies
         self._handler = handler
         self._handlers = handlers
-        self._starter, self._timers = handlers.starter, handlers.timers
+        self._starter = handlers.starter
+        self._timers = handlers.timers
         self._statistics = statistics
         self._watched = losses.watched
         self._concurrency = concurrency
@@ -156,7 +159,8 @@ class Mailbox:
         self._on_ready = callback
 
     def _notify_ready(self) -> None:
-        callback, self._on_ready = self._on_ready, None
+        callback = self._on_ready
+        self._on_ready = None
         if callback is not None:
             callback()
 
@@ -178,7 +182,8 @@ class Mailbox:
             in_flight = self.backlog.put(batch)
             self._wake_reader()
         else:
-            count, in_flight = batch.left, self._start(batch)
+            count = batch.left
+            in_flight = self._start(batch)
             if self._batches.length:
                 self.backlog.apply_limit(batch)
             elif self.backlog.held:
@@ -186,9 +191,15 @@ class Mailbox:
         return 0 if batch.credit_window is UNMETERED else in_flight
 
     def _start(self, batch: Batch, max_starts: int = STARTS_PER_TICK) -> int:
-        """Start handlers for a batch, until ``max_starts`` of them wait. Returns how many messages still hold credit."""
-        in_flight, messages, count = 0, batch.messages, batch.left
-        self._current, self._handlers.starting = batch, self
+        """Start handlers for a batch, until ``max_starts`` of them wait.
+
+        Returns how many messages still hold credit.
+        """
+        in_flight = 0
+        messages = batch.messages
+        count = batch.left
+        self._current = batch
+        self._handlers.starting = self
         begin = self._run if batch.reply_to is None else self._answer
         if self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans):
             begin = partial(self._trace, begin)
@@ -312,7 +323,8 @@ class Mailbox:
         If a handler waits, this coroutine becomes the task of that handler alone, and another one continues with the
         batch: then ``work`` has a task.
         """
-        handler, always_awaitable = self._handler, self._always_awaitable
+        handler = self._handler
+        always_awaitable = self._always_awaitable
         if handler is None:
             return
         for message in batch.messages:
@@ -333,11 +345,16 @@ class Mailbox:
 
     async def _answer(self, batch: Batch, work: RunningHandler) -> None:  # noqa: C901  # one more call would slow every request
         """Like ``_run``, for a batch of requests: skip those that were given up, and send the answers."""
-        handler, reply_to, deadline = self._handler, batch.reply_to, batch.deadline
+        handler = self._handler
+        reply_to = batch.reply_to
+        deadline = batch.deadline
         if handler is None or reply_to is None:
             return
-        message, always_awaitable, answer = None, self._always_awaitable, self._answers.answer
-        clock, in_time_until = self.clock, -inf if batch.is_stream else inf if deadline is None else deadline
+        message = None
+        always_awaitable = self._always_awaitable
+        answer = self._answers.answer
+        clock = self.clock
+        in_time_until = -inf if batch.is_stream else inf if deadline is None else deadline
         token = DEADLINE.set(deadline) if always_awaitable else None  # once for the batch
         try:
             for request in batch.messages:
@@ -387,10 +404,12 @@ class Mailbox:
         max_starts = max(
             STARTS_PER_TICK, int(tick_s / START_S)
         )  # so a loop with long turns gives handlers half of its time
-        self._is_start_due, self._paused_at = False, None
+        self._is_start_due = False
+        self._paused_at = None
         while self.backlog and not (self._is_busy or self._is_start_due or self.closed) and self._handler is not None:
             batch = self.backlog.take()
-            before, in_flight = batch.left, 0
+            before = batch.left
+            in_flight = 0
             if batch.deadline is not None and self.clock() > batch.deadline:
                 self._failures.expired(batch)
             else:
@@ -475,7 +494,8 @@ class Mailbox:
 
     def reply(self, message: ReceivedMessage, payload: Answer) -> Coroutine[Any, Any, None] | None:
         """Answer a request that was read. For a stream, returns the coroutine that sends its items."""
-        outbox, message._reply_to = message._reply_to, None
+        outbox = message._reply_to
+        message._reply_to = None
         if outbox is not None and message._is_stream and not message.is_cancelled:
             return self._unanswered.until_ended(message, self._stream(outbox, message, payload))
         self._unanswered.end(message)
@@ -560,11 +580,13 @@ class Mailbox:
 
         These handlers return the credit of this node's own messages early too, as they do with that of a link.
         """
-        self._concurrency, self._is_multiplexed = sys.maxsize, True
+        self._concurrency = sys.maxsize
+        self._is_multiplexed = True
 
     def stop_starting(self) -> None:
         """Start no more handlers, because the node leaves. New messages wait."""
-        self._concurrency, self._is_busy = 0, True
+        self._concurrency = 0
+        self._is_busy = True
 
     def fail_unanswered(self) -> None:
         """Tell the requesters of messages that were read: no answer can come once the agent is closed."""
@@ -599,13 +621,15 @@ class Backlog:
         queue: PriorityQueue[Batch],
         waiting: WaitingBatches,
     ) -> None:
-        self._agent_id, self._waiting = agent_id, waiting
+        self._agent_id = agent_id
+        self._waiting = waiting
         self._overflow = limits.overflow
         self._buffered_bytes = limits.buffered_bytes
         self._failures = failures
         self._queue = queue
         self._pressure: MailboxBackpressure[Outbox] = MailboxBackpressure(limits.limit, limits.limit_bytes)
-        self._limit, self._limit_bytes = limits.limit, limits.limit_bytes
+        self._limit = limits.limit
+        self._limit_bytes = limits.limit_bytes
         self.held = self._pressure.held  # sources that must wait
 
     def __bool__(self) -> bool:
@@ -927,7 +951,8 @@ class FailureReporter:
 
     def expired(self, batch: Batch) -> int:
         """Drop a batch whose ttl has run out. Returns how many messages it had."""
-        left, batch.left = batch.left, 0
+        left = batch.left
+        batch.left = 0
         if left:
             messages = list(batch.messages)
             if batch.reply_to is not None:
@@ -946,7 +971,9 @@ class FailureReporter:
                 yield message
 
     def overflowed(self, batch: Batch, messages: list[ReceivedMessage], *, notifies_sender: bool) -> None:
-        """Report messages that a full mailbox has dropped: to requesters, and with ``notifies_sender`` to other senders too."""
+        """Report messages that a full mailbox has dropped: to requesters, and with ``notifies_sender`` to other senders
+        too.
+        """
         if not messages:
             return
         text = f"the mailbox of agent {self._agent_id} was full"
@@ -959,7 +986,8 @@ class FailureReporter:
 
     def closed(self, batch: Batch) -> int:
         """Drop the rest of a batch, because the agent is closed. Returns how many messages there were."""
-        rest, reply_to = list(batch.messages), batch.reply_to
+        rest = list(batch.messages)
+        reply_to = batch.reply_to
         if rest and not batch.is_durable:
             self._lose(LossCause.AGENT_CLOSED, rest, "it waited in the mailbox of its agent, which was closed")
         for message in rest:
@@ -969,7 +997,8 @@ class FailureReporter:
     def refused(self, batch: Batch) -> int:
         """Report a batch that the policy no longer allows. Returns how many messages it had."""
         rest = list(batch.messages)
-        who, group = rest[0].sender_node or "", rest[0].group
+        who = rest[0].sender_node or ""
+        group = rest[0].group
         text = explain_refusal(who, Act.PUBLISH, group) if group else explain_refused_message(who, self._agent_id)
         if not batch.is_durable:  # a durable message goes back to the journal, which judges it
             self._lose(LossCause.REFUSED, rest, text)
@@ -1003,7 +1032,8 @@ class RunningHandlers:
     def __init__(
         self, starter: EagerStarter, mailboxes: dict[int, Mailbox], clock: Callable[[], float], timers: Timers
     ) -> None:
-        self.starter, self.timers = starter, timers
+        self.starter = starter
+        self.timers = timers
         self.clock = clock
         self._mailboxes = mailboxes
         self.waiting = WaitingBatches()  # for their handlers to begin, or to be read
@@ -1082,7 +1112,8 @@ class RunningHandlers:
 
         Raises ``ProtocolViolation``.
         """
-        numbers, kind = record_group.correlations or [], record_group.kind
+        numbers = record_group.correlations or []
+        kind = record_group.kind
         if kind is CANCEL:
             self._cancel(outbox, record_group.to_agent, numbers)
             return 0
@@ -1118,7 +1149,8 @@ class RunningHandlers:
     def _give_up(self, work: RunningHandler | None, reason: str = "") -> bool:
         """Cancel a handler, once. Its ``finally`` blocks run. Returns whether there is a handler."""
         if work is not None and work.task is not None and not work.is_given_up:
-            work.is_given_up, work.reason = True, reason
+            work.is_given_up = True
+            work.reason = reason
             work.message._is_cancelled = True
             work.task.cancel()
         return work is not None
@@ -1126,7 +1158,8 @@ class RunningHandlers:
     def requester_lost(self, outbox: Outbox, reason: str = "") -> None:
         """Cancel the handlers of requests that came over ``outbox``, because its node is gone.
 
-        ``reason`` is the reason that the requesters get if the node returns. It is empty if the session is over for good.
+        ``reason`` is the reason that the requesters get if the node returns. It is empty if the session is over for
+        good.
         """
         for work in [work for work in self._works.values() if work.reply_to is outbox]:
             self._give_up(work, reason)
@@ -1170,7 +1203,8 @@ class RunningHandlers:
         return min(self._earliest_deadline, self._earliest_progress)
 
     def _send_progress_if_due(self, work: RunningHandler, now: float) -> None:
-        stream_state, outbox = work.message._stream_state, work.reply_to
+        stream_state = work.message._stream_state
+        outbox = work.reply_to
         if stream_state is None or outbox is None or work.is_given_up:
             return
         if now >= stream_state.progress_at:
@@ -1216,7 +1250,8 @@ class Mailboxes(dict[int, Mailbox]):
     def __init__(self, runtime: NodeContext) -> None:
         super().__init__()
         self._runtime = runtime
-        self.buffered_bytes, self.in_flight = BufferedBytes(runtime.window_bytes), BufferedBytes(runtime.window_bytes)
+        self.buffered_bytes = BufferedBytes(runtime.window_bytes)
+        self.in_flight = BufferedBytes(runtime.window_bytes)
         self.handlers = RunningHandlers(EagerStarter(runtime.loop), self, runtime.clock, runtime.timers)
         # after a change of the policy, while the records of some senders are missing
         self._recheck_at = self._recheck_until = inf
@@ -1230,7 +1265,9 @@ class Mailboxes(dict[int, Mailbox]):
         if now < self._sweep_at:
             return self._sweep_at
         self._sweep_at = now + SWEEP_INTERVAL_S + len(self) * 1e-4  # 10,000 mailboxes take some milliseconds
-        incidents, before, self._stuck = self._runtime.incidents, self._stuck, {}
+        incidents = self._runtime.incidents
+        before = self._stuck
+        self._stuck = {}
         behind = [(agent_id, mailbox) for agent_id, mailbox in self.items() if mailbox.backlog]
         for agent_id, mailbox in behind:
             if mailbox.backlog and (waited_s := mailbox.sweep(now)) >= STUCK_S:
@@ -1293,12 +1330,16 @@ class Mailboxes(dict[int, Mailbox]):
         """
         if now < self._recheck_at:
             return self._recheck_at
-        access, is_last = self._runtime.access, now >= self._recheck_until
-        open_before, undecided = self._undecided, dict[tuple[str, int], None]()
-        self._recheck_at, self._undecided = inf, undecided
+        access = self._runtime.access
+        is_last = now >= self._recheck_until
+        open_before = self._undecided
+        undecided = dict[tuple[str, int], None]()
+        self._recheck_at = inf
+        self._undecided = undecided
 
         def is_allowed(message: ReceivedMessage, if_unknown: bool = True) -> bool:
-            node_id, to_agent = message.sender_node or "", message.to_agent
+            node_id = message.sender_node or ""
+            to_agent = message.to_agent
             if open_before is not None and (node_id, message.from_agent) not in open_before:
                 return True
             if message.group is None and to_agent is not None:

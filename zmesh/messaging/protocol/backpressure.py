@@ -1,8 +1,8 @@
 """Queues and losses: priority queues, full mailboxes and the loss ledger (docs/design/06).
 
-In a ``PriorityQueue`` higher priorities overtake lower ones. A full mailbox makes its senders wait: ``MailboxBackpressure``
-is the receiver's half of that, ``FullMailbox`` the sender's. ``LossLog`` records messages that were not delivered or
-not handled.
+In a ``PriorityQueue`` higher priorities overtake lower ones. A full mailbox makes its senders wait:
+``MailboxBackpressure`` is the receiver's half of that, ``FullMailbox`` the sender's. ``LossLog`` records messages that
+were not delivered or not handled.
 """
 
 from __future__ import annotations
@@ -325,6 +325,7 @@ class MailboxBackpressure(Generic[S]):
                 updates.append(SenderAllowance(source, CRITICAL, None))
             elif held.granted * 2 <= allotment or held.level > NORMAL:
                 more = max(0, allotment - held.granted)
-                held.granted, held.level = held.granted + more, NORMAL
+                held.granted = held.granted + more
+                held.level = NORMAL
                 updates.append(SenderAllowance(source, NORMAL, more))
         return updates

@@ -137,7 +137,8 @@ class _Window:
             self._total = [0, self._total[0] if is_next else 0]
             self._failed = [0, self._failed[0] if is_next else 0]
             self._ends_at = now + WINDOW_S / 2
-        total, failed = self._total, self._failed
+        total = self._total
+        failed = self._failed
         total[0] += 1
         if has_failed:
             failed[0] += 1
@@ -235,17 +236,20 @@ class Chooser(Generic[T]):
         if lowest := best.outstanding:
             for target in self._ring[start + 1 : start + len(candidates)]:
                 if target.outstanding < lowest:
-                    best, lowest = target, target.outstanding
+                    best = target
+                    lowest = target.outstanding
         return best
 
     def _power_of_two(self, candidates: Sequence[T], _key: str) -> T:
         """(Mitzenmacher: The Power of Two Choices in Randomized Load Balancing, 2001.)"""
-        random, count = self._rng.random, len(candidates)
+        random = self._rng.random
+        count = len(candidates)
         if count == 1:
             return candidates[0]
         first = int(random() * count)
         second = int(random() * (count - 1))
-        one, other = candidates[first], candidates[second + (second >= first)]
+        one = candidates[first]
+        other = candidates[second + (second >= first)]
         return one if one.load + one.outstanding <= other.load + other.outstanding else other
 
     def _weighted(self, candidates: Sequence[T], _key: str) -> T:
@@ -300,12 +304,15 @@ class AckTimer:
     def advance(self, now: float, step_s: float, acked: int, oldest_at: float | None) -> None:
         """Let ``step_s`` pass. ``oldest_at`` is when the oldest unacknowledged frame was sent, if there is one."""
         if acked != self._acked:
-            self._acked, self.waited_s, self.idle_s = acked, 0.0, 0.0
+            self._acked = acked
+            self.waited_s = 0.0
+            self.idle_s = 0.0
             self._measured(0.0 if self._oldest_at is None else now - self._oldest_at)
         elif oldest_at is None:
             self.idle_s += step_s
         else:
-            self.waited_s, self.idle_s = self.waited_s + step_s, 0.0
+            self.waited_s = self.waited_s + step_s
+            self.idle_s = 0.0
         self._oldest_at = oldest_at
 
     def _measured(self, round_trip_s: float) -> None:

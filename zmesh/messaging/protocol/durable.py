@@ -120,7 +120,8 @@ ENDED: Final = -1  # in place of its attempts: the message has ended, although a
 
 def parts_by_attempts(run: ReceivedSpan, attempts: Mapping[int, int]) -> list[ReceivedSpan]:
     """Split a run for ``restore``: each message with attempts is a run by itself. ``attempts`` are by number."""
-    parts, first = [], run.first
+    parts = []
+    first = run.first
     for number in range(run.first, run.last + 1):
         if number in attempts:
             if first < number:
@@ -214,7 +215,9 @@ class OutboxState(enum.Enum):
 
 
 # Looked up once: reading an attribute of an enumeration costs 100 ns in CPython 3.11.
-WAITING, OUT, GONE = OutboxState.WAITING, OutboxState.OUT, OutboxState.GONE
+WAITING = OutboxState.WAITING
+OUT = OutboxState.OUT
+GONE = OutboxState.GONE
 
 
 class OutboxEntry:
@@ -345,7 +348,9 @@ class ReceivingNode:
 
     def _take(self, stream: OutboundSequence, budget: int, runs: list[SentSpan], afters: list[int]) -> int:
         """Move waiting runs of a stream into the Post, as far as they fit. Returns their size in bytes."""
-        waiting, out, used = stream.waiting, stream.out, 0
+        waiting = stream.waiting
+        out = stream.out
+        used = 0
         after = out[-1].run.last if out else self._last_shared(stream.to_agent, stream.priority)
         while waiting:
             entry = waiting[0]
@@ -487,7 +492,8 @@ class DurableSender:
         node = self._nodes.get(node_id)
         if node is None:
             return ()
-        streams, expired = list(node.out), list[SentSpan]()
+        streams = list(node.out)
+        expired = list[SentSpan]()
         for stream in streams:
             expired += self._take_back(stream, now)
         return (*_forget(expired, RemovalCause.EXPIRED), *self.go_on(now, streams))
@@ -499,7 +505,8 @@ class DurableSender:
         for run, size, expires_at in reversed(runs):
             entry = OutboxEntry(run, size + RECORD_BYTES * (1 + run.last - run.first), expires_at)
             stream.waiting.appendleft(entry)
-            stream.newest, stream.claimable = max(stream.newest, run.last), max(stream.claimable, run.last)
+            stream.newest = max(stream.newest, run.last)
+            stream.claimable = max(stream.claimable, run.last)
             if expires_at is not None:
                 self._watch(entry, expires_at)
         return (*_forget(expired, RemovalCause.EXPIRED), *self.go_on(now, (stream,)))
@@ -588,7 +595,8 @@ class DurableSender:
 
     def _end_acknowledged(self, stream: OutboundSequence, last: int, runs: list[SentSpan]) -> None:
         """End the runs that the node has acknowledged, and append them to ``runs``."""
-        out, node = stream.out, stream.node
+        out = stream.out
+        node = stream.node
         while out and out[0].run.last <= last:
             entry = out.popleft()
             stream.out_count -= 1 + entry.run.last - entry.run.first
@@ -666,7 +674,8 @@ class DurableSender:
 
     def _expire(self, now: float) -> tuple[SenderEffect, ...]:
         """Drop waiting runs that have expired. A run that is out may be stored already: ``_take_back`` checks it."""
-        expiries, runs = self.expiries, list[SentSpan]()
+        expiries = self.expiries
+        runs = list[SentSpan]()
         while expiries and expiries[0][0] <= now:
             entry = heappop(expiries)[2]
             if entry.state is WAITING:
@@ -903,7 +912,8 @@ class DurableReceiver:
             state.accepted = last
             state.in_flight.append(last)
         if state is not None:
-            state.is_gap_reported, state.gap_at = False, 0
+            state.is_gap_reported = False
+            state.gap_at = 0
         return new
 
     def answers(self, judged: Iterable[tuple[SequenceKey, int | None]]) -> tuple[AckStored | Gap, ...]:
@@ -996,7 +1006,9 @@ class DurableReceiver:
     def failed(self, now: float, run: ReceivedSpan, error: str) -> tuple[ReceiverEffect, ...]:
         """Process a handler's error: it was raised at the run's first message that is not ``handled``."""
         stream, held = self._delivered(run)
-        first, last, expires_at = held.run.first, held.run.last, held.run.expires_at
+        first = held.run.first
+        last = held.run.last
+        expires_at = held.run.expires_at
         if first < last:
             rest = PendingSpan(held.run._replace(first=first + 1), may_begin=True)
             held.run = held.run._replace(last=first)
@@ -1102,7 +1114,8 @@ class DurableReceiver:
 
     def _cut_rest(self, stream: InboundSequence) -> list[ReceiverEffect]:
         """Apply a ``share`` that was called while the stream's run was handed out."""
-        cut, stream.cut = stream.cut, None
+        cut = stream.cut
+        stream.cut = None
         return self._cut(stream, *cut) if cut is not None else []
 
     def _cut(
@@ -1114,7 +1127,9 @@ class DurableReceiver:
     ) -> list[ReceiverEffect]:
         effects: list[ReceiverEffect] = []
         head = state.head()
-        waiting, state.waiting, state.gone = state.waiting, deque(), 0
+        waiting = state.waiting
+        state.waiting = deque()
+        state.gone = 0
         for held in waiting:
             if held.is_gone:
                 continue
@@ -1219,7 +1234,9 @@ class DurableReceiver:
             agent.in_hand += 1
             held.is_out = True
             held.attempts += 1
-            may_begin, held.may_begin = held.may_begin, True  # its next attempts are counted from now on
+            # its next attempts are counted from now on
+            may_begin = held.may_begin
+            held.may_begin = True
             yield DeliverSpan(held.run, held.attempts, must_count_first=not may_begin)
 
     def _admit_suspect(self, now: float, stream: InboundSequence, held: PendingSpan) -> bool:
@@ -1235,7 +1252,8 @@ class DurableReceiver:
         return True
 
     def _wake_parked(self, _now: float = 0.0, _: None = None) -> Iterable[ReceiverEffect]:
-        parked, self._parked = self._parked, {}
+        parked = self._parked
+        self._parked = {}
         for stream in parked:
             self.wake(stream)
         return ()

@@ -65,7 +65,8 @@ class Kind(enum.IntEnum):
     QUEUED = 13  # like MESSAGE, to one member of a queue: the payload begins with the group's name, NUL, and the key
     TREE = 15  # broadcasts that nodes forward: ``zmesh.registry.protocol.codec``
     STATE = 16  # shared state: the first byte names the service that the rest is for (``zmesh/state/channel.py``)
-    # published messages (``zmesh.messaging.protocol.topic_codec``); only for nodes whose record has ``max_unicast_bytes``
+    # published messages (``zmesh.messaging.protocol.topic_codec``); only for nodes whose record has
+    # ``max_unicast_bytes``
     UNICAST = 17
 
 

@@ -110,7 +110,8 @@ class LossLog:
     def _add_superseded(self, new: _Entry) -> None:
         """Extend a recent entry, if these messages follow it."""
         for entry in islice(reversed(self._superseded), MAX_SUPERSEDED_LISTED):
-            old, loss = entry.loss, new.loss
+            old = entry.loss
+            loss = new.loss
             is_alike = (old.to_node, old.to_agent, old.from_agent) == (loss.to_node, loss.to_agent, loss.from_agent)
             if is_alike and entry.first + old.count == new.first and entry.prefix == new.prefix:
                 entry.loss = replace(old, count=old.count + loss.count, when_ms=loss.when_ms)

@@ -195,7 +195,8 @@ class Neighbours:
 
     def take_effects(self) -> list[TreeEffect]:
         """The effects since the last call, in order."""
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         return effects
 
 
@@ -269,7 +270,8 @@ class OriginTree:
         self.heard.pop(neighbour, None)
         self.gone.pop(neighbour, None)
         if self.asked == neighbour:
-            self.asked, self.retry_at = None, 0.0
+            self.asked = None
+            self.retry_at = 0.0
         if self.parent == neighbour:
             self.parent = None
 
@@ -362,7 +364,8 @@ class HeldFrames:
 
     def trim(self, now: float) -> None:
         """Drop frames that are too old, or beyond the total limit."""
-        order, limit = self._order, self._settings.hold_bytes
+        order = self._order
+        limit = self._settings.hold_bytes
         while order and (self.held_bytes > limit or order[0][0] <= now):
             _, tree, first = order.popleft()
             if tree.held and tree.held[0].first == first:
@@ -402,7 +405,8 @@ class TreeRepair:
 
     def graft(self, now: float, tree: OriginTree, neighbour: str) -> None:
         """Ask a neighbour to push this origin's frames, beginning with the first missing one."""
-        tree.asked, tree.retry_at = neighbour, now + self._settings.graft_retry_s
+        tree.asked = neighbour
+        tree.retry_at = now + self._settings.graft_retry_s
         tree.pruned.pop(neighbour, None)
         tree.children.pop(neighbour, None)
         self._neighbours.send(neighbour, Graft(tree.origin, tree.incarnation, tree.expected))
@@ -689,7 +693,8 @@ class Plumtree:
         return self.neighbours.take_effects()
 
     def _receive_gossip(self, now: float, sender: str, gossip: Gossip) -> None:
-        frame, hops = gossip.frame, min(gossip.hops, MAX_HOPS)
+        frame = gossip.frame
+        hops = min(gossip.hops, MAX_HOPS)
         tree = self._stream_of(frame.origin, frame.incarnation, sender)
         if tree is None or tree is self.own:
             return
@@ -710,7 +715,8 @@ class Plumtree:
 
     def _accept(self, now: float, tree: OriginTree, frame: BroadcastFrame, hops: int, sender: str | None) -> None:
         """Accept the next frame of an origin: hold it, push it to the children, and announce it to other neighbours."""
-        tree.expected, tree.hops = frame.end, hops
+        tree.expected = frame.end
+        tree.hops = hops
         if tree.floods and self.neighbours.names:
             tree.floods = False
             tree.children.update((name, None) for name in self.neighbours.names if name != sender)
@@ -783,7 +789,9 @@ class Plumtree:
                 self._announcer.schedule(now, begun)
 
     def _take_position(self, now: float, sender: str, entry: OriginPosition) -> None:
-        origin, incarnation, hops = entry.origin, entry.incarnation, min(entry.hops, MAX_HOPS)
+        origin = entry.origin
+        incarnation = entry.incarnation
+        hops = min(entry.hops, MAX_HOPS)
         tree = self._stream_of(origin, incarnation, sender)
         if tree is None:
             return
@@ -920,7 +928,8 @@ class Overlay:
     ) -> None:
         """``may_be`` tells whether a member can be a neighbour at all. ``first_try_s`` applies until one answers."""
         self.try_s = first_try_s
-        self._min_try_s, self._longest_try_s = min_try_s, max(LONGEST_TRY_S, first_try_s)
+        self._min_try_s = min_try_s
+        self._longest_try_s = max(LONGEST_TRY_S, first_try_s)
         self.node_id = node_id
         self._rings = rings
         self._may_be = may_be
@@ -945,7 +954,8 @@ class Overlay:
         tried = self._tried.get(name)
         if tried is None:
             tried = self._tried[name] = _Candidate(now, is_neighbour=False)
-        was_neighbour, tried.is_neighbour = tried.is_neighbour, True
+        was_neighbour = tried.is_neighbour
+        tried.is_neighbour = True
         tried.wants_us = True
         self._answered(now, tried)
         return not was_neighbour

@@ -53,7 +53,8 @@ class Reassembly:
             return chunk  # in one piece: it may arrive between the chunks of another message
         if offset == 0:
             self.abandoned += bool(self._buffer.tell())
-            self._buffer, self._total = BytesIO(), total
+            self._buffer = BytesIO()
+            self._total = total
         buffer = self._buffer
         if total != self._total or offset != buffer.tell() or offset + len(chunk) > total or not len(chunk):
             self._buffer = BytesIO()
@@ -160,7 +161,8 @@ class ReceiveSession:
 
     def take_ack(self) -> tuple[int, int, bool]:
         """``(ack, limit, rewind)`` for a frame that leaves now."""
-        rewind, self._rewind = self._rewind, False
+        rewind = self._rewind
+        self._rewind = False
         self._unreported_bytes = 0
         self.ack_at = None
         return self.expected, self.consumed_bytes + self.window, rewind

@@ -68,7 +68,8 @@ class StreamSink:
         self.taken_items += 1
         self._held_items -= 1
         self._held_bytes -= size
-        possible, granted = self._possible(), self._granted
+        possible = self._possible()
+        granted = self._granted
         if (possible.items - granted.items) * 2 < self._window_items and (
             possible.size - granted.size
         ) * 2 < self._window_bytes:

@@ -16,7 +16,9 @@ from zmesh.base.limits import GROUP_NAME_BYTES, MAX_NUMBER, MAX_TOPIC_BYTES
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.protocol.frames import TraceHeaders
 
-HEADER, BODY = 0, 1  # in the ``message_type`` of a UNICAST run
+# in the ``message_type`` of a UNICAST run
+HEADER = 0
+BODY = 1
 MAX_ASKED: Final = 64  # subjects in one question: with the longest names and keys, half a frame
 MAX_IN_ROUND: Final = 1024  # messages
 

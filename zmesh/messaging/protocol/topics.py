@@ -169,7 +169,8 @@ class TopicPublisher:
     @property
     def is_settled(self) -> bool:
         """Whether every subscriber has every message, and its pattern will find it again when more is published."""
-        subscribers, end = self.subscribers.values(), self.next_record
+        subscribers = self.subscribers.values()
+        end = self.next_record
         return all(s.is_by_pattern and s.is_listening and s.position == end for s in subscribers)
 
     def past(self) -> PastTopic:
@@ -252,7 +253,8 @@ class TopicPublisher:
 
     def receive_position(self, now: float, node_id: str, position: int) -> bool:
         """Note that a subscriber has every message below ``position``. Returns whether all have all messages now."""
-        subscriber, end = self.subscribers.get(node_id) or self._subscriber(now, node_id, position), self.next_record
+        subscriber = self.subscribers.get(node_id) or self._subscriber(now, node_id, position)
+        end = self.next_record
         if subscriber.position < position <= end:
             subscriber.position = position
             subscriber.progress_at = now
@@ -317,7 +319,8 @@ class TopicPublisher:
 
     def release(self) -> None:
         """Drop the frames that no subscriber needs, and those of dead ones if they take too much room."""
-        acked, held = self.acked, self._held
+        acked = self.acked
+        held = self._held
         kept = acked
         if self._away:
             kept = min((s.position for s in self.subscribers.values() if not s.lagging), default=acked)
@@ -442,7 +445,8 @@ class TopicSubscriber(Generic[T]):
 
         It is delivered even if the handlers have no room, up to ``URGENT_BYTES``.
         """
-        expected, buffered = self.expected, self._buffered
+        expected = self.expected
+        buffered = self._buffered
         if expected is None or first < expected or (first in buffered and buffered[first][2] is None):
             return self.receive(now, first, count, size, frame)
         is_next = after < expected or (after in buffered and buffered[after][2] is None)
@@ -682,8 +686,8 @@ class RetainedStore:
 # ``live_from`` on are skipped, since they also arrive live: so there is no gap, and no message arrives twice.
 #
 # Messages that are published after the agent has joined and before the publisher answers may replace retained ones.
-# They arrive live, and are also the ones that the publisher retains then. ``retained_until`` is the number up to which that
-# holds.
+# They arrive live, and are also the ones that the publisher retains then. ``retained_until`` is the number up to which
+# that holds.
 
 ASK_AGAIN: Final = Backoff(0.5, 2.0)  # without an answer
 GIVE_UP_S: Final = 10.0  # without any answer: then the live messages are delivered

@@ -1,8 +1,8 @@
 """Durable messages that any of several agents may handle: where they are stored, and which are unfinished.
 
 The sender keeps such a message in its journal until it is handled, although the chosen agent's node has stored it too.
-So the message survives the loss of either node. ``AssignedWork`` tracks what other nodes have stored. ``AbsenceTracker``
-decides when an agent has been away for so long that its work goes to another one.
+So the message survives the loss of either node. ``AssignedWork`` tracks what other nodes have stored.
+``AbsenceTracker`` decides when an agent has been away for so long that its work goes to another one.
 """
 
 from __future__ import annotations

@@ -207,7 +207,9 @@ class CapabilityRoute:
             route = Route(outbox, MESSAGE, destination.agent_id, from_agent, message_type, priority, ttl_ms, trace)
         else:
             route = with_options(route, from_agent, priority, ttl_ms, message_type, trace)
-        self._destination, self._route, self._routes[destination] = destination, route, route
+        self._destination = destination
+        self._route = route
+        self._routes[destination] = route
         if self._capability.choice in KEYED:
             self._streak = UNENDING
         else:
@@ -221,7 +223,9 @@ class CapabilityRoute:
 
     def _end_streak(self) -> None:
         """Count what was sent since the last choice as outstanding, until it is acknowledged."""
-        destination, route, count = self._destination, self._route, self._streak - self._left
+        destination = self._destination
+        route = self._route
+        count = self._streak - self._left
         self._sent += count
         if self._is_counted and count and destination is not None and route is not None:
             self._router.sent(destination, route.outbox, route.outbox.next_record - 1, count)

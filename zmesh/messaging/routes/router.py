@@ -179,7 +179,8 @@ class Router:
             members = self._registry.members(queue)
             may_hear = self._access.may
             pool.candidates = self._found(one for one in members if may_hear(one[1], Act.SUBSCRIBE, queue[0], one[0]))
-        left, publisher = pool.candidates, self._destinations.get((from_agent, self._runtime.node_id))
+        left = pool.candidates
+        publisher = self._destinations.get((from_agent, self._runtime.node_id))
         if excluding or (publisher is not None and publisher in left):
             left = [one for one in left if one not in excluding and one is not publisher]
         if not left:
@@ -293,7 +294,8 @@ class Router:
     def ended(self, destination: Destination, has_failed: bool | None, *, was_probe: bool) -> None:
         """Count the end of a request to this agent. ``has_failed`` is None if it says nothing about the agent."""
         destination.outstanding -= 1
-        breaker, now = destination.breaker, self.clock()
+        breaker = destination.breaker
+        now = self.clock()
         if has_failed is False:
             destination.loaded_at = now
             destination.load = (destination.outbox or self.outbox_to(destination)).loads.get(destination.agent_id, 0)
@@ -319,12 +321,14 @@ class Router:
         """Bring all loads up to date. A heartbeat wakes no node at rest, so whoever uses them asks first."""
         self._loads_due = now + LOADS_INTERVAL_S
         for destination in self._destinations.values():
-            agent_id, node_id = destination.agent_id, destination.node_id
+            agent_id = destination.agent_id
+            node_id = destination.node_id
             report = self._loads.report_of(node_id)
             if node_id == self._runtime.node_id:
                 destination.load = self._loads.load_of(agent_id, node_id)
             elif report is not destination.report:  # an answer may be newer than a report that was read before
-                destination.report, destination.loaded_at = report, now
+                destination.report = report
+                destination.loaded_at = now
                 destination.load = self._loads.load_of(agent_id, node_id)
             elif now - destination.loaded_at > LOAD_PULSES * self._timers.idle_interval_s:
                 destination.load = 0
@@ -362,7 +366,8 @@ class Router:
         self._read_loads(now := self.clock())
         infos = []
         for agent in self._registry.agents(capability):
-            agent_id, node_id = agent.agent_id, agent.node_id
+            agent_id = agent.agent_id
+            node_id = agent.node_id
             known = self._destinations.get((agent_id, node_id)) or Destination(agent_id, node_id, 0)
             if known.incarnation == 0:  # nothing was sent to it, and its reports are not followed
                 known.load = self._loads.load_of(agent_id, node_id)

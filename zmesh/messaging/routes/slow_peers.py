@@ -1,7 +1,7 @@
 """Finds the nodes that are late with their acknowledgements, long before the membership suspects them.
 
-``SlowPeerDetector`` looks at the links in each tick while something is open, so sending and receiving cost nothing more.
-``AckTimer`` in ``messaging/protocol/balancing.py`` decides what is late.
+``SlowPeerDetector`` looks at the links in each tick while something is open, so sending and receiving cost nothing
+more. ``AckTimer`` in ``messaging/protocol/balancing.py`` decides what is late.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ class SlowPeerDetector:
         self._links = links
         self._min_s = max(MIN_LATE_S, runtime.least_wait_s / MIN_WAIT_DIVISOR)
         self._timers: dict[Outbox, AckTimer] = {}
-        self._checked_at, self._watched_at = inf, runtime.clock()  # inf while nothing is open
+        # inf while nothing is open
+        self._checked_at = inf
+        self._watched_at = runtime.clock()
 
     def is_late(self, outbox: Outbox, number: int) -> bool:
         """Whether the node that was sent the request with this number is late enough to ask another one."""
@@ -52,7 +54,8 @@ class SlowPeerDetector:
                 nodes[link.node_id] = None
             elif self.watchers and timer.idle_s >= self._min_s:
                 _ask_for_a_sign(link)
-        has_changed, self.nodes = nodes != self.nodes, nodes
+        has_changed = nodes != self.nodes
+        self.nodes = nodes
         if nodes and (has_changed or now - self._watched_at >= WATCHER_S * len(self.watchers)):
             self._watched_at = now
             for watcher in list(self.watchers):

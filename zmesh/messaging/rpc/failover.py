@@ -49,7 +49,8 @@ class HedgedRequest:
 
     async def run(self, first: Destination) -> AgentMessage:
         """Return the answer. In any case, all other attempts are cancelled."""
-        watchers, now = self._router.slow_peers.watchers, self._clock()
+        watchers = self._router.slow_peers.watchers
+        now = self._clock()
         caller = asyncio.current_task()
         if caller is None:
             raise UsageError("a request is awaited in a task of asyncio")
@@ -150,7 +151,8 @@ class HedgedRequest:
         self._timer = None if due is None else asyncio.get_running_loop().call_later(due - now, self._hedge, due)
 
     def _decide(self, attempt: int) -> None:
-        self._decisive, waiting = attempt, self._waiting
+        self._decisive = attempt
+        waiting = self._waiting
         if 0 in self._open and waiting is not None:
             waiting.cancel()
         elif waiting is not None and not waiting.done():

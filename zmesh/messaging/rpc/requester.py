@@ -1,7 +1,8 @@
 """The one way of a request, whatever its options and its destination.
 
-``RequestSettings`` are the options as one value, checked once. ``Requester.ask`` sends a request to one agent, by the route that
-is cached for this agent and these terms. ``Requester.ask_any`` chooses an agent by its capability, and calls ``ask``.
+``RequestSettings`` are the options as one value, checked once. ``Requester.ask`` sends a request to one agent, by the
+route that is cached for this agent and these terms. ``Requester.ask_any`` chooses an agent by its capability, and calls
+``ask``.
 """
 
 from __future__ import annotations
@@ -75,7 +76,8 @@ def _checked_settings(kind: Kind, priority: MessagePriority, /, **options: Any) 
     for name in options:
         if name not in RequestOptions.__annotations__:
             raise TypeError(f"request() got an unexpected keyword argument {name!r}")
-    idle_s, hedge_after_s = options.get("idle_timeout_s"), options.get("hedge_after_s")
+    idle_s = options.get("idle_timeout_s")
+    hedge_after_s = options.get("hedge_after_s")
     check_options(0, MessageType.QUERY, priority, 0)
     check_seconds(idle_timeout_s=idle_s)
     check_hedge(idempotent := options.get("idempotent", False), hedge_after_s)
@@ -172,7 +174,9 @@ class Requester:
         self, to: int, data: bytes, settings: RequestSettings, timeout_s: float, followed: FollowedRequest | None
     ) -> OpenRequest:
         """Send a request as soon as its agent is known and has room for it. Raises as ``Agent.request`` does."""
-        requests, wait_s, number = self.requests, min(timeout_s, settings.idle_s), None
+        requests = self.requests
+        wait_s = min(timeout_s, settings.idle_s)
+        number = None
         began = requests.clock()
         if not self._peers.is_synced:
             self._check_open()
@@ -193,11 +197,13 @@ class Requester:
 
     def _route(self, to: int, settings: RequestSettings, timeout_s: float) -> Route:
         self._ttl = ttl_of(timeout_s)
-        key, trace = (to, settings, self._ttl[0]), self._tracing.headers()
+        key = (to, settings, self._ttl[0])
+        trace = self._tracing.headers()
         route = self.routes.get(key)
         if route is None or route.outbox.closed is not None or trace is not None:
             self._check_open()
-            outbox, priority = self._outbox_to(to), int(settings.priority)
+            outbox = self._outbox_to(to)
+            priority = int(settings.priority)
             route = Route(outbox, settings.kind, to, self.agent_id, int(MessageType.QUERY), priority, key[2], trace)
             if len(self.routes) >= MAX_ROUTES:
                 self.routes.clear()
@@ -227,7 +233,8 @@ class Requester:
         """Like ``ask``. If the chosen agent was closed before it could begin, another one gets the request."""
         if not self.routes:  # a closed agent has none
             self._check_open()
-        router, clock = self.router, self.requests.clock
+        router = self.router
+        clock = self.requests.clock
         deadline = clock() + timeout_s
         if not self._peers.is_synced:
             timeout_s -= await self.until_known(to, timeout_s)
@@ -244,7 +251,8 @@ class Requester:
             except UnknownAgent as error:
                 raise closed or error from None
             if settings.idempotent:
-                plan, choose = RequestPlan(settings.hedge_after_s), partial(router.choose, to, self.agent_id)
+                plan = RequestPlan(settings.hedge_after_s)
+                choose = partial(router.choose, to, self.agent_id)
                 ask = partial(self._ask_chosen, data, settings, on_progress)
                 return await HedgedRequest(router, self.runtime.statistics, plan, choose, ask, deadline).run(chosen)
             try:

@@ -46,7 +46,8 @@ class _WaitQueue:
     """The waiting requests of one agent to one capability."""
 
     def __init__(self, from_agent: int, capability: str, now: float) -> None:
-        self.from_agent, self.capability = from_agent, capability
+        self.from_agent = from_agent
+        self.capability = capability
         self.waiters: list[_Waiter] = []  # by rank
         self.moved_at = now  # when a request last got its turn
         self.asks: dict[Destination, _Ask] = {}
@@ -75,7 +76,8 @@ class _WaitQueue:
             if slots == max_slots:
                 break
             if destination not in waiter.excluding:
-                slots, priority = slots + 1, max(priority, -waiter.rank[0])
+                slots = slots + 1
+                priority = max(priority, -waiter.rank[0])
         return slots, priority
 
 
@@ -85,7 +87,8 @@ class _Ask:
     __slots__ = ("destination", "priority", "queue", "sent_at", "slots", "unused")
 
     def __init__(self, queue: _WaitQueue, destination: Destination) -> None:
-        self.queue, self.destination = queue, destination
+        self.queue = queue
+        self.destination = destination
         self.slots = self.priority = 0  # that the agent still owes
         self.unused = 0  # turns to give back
         self.sent_at = 0.0
@@ -95,7 +98,9 @@ class SlotRequester:
     """The lines of this node's agents."""
 
     def __init__(self, plane: DataPlane, registry: Registry, router: Router) -> None:
-        self._runtime, self._registry, self._router = plane.runtime, registry, router
+        self._runtime = plane.runtime
+        self._registry = registry
+        self._router = router
         self._queues: dict[tuple[int, str], _WaitQueue] = {}
         self._asks: dict[_Key, _Ask] = {}
         self._has_left = False
@@ -111,7 +116,8 @@ class SlotRequester:
 
         Returns the agent, and what is left of the timeout. Raises ``RequestTimeout``, and as ``Router.choose`` does.
         """
-        runtime, clock = self._runtime, self._runtime.clock
+        runtime = self._runtime
+        clock = self._runtime.clock
         queue = self._queues.get((from_agent, to.name))
         if queue is None:
             queue = self._queues[from_agent, to.name] = _WaitQueue(from_agent, to.name, clock())
@@ -120,7 +126,8 @@ class SlotRequester:
         insort(queue.waiters, waiter)
         self._reconcile_soon(queue)
         timer: asyncio.TimerHandle | None = None
-        restarts_timeout, inherited = RESTARTS_TIMEOUT.get(), DEADLINE.get()
+        restarts_timeout = RESTARTS_TIMEOUT.get()
+        inherited = DEADLINE.get()
 
         def left() -> float:
             began = max(waiter.since, queue.moved_at) if restarts_timeout else waiter.since
@@ -168,7 +175,8 @@ class SlotRequester:
         if ask is None:  # not at once: within a node, the agent is still handing out its places
             self._runtime.loop.call_soon(self._refuse_grant, outbox, control)
             return
-        queue, ask.slots = ask.queue, max(0, ask.slots - 1)
+        queue = ask.queue
+        ask.slots = max(0, ask.slots - 1)
         if ask.destination not in queue.candidates or not queue.give(ask.destination, self._runtime.clock()):
             ask.unused += 1
         self._reconcile_soon(queue)
@@ -241,7 +249,10 @@ class SlotRequester:
                 del self._asks[key]
         if has_changed or ask.unused or (slots and now - ask.sent_at >= ASK_AGAIN_S):
             control = SlotRequest(destination.agent_id, queue.from_agent, slots, priority, ask.unused)
-            ask.slots, ask.priority, ask.unused, ask.sent_at = slots, priority, 0, now
+            ask.slots = slots
+            ask.priority = priority
+            ask.unused = 0
+            ask.sent_at = now
             self._send(destination, control)
 
     def _send(self, destination: Destination, control: SlotRequest) -> None:

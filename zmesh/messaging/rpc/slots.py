@@ -37,7 +37,8 @@ class Slots:
     """The places of one agent."""
 
     def __init__(self, limit: int, clock: Callable[[], float]) -> None:
-        self._limit, self._clock = limit, clock
+        self._limit = limit
+        self._clock = clock
         self._free = limit
         self._numbers = count()
         self._calls: list[tuple[Rank, asyncio.Future[None]]] = []  # a heap of those that wait here
@@ -110,7 +111,8 @@ class Slots:
     def _forget_call(self) -> None:
         self._cancelled += 1
         if self._cancelled > len(self._calls) // 2:  # else callers that give up would fill the heap of a stuck agent
-            self._calls, self._cancelled = [call for call in self._calls if not call[1].done()], 0
+            self._calls = [call for call in self._calls if not call[1].done()]
+            self._cancelled = 0
             heapify(self._calls)
 
     def _hand_out(self) -> None:
@@ -152,7 +154,9 @@ class SlotServer:
             slots.close()
 
     def _receive_request(self, outbox: Outbox, control: SlotRequest) -> None:
-        slots, node_id, own = self._slots.get(control.agent), outbox.origin.node_id, self._runtime.node_id
+        slots = self._slots.get(control.agent)
+        node_id = outbox.origin.node_id
+        own = self._runtime.node_id
         if slots is None:  # it was closed, as the caller soon learns
             return
         if node_id == own or self._runtime.access.would_admit(node_id, control.from_agent, own, control.agent, ""):

@@ -105,7 +105,8 @@ class Stream:
         item = followed.items.popleft()
         granted = None if followed.sink is None else followed.sink.take(len(item))
         if granted is not None and self._opened is not None and not self._opened.future.done():
-            route, credit = self._opened.route, encode_credit(granted.items, granted.size)
+            route = self._opened.route
+            credit = encode_credit(granted.items, granted.size)
             route.outbox.append_about(Kind.CREDIT, route, self._opened.number, credit)
         return item
 
@@ -127,7 +128,8 @@ class Stream:
             self._opened = await self._recover_from(error)
 
     async def _wait(self) -> None:
-        followed, earlier = self._followed, self._earlier
+        followed = self._followed
+        earlier = self._earlier
         if self._opened is not None and self._opened.future.done():
             return
         watchers = self._requester.router.slow_peers.watchers if self._detour is not None else {}
@@ -146,10 +148,12 @@ class Stream:
     # -- a node that is late -------------------------------------------------------------------------------------------
 
     def _check_late(self) -> None:
-        opened, detour = self._opened, self._detour
+        opened = self._opened
+        detour = self._detour
         if opened is None or detour is None or (self._came and not self._resume) or self._next_agent is not None:
             return
-        router, outbox = self._requester.router, opened.route.outbox
+        router = self._requester.router
+        outbox = opened.route.outbox
         if router.slow_peers.is_late(outbox, outbox.number_of(opened)):
             self._next_agent = router.choose_punctual(detour, self._requester.agent_id)
             if self._next_agent is not None:
@@ -157,8 +161,10 @@ class Stream:
 
     async def _avoid_late_node(self) -> None:
         """Ask another agent if this one's node is late, and keep whichever of the two goes on first."""
-        agent_id, self._next_agent = self._next_agent, None
-        opened, earlier = self._opened, self._earlier
+        agent_id = self._next_agent
+        self._next_agent = None
+        opened = self._opened
+        earlier = self._earlier
         if opened is None or (agent_id is None and earlier is None):
             return
         if self._followed.items or _has_succeeded(opened):
@@ -185,7 +191,9 @@ class Stream:
             self._earlier = _Attempt(self._agent_id, opened, late)
         else:
             self._requests.give_up(opened)
-        self._agent_id, self._opened, self._followed = agent_id, other, followed
+        self._agent_id = agent_id
+        self._opened = other
+        self._followed = followed
 
     def _go_back(self, earlier: _Attempt) -> None:
         if self._opened is not None:
@@ -216,7 +224,8 @@ class Stream:
 
     async def _choose(self, to: Capability) -> int:
         """Another agent with each call, until all have been asked. Raises ``UnknownAgent``."""
-        requester, now = self._requester, self._runtime.clock()
+        requester = self._requester
+        now = self._runtime.clock()
         await requester.until_known(to, max(self._followed.deadline(now) - now, MIN_TIMEOUT_S))
         try:
             chosen = requester.router.choose(to, requester.agent_id, self._tried)

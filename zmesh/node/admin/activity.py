@@ -55,10 +55,14 @@ class MeshActivity:
         absent: Callable[[Collection[str]], Awaitable[set[str]]],
     ) -> None:
         """``statistics`` and ``problems`` return those of this node. For ``absent`` see ``ReachCheck``."""
-        self._problems, self._absent = problems, absent
+        self._problems = problems
+        self._absent = absent
         self._own = plane.runtime.node_id
-        self._links, self._mailboxes = plane.links, plane.mailboxes
-        self._registry, self._rpc, self._statistics = registry, rpc, statistics
+        self._links = plane.links
+        self._mailboxes = plane.mailboxes
+        self._registry = registry
+        self._rpc = rpc
+        self._statistics = statistics
         self._runtime = plane.runtime
         plane.dispatcher.register_control(AskActivity, self._asked)
         plane.dispatcher.register_control(AskLosses, self._asked_for_losses)

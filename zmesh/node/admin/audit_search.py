@@ -49,7 +49,10 @@ class AuditSearch:
     ) -> None:
         """``files`` is the log of this machine, if there is one. ``expected`` returns the other machines."""
         self._expected = expected
-        self._runtime, self._registry, self._files, self._rpc = plane.runtime, registry, files, rpc
+        self._runtime = plane.runtime
+        self._registry = registry
+        self._files = files
+        self._rpc = rpc
         self._searching = asyncio.Lock()  # one search at a time, since it may take a second of processor time
         plane.dispatcher.register_control(AskAudit, self._asked)
 
@@ -115,7 +118,8 @@ class AuditSearch:
             query = AuditQuery(note.words, note.since_ms, note.until_ms, note.refused)
             entries, trouble = await self._search(query)
         else:
-            entries, trouble = [], explain_refusal(outbox.origin.node_id, Act.ADMINISTER, "")
+            entries = []
+            trouble = explain_refusal(outbox.origin.node_id, Act.ADMINISTER, "")
         if outbox.closed is None:
             for part in _parts(entries):
                 outbox.append_control(AuditReport(note.ticket, part, is_last=False))
@@ -135,7 +139,8 @@ class AuditSearch:
 
 def _newest(files: AuditFiles, query: AuditQuery) -> tuple[list[bytes], str]:
     found = deque(query.find(files.entries()), maxlen=MAX_FOUND + 1)
-    told, room = list[bytes](), MAX_BYTES
+    told = list[bytes]()
+    room = MAX_BYTES
     while found and len(told) < MAX_FOUND and room > 0:
         told.append(_encoded(found.pop()))
         room -= len(told[-1])
@@ -163,11 +168,13 @@ def _decoded(entries: Sequence[bytes]) -> Iterator[AuditEntry]:
 
 def _parts(entries: Sequence[bytes]) -> Iterator[list[bytes]]:
     """Split entries into lists that each fit into a report."""
-    part, room = list[bytes](), REPORT_BYTES
+    part = list[bytes]()
+    room = REPORT_BYTES
     for data in entries:
         room -= len(data) + HEADER_BYTES
         if room < 0:
             yield part
-            part, room = [], REPORT_BYTES - len(data) - HEADER_BYTES
+            part = []
+            room = REPORT_BYTES - len(data) - HEADER_BYTES
         part.append(data)
     yield part

@@ -177,7 +177,8 @@ class Auditor:
             self.note(AuditEvent.POLICY_APPLIED, order.by, f"policy {order.number}", outcome="allowed", detail=detail)
 
     def _peer(self, notice: PeerNotice) -> None:
-        kind, record = notice.event.kind, notice.event.record
+        kind = notice.event.kind
+        record = notice.event.record
         name = record.node_id
         was_lost = name in self._lost
         if kind is MemberEventKind.DIED:
@@ -210,15 +211,19 @@ class Auditor:
 
     def incident(self, incident: Incident) -> None:
         """Handle an incident that this node reports to its operator."""
-        kind, source = incident.kind, incident.source
+        kind = incident.kind
+        source = incident.source
         self._written[kind] += 1
         if kind == IncidentKind.REVOKED:  # the ``ExpelledNotice`` has an entry already
             return
-        event, outcome = AuditEvent.INCIDENT, ""
+        event = AuditEvent.INCIDENT
+        outcome = ""
         if _is_refused_connection(kind):
-            event, outcome = AuditEvent.CONNECTION_REFUSED, "refused"
+            event = AuditEvent.CONNECTION_REFUSED
+            outcome = "refused"
         elif kind == IncidentKind.POLICY_NOT_UNDERSTOOD:
-            event, outcome = AuditEvent.POLICY_REFUSED, "refused"
+            event = AuditEvent.POLICY_REFUSED
+            outcome = "refused"
         self.note(event, source, outcome=outcome, rule=kind, detail=incident.reason)
 
     # -- counters and rulings ------------------------------------------------------------------------------------------
@@ -239,7 +244,8 @@ class Auditor:
             self._check_at = now + CHECK_S
             self._runtime.tasks.spawn(self._look_for_damage())
         if self._checkpoint_at is not None and now >= self._checkpoint_at:
-            self._checkpoint_at, self._checkpointed_at = None, now
+            self._checkpoint_at = None
+            self._checkpointed_at = now
             self._runtime.tasks.spawn(self._have_countersigned())
         return at_rest
 
@@ -251,7 +257,8 @@ class Auditor:
     def summarize(self) -> None:
         """Write one entry for all refusals of the same kind since the last call."""
         # Use the counts of the last review, since the notice of an incident that was just counted may not be here yet.
-        counts, self._counts = self._counts, self._counted()
+        counts = self._counts
+        self._counts = self._counted()
         for kind, total in counts.items():
             more = total - self._written[kind]
             if more > 0 and _is_refused_connection(kind):
@@ -313,9 +320,11 @@ class Auditor:
         self.note(event, ruling.by, ruling.name or key_label(ruling), outcome="allowed", rule=f"ruling {ruling.number}")
 
     def _note_amendment(self, ruling: Ruling) -> None:
-        amendment, rule = amendment_in(ruling), f"ruling {ruling.number}"
+        amendment = amendment_in(ruling)
+        rule = f"ruling {ruling.number}"
         if amendment is not None and amendment.kind is AmendmentKind.ROLES:
-            name, roles = ruling.name.partition("/")[0], " and ".join(amendment.roles) or "no role"
+            name = ruling.name.partition("/")[0]
+            roles = " and ".join(amendment.roles) or "no role"
             self.note(AuditEvent.ROLES_CHANGED, ruling.by, name, outcome="allowed", rule=rule, detail=roles)
         elif amendment is not None:
             label = ruling.name.replace("/", " ")
@@ -331,7 +340,9 @@ class Auditor:
             logger.warning("the audit log: %s", reason or "it is written again")  # the loop is closed
 
     def _take_trouble(self, reason: str) -> None:
-        access, incidents, own = self._runtime.access, self._runtime.incidents, self._runtime.node_id
+        access = self._runtime.access
+        incidents = self._runtime.incidents
+        own = self._runtime.node_id
         access.set_audit_state(is_written=not reason)
         if reason:
             what = "until then the policy lets no message in" if access.is_suspended else "the node goes on"
@@ -366,7 +377,8 @@ class Auditor:
 
     async def check(self, among: Sequence[str] | None = None) -> AuditVerdict:
         """See ``AgentNetwork.check_audit_log``. ``among`` has the nodes to ask, if not all."""
-        files, identity = self._files, self._credentials.identity
+        files = self._files
+        identity = self._credentials.identity
         log = await in_thread(files.log_id)
         remembered, asked = await self._remembered(among, log)
         verdict = await in_thread(check_log, files, identity.mesh_id, identity.authority_public, remembered)
@@ -415,7 +427,9 @@ class Auditor:
 
     async def accept(self, reason: str, machine: str | None, timeout_s: float) -> Reach:
         """See ``AgentNetwork.accept_audit_log``."""
-        identity, reason, others = self._credentials.identity, check_reason(reason), self.witness.others()
+        identity = self._credentials.identity
+        reason = check_reason(reason)
+        others = self.witness.others()
         machine = machine_of(identity.node_id if machine is None else machine)
         self._runtime.access.check(Act.ADMINISTER)
         if machine == machine_of(identity.node_id):
@@ -461,7 +475,8 @@ class Auditor:
                 self._runtime.loop.call_soon_threadsafe(take, end)
 
         self._log.call_with_end(hand_over)
-        end, asked_at = await ended, self._runtime.clock()
+        end = await ended
+        asked_at = self._runtime.clock()
         count = await self.witness.have_countersigned(end)
         if count:
             self._unsigned_since = asked_at if self._noted_at > asked_at else None
@@ -496,14 +511,16 @@ class _Ration:
     def __init__(self, who: str, now: float) -> None:
         self._overflow = DoorRefusal(who, "", TOO_MANY, "")
         self._waiting: Counter[DoorRefusal] = Counter()
-        self._left, self._at = float(AT_ONCE), now
+        self._left = float(AT_ONCE)
+        self._at = now
 
     def add(self, refusal: DoorRefusal) -> None:
         has_room = refusal in self._waiting or len(self._waiting) < MAX_WAITING
         self._waiting[refusal if has_room else self._overflow] += 1
 
     def take(self, now: float, *, is_last: bool) -> list[tuple[DoorRefusal, int]]:
-        self._left, self._at = min(AT_ONCE, self._left + (now - self._at) / ENTRY_S), now
+        self._left = min(AT_ONCE, self._left + (now - self._at) / ENTRY_S)
+        self._at = now
         oldest = list(self._waiting)[: None if is_last else max(0, int(self._left))]
         self._left -= len(oldest)
         return [(refusal, self._waiting.pop(refusal)) for refusal in oldest]

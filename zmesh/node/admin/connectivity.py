@@ -69,8 +69,12 @@ class MissingWays:
         neighbours: Callable[[], Sequence[RunningNode]],
         clock: Callable[[], float],
     ) -> None:
-        self._node_id, self._problems, self._neighbours, self._clock = node_id, problems, neighbours, clock
-        self._read_at, self._of_neighbours = -inf, ""
+        self._node_id = node_id
+        self._problems = problems
+        self._neighbours = neighbours
+        self._clock = clock
+        self._read_at = -inf
+        self._of_neighbours = ""
         self._is_telling = False
 
     def peers(self) -> set[str]:
@@ -86,7 +90,8 @@ class MissingWays:
         if own := self.own_reason():
             return own
         if (now := self._clock()) >= self._read_at + READ_S:
-            self._read_at, self._of_neighbours = now, ""
+            self._read_at = now
+            self._of_neighbours = ""
             with suppress(KeystoreError):
                 for node in self._neighbours():
                     if node.no_way and node.node_id != self._node_id:
@@ -97,7 +102,8 @@ class MissingWays:
         """Call ``tell`` whenever ``own_reason`` changes, until there is none. Start this when such a problem begins."""
         if self._is_telling:
             return
-        self._is_telling, told = True, ""
+        self._is_telling = True
+        told = ""
         try:
             while (reason := self.own_reason()) or told:
                 if reason != told:

@@ -45,7 +45,10 @@ class MeshInventory:
     """Used on the event loop's thread."""
 
     def __init__(self, plane: DataPlane, registry: Registry, credentials: NodeHome, rpc: NodeRpc) -> None:
-        self._runtime, self._registry, self._credentials, self._rpc = plane.runtime, registry, credentials, rpc
+        self._runtime = plane.runtime
+        self._registry = registry
+        self._credentials = credentials
+        self._rpc = rpc
         self._heard: dict[str, tuple[NodeRecord, int]] = {}  # by machine: contacts that are not stored yet
         self._certificates: dict[str, bytes] = {}  # by node that is here: the one that was noted
         self._to_ask: set[str] = set()  # holders of the authority that have news
@@ -60,7 +63,8 @@ class MeshInventory:
         verdicts = await asyncio.gather(*(self._fetch(record, timeout_s) for record in asked))
         self._note_all()
         await self.store()
-        inventory, now_ms = await self._open(), self._runtime.wall_ms()
+        inventory = await self._open()
+        now_ms = self._runtime.wall_ms()
         listing = await in_thread(inventory.listing, now_ms)
         up = {machine_of(record.node_id): record for record in self._registry.records_up() if not record.client}
         machines = tuple(
@@ -111,7 +115,8 @@ class MeshInventory:
         """Note a node that comes, goes, or has a new certificate. Call this before the registry gets the notice."""
         if not isinstance(notice, PeerNotice) or not (record := notice.event.record).certificate:
             return
-        name, kind = record.node_id, notice.event.kind
+        name = record.node_id
+        kind = notice.event.kind
         if record.authority and not record.client and kind in (MemberEventKind.JOINED, MemberEventKind.RESTARTED):
             self._to_ask.add(name)
         if kind in (MemberEventKind.DIED, MemberEventKind.LEFT):
@@ -134,7 +139,8 @@ class MeshInventory:
 
     async def store(self, slack_ms: int = 0) -> None:
         """Store the contacts that were noted."""
-        heard, self._heard = self._heard, {}
+        heard = self._heard
+        self._heard = {}
         contacts = [(each.node_id, each.certificate, each.software, at_ms) for each, at_ms in heard.values()]
         if not any(certificate for _, certificate, _, _ in contacts):
             return
@@ -156,7 +162,10 @@ class MeshInventory:
 
     async def keep(self) -> None:
         """Store contacts, and exchange news with the other holders of the authority. Runs until cancelled."""
-        all_at, store_at, stored_at, told = 0.0, 0.0, -inf, None
+        all_at = 0.0
+        store_at = 0.0
+        stored_at = -inf
+        told = None
         others: list[NodeRecord] = []
         while True:
             if not others:  # else other processes may change the ledger, and nobody announces that
@@ -182,7 +191,8 @@ class MeshInventory:
                 if (news := (issued, [(each.node_id, each.incarnation) for each in others])) != told:
                     told = news
                     self._tell(others)
-            asked, self._to_ask = self._to_ask, set()
+            asked = self._to_ask
+            self._to_ask = set()
             verdicts = await asyncio.gather(*(self._fetch(each, ANSWER_S) for each in others if each.node_id in asked))
             self._to_ask.update(each.node_id for each in verdicts if each is not None and each.cause == "silent")
 
@@ -210,7 +220,9 @@ class MeshInventory:
 
     async def _fetch(self, record: NodeRecord, timeout_s: float) -> Unreached | None:
         """Store the entries of a holder."""
-        name, pages, first = record.node_id, list[bytes](), 0
+        name = record.node_id
+        pages = list[bytes]()
+        first = 0
         if not record.supports_rulings:
             return Unreached(name, "earlier_version", "an earlier version, which does not say whom it has admitted")
         try:

@@ -80,7 +80,9 @@ class MeshPolicy:
         """``rulings`` returns those of this machine, and may block."""
         self._runtime = plane.runtime
         self._access = plane.runtime.access
-        self._registry, self._messenger, self._rpc = registry, messenger, rpc
+        self._registry = registry
+        self._messenger = messenger
+        self._rpc = rpc
         self._rulings = rulings
         self._order: PolicyOrder | None = None
         self._texts = b"", b""  # of the policy in force, and of the observed one
@@ -121,7 +123,8 @@ class MeshPolicy:
 
     def _install(self, order: PolicyOrder, texts: tuple[bytes, bytes], read: _ReadOrder) -> None:
         """If this version cannot read the policy, the previous one stays in force."""
-        incidents, (enforced, observed) = self._runtime.incidents, read
+        incidents = self._runtime.incidents
+        (enforced, observed) = read
         for author in incidents.sources(IncidentKind.POLICY_NOT_UNDERSTOOD):
             incidents.end(IncidentKind.POLICY_NOT_UNDERSTOOD, source=author)
         if isinstance(enforced, PolicyError):
@@ -135,7 +138,8 @@ class MeshPolicy:
             reason = f"this version of zmesh does not understand the observed policy, and counts nothing: {observed}"
             incidents.begin(IncidentKind.POLICY_NOT_UNDERSTOOD, source=order.by, reason=reason)
             observed = None
-        self._order, self._texts = order, texts
+        self._order = order
+        self._texts = texts
         self._access.install(enforced, beside=observed)
         what = "is in force" if enforced else "is observed" if observed else "allows everything"
         beside = ", and another is observed" if enforced and observed else ""
@@ -221,7 +225,8 @@ class MeshPolicy:
             return None
 
     def _asked(self, outbox: Outbox, note: AskPolicy) -> None:
-        order, asker = self._order, outbox.origin.node_id
+        order = self._order
+        asker = outbox.origin.node_id
         is_administrator = order is not None and self._administers(asker, order)
         if (note.wants_history or note.wanted) and (is_administrator or self._access.may_some(asker, Act.ADMINISTER)):
             self._runtime.tasks.spawn(self._tell_history(outbox, note))
@@ -239,7 +244,8 @@ class MeshPolicy:
 
     async def history(self) -> list[PolicyOrder]:
         """See ``AgentNetwork.policy_history``."""
-        rulings, own = await in_thread(self._refreshed), self._runtime.node_id
+        rulings = await in_thread(self._refreshed)
+        own = self._runtime.node_id
         orders = await in_thread(_orders_in, rulings, None)
         records = [each for each in self._registry.records_up() if each.has_policies and not each.client]
         nodes = {machine_of(each.node_id): each.node_id for each in records}  # one of each machine
@@ -278,7 +284,8 @@ class MeshPolicy:
 
         That is the oldest node of this machine, or else of those that may see refusals.
         """
-        own, order = self._runtime.node_id, self._order
+        own = self._runtime.node_id
+        order = self._order
         machine = machine_of(own)
         refusals = [each for each in self._access.refusals() if each.node == machine]
         if order is None or not refusals:

@@ -47,8 +47,13 @@ class ReachCheck:
         revocation_of: Callable[[str], str],
     ) -> None:
         """``problems`` returns those of this node, and ``revocation_of`` why a listed node was revoked."""
-        self._runtime, self._registry, self._credentials, self._control = plane.runtime, registry, credentials, control
-        self._rpc, self._problems, self._revocation_of = rpc, problems, revocation_of
+        self._runtime = plane.runtime
+        self._registry = registry
+        self._credentials = credentials
+        self._control = control
+        self._rpc = rpc
+        self._problems = problems
+        self._revocation_of = revocation_of
         self._stored: Rulings | None = None  # it learns only from the disk
         self._answering: dict[Outbox, list[int]] = {}  # the tickets that wait for an answer
         plane.dispatcher.register_control(AskRulings, self._asked)

@@ -84,8 +84,10 @@ class LinkWatch:
     """Finds peers that live, and acknowledge nothing. It does not matter which transport or direction fails."""
 
     def __init__(self, runtime: NodeContext, links: LinkTable, registry: Registry) -> None:
-        self._incidents, self._limit_s = runtime.incidents, runtime.with_min_wait(STALLED_S)
-        self._links, self._registry = links, registry
+        self._incidents = runtime.incidents
+        self._limit_s = runtime.with_min_wait(STALLED_S)
+        self._links = links
+        self._registry = registry
         self._stalls: dict[str, _Stall] = {}  # by peer, because a link that cannot connect is replaced
 
     def look(self, now: float) -> float:
@@ -106,7 +108,8 @@ class LinkWatch:
             return False
         link = self._links.link_to_node(node_id)
         if link.session != stall.session:
-            stall.session, stall.acked = link.session, 1
+            stall.session = link.session
+            stall.acked = 1
             link.request_outcome(0)  # what waited was given up, which proves nothing: this must be acknowledged instead
         return link.sending.acked == stall.acked
 
@@ -139,8 +142,10 @@ class FeedWatch:
     """Finds peers whose messages to groups do not arrive. These have a port of their own, and no acknowledgements."""
 
     def __init__(self, runtime: NodeContext, subscriptions: Subscriptions, registry: Registry) -> None:
-        self._runtime, self._limit_s = runtime, runtime.with_min_wait(STALLED_S)
-        self._subscriptions, self._registry = subscriptions, registry
+        self._runtime = runtime
+        self._limit_s = runtime.with_min_wait(STALLED_S)
+        self._subscriptions = subscriptions
+        self._registry = registry
         self._lacking: dict[TopicFeed, int | None] = {}  # the first missing message, at the last look
         self._gaps: dict[str, _Gaps] = {}
 
@@ -152,7 +157,8 @@ class FeedWatch:
             self._gaps.setdefault(node_id, _Gaps())
         for node_id, gaps in list(self._gaps.items()):
             if node_id in stalled:
-                gaps.waited_s, gaps.flowing_s = gaps.waited_s + LOOK_S, 0.0
+                gaps.waited_s = gaps.waited_s + LOOK_S
+                gaps.flowing_s = 0.0
             else:
                 gaps.flowing_s += LOOK_S
             if gaps.flowing_s >= FLOWING_S or not _is_there(self._registry, node_id):
@@ -221,7 +227,8 @@ class LoopWatch:
     def _judge(self, now: float) -> None:
         while self._blocks and self._blocks[0][0] < now - LOOP_WINDOW_S:
             self._blocks.popleft()
-        blocked_s, own = sum(late_s for _, late_s in self._blocks), self._runtime.node_id
+        blocked_s = sum(late_s for _, late_s in self._blocks)
+        own = self._runtime.node_id
         if blocked_s >= self._limit_s:
             reason = (
                 f"the event loop was blocked for {blocked_s:.0f} of the last {LOOP_WINDOW_S:.0f} s, for up to "
@@ -266,14 +273,17 @@ class _AgentHistory:
         """Take the present counts. Returns the number of recent messages, and of their failures."""
         if (delivered, failed) != (self.delivered, self.failed):
             self.looks.append(_Look(now, delivered - self.delivered, failed - self.failed))
-            self.delivered, self.failed = delivered, failed
+            self.delivered = delivered
+            self.failed = failed
         messages = failures = kept = 0
         for look in reversed(self.looks):
             age_s = now - look.at
             is_old = age_s > (RECENT_S if messages >= ENOUGH_MESSAGES else OLDEST_S)
             if is_old or (look.failures and not failures and messages >= PROVING_MESSAGES and age_s >= PROVING_S):
                 break
-            messages, failures, kept = messages + look.messages, failures + look.failures, kept + 1
+            messages = messages + look.messages
+            failures = failures + look.failures
+            kept = kept + 1
         del self.looks[: len(self.looks) - kept]
         return max(messages, failures), failures  # a request times out long after it has come
 
@@ -282,7 +292,9 @@ class AgentWatch:
     """Finds agents whose handlers raise, or in which requests time out."""
 
     def __init__(self, runtime: NodeContext, mailboxes: Mailboxes, registry: Registry) -> None:
-        self._runtime, self._mailboxes, self._registry = runtime, mailboxes, registry
+        self._runtime = runtime
+        self._mailboxes = mailboxes
+        self._registry = registry
         self._histories: dict[Mailbox, _AgentHistory] = {}
         self._delivered: dict[Mailbox, int] = {}  # at the last look, for agents that have never failed
 
@@ -290,7 +302,8 @@ class AgentWatch:
         for mailbox in [mailbox for mailbox in self._histories if mailbox.closed]:
             del self._histories[mailbox]
             self._runtime.incidents.end(IncidentKind.AGENT_FAILING, source=f"agent {mailbox.agent_id}")
-        before, self._delivered = self._delivered, {}
+        before = self._delivered
+        self._delivered = {}
         for mailbox in self._mailboxes.values():
             if not mailbox.failures.count:
                 self._delivered[mailbox] = mailbox.delivered
@@ -303,7 +316,8 @@ class AgentWatch:
         return now if may_fail or any(history.looks for history in self._histories.values()) else inf
 
     def _judge(self, mailbox: Mailbox, messages: int, failures: int) -> None:
-        incidents, source = self._runtime.incidents, f"agent {mailbox.agent_id}"
+        incidents = self._runtime.incidents
+        source = f"agent {mailbox.agent_id}"
         if failures >= max(LEAST_FAILURES, FAILING_SHARE * messages):
             record = self._registry.agents_of(self._runtime.node_id).get(mailbox.agent_id)
             able = f" ({', '.join(record.capabilities[:3])})" if record is not None and record.capabilities else ""

@@ -76,7 +76,8 @@ class Witness:
         self._note = note
         self._signed: SignedLogs | None = None
         self._signed_at: dict[str, float] = {}
-        self._signing, self._loading = asyncio.Lock(), asyncio.Lock()
+        self._signing = asyncio.Lock()
+        self._loading = asyncio.Lock()
         plane.dispatcher.register_control(AskCountersignature, self._asked_to_sign)
         plane.dispatcher.register_control(AskCheckpoints, self._asked)
 
@@ -168,7 +169,8 @@ class Witness:
         return None
 
     def _read(self, proofs: Sequence[bytes], node_id: str, log: str | None = None) -> list[tuple[Checkpoint, bytes]]:
-        identity, found = self._credentials.identity, []
+        identity = self._credentials.identity
+        found = []
         for proof in proofs:
             try:
                 checkpoint = read_checkpoint(proof, identity.mesh_id, identity.authority_public)
@@ -212,7 +214,8 @@ class Witness:
 
     async def _hear(self, proof: bytes, sender: str) -> str:
         """Act on a new beginning of a log, if an administrator has signed it. Returns why not, or ""."""
-        identity, files = self._credentials.identity, self._files
+        identity = self._credentials.identity
+        files = self._files
         try:
             signed = read_log_reset(proof, identity.mesh_id, identity.authority_public)
             told = signed.reset
@@ -229,7 +232,9 @@ class Witness:
 
     async def _check_right(self, signed: SignedLogReset) -> None:
         """Raises ``Refused``. The signer may be gone, so its certificate decides."""
-        identity, access, by = self._credentials.identity, self._runtime.access, signed.reset.by
+        identity = self._credentials.identity
+        access = self._runtime.access
+        by = signed.reset.by
         rulings = await in_thread(self._credentials.open_rulings)
         refusal = Verifier(identity.mesh_id, identity.authority_public, rulings).revocation_of(signed.certificate)
         policy = access.enforced

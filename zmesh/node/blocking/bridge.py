@@ -33,7 +33,8 @@ class Bridge:
 
     def __init__(self, network: AgentNetwork, loop: asyncio.AbstractEventLoop | None) -> None:
         """Without ``loop``, errands wait in the queue."""
-        self.network, self.loop = network, loop
+        self.network = network
+        self.loop = loop
         self.errands: dict[Errand, None] = {}  # those that run; used in the loop
         self._queue: deque[Callable[[], object]] = deque()
         self._is_woken = False
@@ -68,7 +69,8 @@ class Waiter:
     __slots__ = ("_bell", "_on_progress", "_reports", "bridge")
 
     def __init__(self, bridge: Bridge, on_progress: OnProgress | None = None) -> None:
-        self.bridge, self._on_progress = bridge, on_progress
+        self.bridge = bridge
+        self._on_progress = on_progress
         self._reports: deque[Progress] | None = None if on_progress is None else deque(maxlen=MAX_REPORTS)
         self._bell = threading.Lock()
         self._bell.acquire()
@@ -108,7 +110,8 @@ class Errand:
     """One coroutine that the loop runs for a thread, with that thread's context variables."""
 
     def __init__(self, waiter: Waiter, work: Callable[[], Awaitable[Any]]) -> None:
-        self._waiter, self._work = waiter, work
+        self._waiter = waiter
+        self._work = work
         self._context = contextvars.copy_context()
         self._task: asyncio.Task[None] | None = None
         self._result: Any = None
@@ -124,7 +127,8 @@ class Errand:
         self._waiter.wait(self)
         if self._is_abandoned:
             raise self._waiter.bridge.failure() or NotJoined(LEFT)
-        error, self._error = self._error, None
+        error = self._error
+        self._error = None
         if error is None:
             return self._result
         try:
@@ -171,7 +175,8 @@ class Errand:
 
     def _end(self) -> None:
         self._waiter.bridge.errands.pop(self, None)
-        self._task, self.is_done = None, True
+        self._task = None
+        self.is_done = True
         self._waiter.ring()
 
 
@@ -185,7 +190,9 @@ class StreamErrand(Errand):
     ) -> None:
         """``around(read)`` awaits ``read()``, which reads the whole source."""
         super().__init__(waiter, lambda: around(self._pump))
-        self.items, self._source, self._limit = deque(), source, min(ahead, MAX_ITEMS)
+        self.items = deque()
+        self._source = source
+        self._limit = min(ahead, MAX_ITEMS)
         self._room: asyncio.Future[None] | None = None  # while the pump waits for the reader
 
     def has_item(self) -> bool:

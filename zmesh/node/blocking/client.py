@@ -165,7 +165,8 @@ class BlockingClient:
     def close(self) -> None:
         """Leave the mesh. Open calls are cancelled and raise ``NotJoined``, as all later ones do."""
         with _starting:
-            self._is_closed, node = True, self._node
+            self._is_closed = True
+            node = self._node
         if node is not None and node.thread is threading.current_thread():
             node.stop()
         elif node is not None:

@@ -92,7 +92,8 @@ class NodeThread(Bridge):
             _program.nodes.pop(self, None)
 
     async def _live(self) -> None:
-        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        loop = asyncio.get_running_loop()
+        task = asyncio.current_task()
         use_daemon_threads(loop)
         self._stay = None if task is None else (loop, task)
         try:
@@ -186,7 +187,9 @@ class _AfterExitFunctions:
     """
 
     def __init__(self, program: _Program) -> None:
-        self._program, self._pid, self._getpid = program, os.getpid(), os.getpid
+        self._program = program
+        self._pid = os.getpid()
+        self._getpid = os.getpid
 
     def __call__(self) -> None:
         pass

@@ -56,7 +56,10 @@ class BaseBlockingRemote:
     ) -> None:
         """``model`` is the remote without a node, which packs arguments."""
         self.name = model.name  # of the function
-        self._client, self._target, self._options, self._model = client, target, options, model
+        self._client = client
+        self._target = target
+        self._options = options
+        self._model = model
         self._on_progress = options.get("on_progress")
         self._last: tuple[AgentNetwork | None, BaseRemote] = None, model
         self._info: FunctionInfo | None = None  # of a function that is known by its name alone

@@ -207,7 +207,10 @@ class ZapHandler:
         timeout_scale: float = 1.0,
         least_wait_s: float = 0.0,
     ) -> None:
-        """``timeout_scale``: see ``timeout_scale_of``. ``least_wait_s`` is that of ``Timings``: a stalled node learns late."""
+        """``timeout_scale``: see ``timeout_scale_of``.
+
+        ``least_wait_s`` is that of ``Timings``: a stalled node learns late.
+        """
         self._timeout_scale = timeout_scale
         self._grace_s = max(STRANGER_GRACE_S * timeout_scale, least_wait_s)
         self.allowed = allowed
@@ -289,7 +292,8 @@ class ZapHandler:
 
     def _decide(self, frames: list[bytes]) -> tuple[bytes, bytes] | None:
         """The answer, or None to hold the request."""
-        domain, address = frames[4].decode("utf-8", "replace"), frames[5].decode("utf-8", "replace")
+        domain = frames[4].decode("utf-8", "replace")
+        address = frames[5].decode("utf-8", "replace")
         address = address.removeprefix("::ffff:")  # the form of an IPv4 address on a dual-stack socket
         if frames[7] != b"CURVE" or len(frames) != REQUEST_FRAMES or len(frames[8]) != KEY_BYTES:
             return self._refuse(IncidentKind.REFUSED_MECHANISM, address, f"a client of {domain} does not speak CURVE")
@@ -430,7 +434,8 @@ class ListenerMonitor:
                 self._report(*what, address)
 
     def _close(self, descriptor: int) -> None:
-        failure, self._failure = self._failure, None
+        failure = self._failure
+        self._failure = None
         address = self._addresses.pop(descriptor, "")
         is_unproven = descriptor in self._unproven
         self._unproven.discard(descriptor)

@@ -86,9 +86,11 @@ class Reactor:
         self.unwatch(watched)
         interest = IN_OR_OUT if writable else IN
         if isinstance(watched, int):
-            descriptor, bits = watched, READABLE | (WRITABLE if writable else 0)
+            descriptor = watched
+            bits = READABLE | (WRITABLE if writable else 0)
         else:
-            descriptor, bits = int(watched.getsockopt(zmq.FD)), READABLE
+            descriptor = int(watched.getsockopt(zmq.FD))
+            bits = READABLE
         watch = _WatchedSocket(next(self._numbers), descriptor, watched, callback, interest)
         self._watches[watched] = self._by_descriptor[descriptor] = watch
         self._poll.register(descriptor, bits)
@@ -543,7 +545,8 @@ class PeerRoutes:
             self._met.add(contact.node_id)
 
     def _guess(self, to: Contact) -> bool:
-        host, admitted = self._answering.get((to.machine, to.hosts)), self.allowed.by_name(self.key_of(to))
+        host = self._answering.get((to.machine, to.hosts))
+        admitted = self.allowed.by_name(self.key_of(to))
         last = self._introductions.get(to.node_id)
         if host is None or admitted is None or (last is not None and last.contact == to):
             return False
@@ -553,7 +556,8 @@ class PeerRoutes:
 
     def try_relay(self, to: Contact, host: str, port: int, path: NetworkPath) -> None:
         """Replace a relayed route from an earlier contact. The introduction that is under way may correct it."""
-        before, admitted = self.open_links.route_of(to.node_id), self.allowed.by_name(to.node_id)
+        before = self.open_links.route_of(to.node_id)
+        admitted = self.allowed.by_name(to.node_id)
         if before is not None and before.path.relay and admitted is not None and self._found.get(to.node_id) != to:
             self._use(to, ControlAddress(host, port + 1, admitted.curve_public, path))
 
@@ -652,7 +656,8 @@ class PeerRoutes:
         key = self.key_of(contact)
         if key != contact.node_id:
             self._rivals.add(key)
-        last, now = self._introductions.get(key), self._clock()
+        last = self._introductions.get(key)
+        now = self._clock()
         if last is not None and now - last.since < self._retry_s:
             has_restarted = last.contact.incarnation > contact.incarnation
             if has_restarted or last.contact == contact:
@@ -703,7 +708,8 @@ class PortProbes:
         self._reactor = reactor
         self._clock = clock
         self._wait_s = wait_s
-        self._answer, self._limit = answer, limit
+        self._answer = answer
+        self._limit = limit
         self._probes: dict[str, _Probe] = {}
 
     def probe(self, node_id: str, route: ControlAddress) -> None:

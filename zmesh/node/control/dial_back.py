@@ -41,8 +41,14 @@ class DialBackService:
         incidents: IncidentLog,
         clock: Callable[[], float],
     ) -> None:
-        self._members, self._links, self._introductions, self._thread = members, links, introductions, thread
-        self._checks, self._settings, self._incidents, self._clock = checks, settings, incidents, clock
+        self._members = members
+        self._links = links
+        self._introductions = introductions
+        self._thread = thread
+        self._checks = checks
+        self._settings = settings
+        self._incidents = incidents
+        self._clock = clock
         self._looks: dict[str, tuple[float, int]] = {}  # by relayed node: the next look, and the number of looks
         self._troubles: dict[str, tuple[int, str]] = {}  # the last nodes that cannot be dialled: incarnation, and why
         self._busy: dict[str, int] = {}  # how many checks in a row were not answered in time
@@ -50,7 +56,8 @@ class DialBackService:
 
     def answer(self, request: HandshakeRequest, reply: Callable[[DialBack], None]) -> None:
         """Answer the question of an admitted node, now or later."""
-        contact, offers = request.contact, self._members.record.relay_part == RelayPart.OFFERS
+        contact = request.contact
+        offers = self._members.record.relay_part == RelayPart.OFFERS
         if request.asking == RelayQuestion.RELAY:
             reply(DialBack(offers_relay=offers, offset=self._open_port() if offers else 0))
             return
@@ -77,7 +84,8 @@ class DialBackService:
     def why_not_dialled(self, contact: Contact) -> str:
         """Cause and remedy, if this node has no way to one that lists relays, or has asked to be dialled; else ""."""
         incarnation, trouble = self._troubles.get(contact.node_id, (0, ""))
-        own, first = self._members.record, contact.introduction_port
+        own = self._members.record
+        first = contact.introduction_port
         if incarnation != contact.incarnation:
             if not relays_of(contact):
                 return ""
@@ -97,7 +105,8 @@ class DialBackService:
         )
 
     def _open_port(self) -> int:
-        offset, own = self._thread.open_port(), self._members.record.node_id
+        offset = self._thread.open_port()
+        own = self._members.record.node_id
         self._offset = offset
         if not offset:
             reason = "this node cannot relay for others, since the ports 5 to 8 above its first one are in use"
@@ -106,7 +115,8 @@ class DialBackService:
 
     def _relays_for(self, contact: Contact) -> Iterator[Contact]:
         """The relays that this node can dial: first those that the node has already, and then this node's own."""
-        members, own = self._members.view.members, self._members.record
+        members = self._members.view.members
+        own = self._members.record
         used = [via.relay for via in (*relays_of(contact), *own.via)]
         for node_id in dict.fromkeys(itertools.chain(used, (each.node_id for each in relaying(self._members)))):
             route = self._links.route_of(node_id)
@@ -126,7 +136,8 @@ class DialBackService:
     def review(self, now: float) -> None:
         members = self._members.view.members
         for node_id, (due, looks) in list(self._looks.items()):
-            route, member = self._links.route_of(node_id), members.get(node_id)
+            route = self._links.route_of(node_id)
+            member = members.get(node_id)
             if due > now:
                 continue
             if member is None or not relays_of(member.contact) or (route is not None and not route.path.relay):

@@ -65,7 +65,9 @@ class DirectChecks:
         request: Callable[[], HandshakeRequest],
         timeout_scale: float,
     ) -> None:
-        self._reactor, self._clock, self._request = reactor, clock, request
+        self._reactor = reactor
+        self._clock = clock
+        self._request = request
         self._answer_s = DIAL_TIMEOUT_S * timeout_scale
         self._dials = HandshakeSockets(
             context, identity, reactor, incidents, request, self._answered, self._failed, _ignore
@@ -106,7 +108,8 @@ class DirectChecks:
             if check.is_late:
                 self._end(check, None)
             else:
-                check.is_late, check.deadline = True, now + LAST_LOOK_S
+                check.is_late = True
+                check.deadline = now + LAST_LOOK_S
 
     def close(self) -> None:
         for check in list(self._checks.values()):
@@ -128,7 +131,8 @@ class DirectChecks:
         self._resolver.resolve(address[0], lambda *result: self._reactor.call(partial(looked_up, *result)))
 
     def _probe(self, check: _DialCheck, address: Address, number: int) -> None:
-        key, port = str(next(self._numbers)), address[1] + number
+        key = str(next(self._numbers))
+        port = address[1] + number
         self._expect(check, address, f"port {port} does not answer" if number else "nothing answers", check.wait_s)
         self._of_probe[key] = check, address, number
         self._probes.probe(key, ControlAddress(address[0], min(port, 65_535), b""))

@@ -138,7 +138,8 @@ class HandshakeServer:
 
         ``answer_question`` gets an accepted request that asks something, and a callback for the answer.
         """
-        self._answer_question, self._is_handling = answer_question, False
+        self._answer_question = answer_question
+        self._is_handling = False
         self._rulings = rulings
         self._members = members
         self._waiting: list[_WaitingRequest] = []
@@ -176,7 +177,8 @@ class HandshakeServer:
 
     def handle_timeout(self) -> None:
         """Try again to answer the waiting requests."""
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for each in waiting:
             answer = self._answer_request(each.request, each.key, each.source, each.routing_id)
             if answer is not None:
@@ -485,9 +487,11 @@ class HandshakeSockets:
             if dial not in self._dials:
                 return
             if event.event == zmq.EVENT_DISCONNECTED:
-                dealer.is_connected, dealer.is_broken = False, True
+                dealer.is_connected = False
+                dealer.is_broken = True
             if event.event == zmq.EVENT_CONNECTED:
-                dealer.is_answering, dealer.is_connected = True, not dealer.is_broken
+                dealer.is_answering = True
+                dealer.is_connected = not dealer.is_broken
             elif event.is_handshake_failure:
                 dealer.has_spoken = True
                 failure = _failure_of(event)
@@ -545,7 +549,9 @@ class HandshakeClient:
 
         ``look`` searches a direct way to a node that is dialled through its relays.
         """
-        self._relays, self._welcomed, self._look = relays, welcomed, look
+        self._relays = relays
+        self._welcomed = welcomed
+        self._look = look
         self._admission_delay = AdmissionDelay(clock(), is_informed=is_informed)
         self._held: list[tuple[int, _Address, Welcome]] = []  # from nodes that may be revoked
         self._mesh_id = identity.mesh_id
@@ -599,14 +605,16 @@ class HandshakeClient:
             self._review_held()
 
     def _review_held(self) -> None:
-        held, self._held = self._held, []
+        held = self._held
+        self._held = []
         for dial, address, welcome in held:
             if self._dialler.is_open(dial):
                 self._on_welcome(dial, address, welcome)
 
     def introduce(self, contact: Contact) -> None:
         """Connect to this node at all its addresses, or through all its relays."""
-        addresses, relays = addresses_of(contact), relays_of(contact)
+        addresses = addresses_of(contact)
+        relays = relays_of(contact)
         if contact.machine and contact.machine == self._members.record.machine:
             addresses.insert(0, (LOOPBACK, contact.introduction_port))
         elif relays:
@@ -661,7 +669,8 @@ class HandshakeClient:
 
     def ask_again(self) -> None:
         """Repeat the refused introductions, because this node has a greater incarnation now."""
-        addresses, self._to_ask_again = self._to_ask_again, {}
+        addresses = self._to_ask_again
+        self._to_ask_again = {}
         for host, port in addresses:
             self.dial(host, port, persistent=False)
 
@@ -753,7 +762,8 @@ class HandshakeClient:
         if failure is DialFailure.HUNG_UP:
             self._hang_ups[dial] = self._hang_ups.get(dial, 0) + 1
             if self._hang_ups[dial] >= FAILURES_REPORTED:
-                where, failure = endpoint(*address), DialFailure.FOREIGN
+                where = endpoint(*address)
+                failure = DialFailure.FOREIGN
                 self._foreign[where] = None
                 reason = f"cannot join at {where}: {failure.value}"
                 self._incidents.report(IncidentKind.FOREIGN_MESH, source=where, reason=reason)

@@ -47,7 +47,8 @@ class MemberNotices:
         self._route_of = route_of
         self._fingerprint_of = fingerprint_of
         self._notify = notify
-        self._is_wide, self._size = is_wide, size
+        self._is_wide = is_wide
+        self._size = size
         self._members: dict[str, _KnownMember] = {}
 
     def awaited(self) -> set[str]:
@@ -90,7 +91,8 @@ class MemberNotices:
         stated = (alive.node_id, alive.incarnation, alive.certificate)
         if (record.node_id, record.incarnation, record.certificate) != stated:
             raise ProtocolViolation("forged_record", f"it is of {record.node_id}, or of another start of it")
-        member.alive, member.record = alive, record
+        member.alive = alive
+        member.record = record
         self.settle(alive.node_id)
 
     def settle(self, node_id: str) -> None:
@@ -102,7 +104,10 @@ class MemberNotices:
         if member.record is None and not _need_not_wait(member, route):
             return
         if member.pending is not None and member.record is not None:
-            kind, reason, member.pending, member.reason = member.pending, member.reason, None, ""
+            kind = member.pending
+            reason = member.reason
+            member.pending = None
+            member.reason = ""
             member.announced = member.record
             self._give(kind, member.announced, reason)
         elif member.announced is not None and route != member.route:
@@ -124,7 +129,8 @@ class MemberNotices:
         if member.announced is None and kind is not MemberEventKind.RECOVERED:
             kind = MemberEventKind.JOINED  # the first notice about a member, whatever has happened since
         if member.pending is None or kind is MemberEventKind.RESTARTED:
-            member.pending, member.reason = kind, reason
+            member.pending = kind
+            member.reason = reason
 
     def _give(self, kind: MemberEventKind, record: NodeRecord, reason: str, *, has_ended: bool = False) -> None:
         node_id = record.node_id

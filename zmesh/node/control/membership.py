@@ -1,7 +1,7 @@
 """Runs the membership protocol (``zmesh/core/membership``) over the control sockets.
 
-``MembershipDriver`` receives messages on one ROUTER, passes each to the protocol, and carries out its effects. It sends messages
-through ``PeerRoutes``, and reports changes to the rest of the process through ``MemberNotices``.
+``MembershipDriver`` receives messages on one ROUTER, passes each to the protocol, and carries out its effects. It sends
+messages through ``PeerRoutes``, and reports changes to the rest of the process through ``MemberNotices``.
 """
 
 from __future__ import annotations
@@ -196,7 +196,8 @@ class MembershipDriver:
         self.machine.state.is_excused = self._is_excused
         allowed.when_expelled(self._expelled)
         allowed.when_admitted(self._admitted)
-        self._router, self._reactor = router, reactor
+        self._router = router
+        self._reactor = reactor
         self._links = links
         self._verifier = verifier
         self.allowed = allowed
@@ -204,7 +205,9 @@ class MembershipDriver:
         self._clock = clock
         self.plane_state = plane_state
         self._notify = notify
-        self._lost, self._introduce, self._tell_record = lost, introduce, record_came
+        self._lost = lost
+        self._introduce = introduce
+        self._tell_record = record_came
         self._why_not_dialled = why_not_dialled
         self._routes = PeerRoutes(links, allowed, clock, timings.redial_interval_s, introduce, self._incarnation_of)
         self._outgoing = Outgoing(record.node_id, self._routes, incidents, clock)
@@ -248,7 +251,8 @@ class MembershipDriver:
         ours, which contains the member.
         """
         # A view is replaced, never changed. It only caches its neighbours, which is harmless to other threads.
-        heard_ms, view = self.heard_ms.get(node_id), self.machine.view
+        heard_ms = self.heard_ms.get(node_id)
+        view = self.machine.view
         if node_id in view.members and node_id not in view.neighbours(self.record.node_id):
             return max(heard_ms or 0, self._confirmed_ms) or None
         return heard_ms
@@ -377,7 +381,8 @@ class MembershipDriver:
 
     def _note_data_traffic(self) -> None:
         """Tell the protocol which nodes the data plane has heard, before it suspects any."""
-        plane_state, members = self.plane_state, self.machine.view.members
+        plane_state = self.plane_state
+        members = self.machine.view.members
         self.machine.report(plane_state.own_loads)
         names = [*plane_state.take_names(), *self.allowed.names_of(plane_state.take_keys())]
         heard = [name for name in names if name in members]
@@ -393,7 +398,8 @@ class MembershipDriver:
         is_news = view.is_small_mesh and view.digest != self._noted_view  # in a wide mesh this would be every second
         if self._contact_at <= now or is_news:
             self._note_contact(now)
-        was_near, self._was_near = self._was_near, view.is_small_mesh
+        was_near = self._was_near
+        self._was_near = view.is_small_mesh
         for alive in self._notices.without_route() if was_near or view.is_small_mesh else ():
             if view.is_small_mesh:
                 self.has_news = True
@@ -450,7 +456,8 @@ class MembershipDriver:
 
     def try_relays(self, contact: Contact, ways: Sequence[tuple[str, int, NetworkPath]]) -> None:
         """Let a member that was relayed before not wait for an introduction, which takes many round trips."""
-        member, own = self.view.members.get(contact.node_id), self.record.node_id
+        member = self.view.members.get(contact.node_id)
+        own = self.record.node_id
         current = self._links.connected_route(contact.node_id)
         if member is None or member.contact != contact or (current and current.host in [path[0] for path in ways]):
             return
@@ -490,7 +497,8 @@ class MembershipDriver:
 
     def cannot_dial(self, contact: Contact) -> None:
         """Report a node to which there is no way, if it is heard, and not only by the last frames before a goodbye."""
-        node_id, first = contact.node_id, contact.introduction_port
+        node_id = contact.node_id
+        first = contact.introduction_port
         if self.heard_ms.get(node_id, 0) < now_ms() - HEARD_MS:
             return
         if self._goodbye_ms.get(node_id, 0) > now_ms() - 2 * HEARD_MS:  # its next start may have no relay yet
@@ -550,7 +558,8 @@ class MembershipDriver:
             return
         self._incidents.end(IncidentKind.RECORD_TOO_LARGE, source=record.node_id)
         self.record = record
-        contact, certificate = contact_of(record), record.certificate
+        contact = contact_of(record)
+        certificate = record.certificate
         self._do(self.machine.restate(self._clock(), contact=contact, record=data, certificate=certificate))
 
     # -- the authority's rulings -------------------------------------------------------------------------------------
@@ -575,7 +584,8 @@ class MembershipDriver:
 
     def _tell_reinstated(self) -> None:
         """Report reinstated machines. Later changes of the same machine are reported again."""
-        before, self._revoked = self._revoked, self.rulings.revoked()
+        before = self._revoked
+        self._revoked = self.rulings.revoked()
         for name in sorted(before - self._revoked):
             self._incidents.report(IncidentKind.REINSTATED, source=name, reason=f"{name} may be in the mesh again")
             self._incidents.settle(IncidentKind.REVOKED, name)
@@ -672,12 +682,14 @@ class MembershipDriver:
 
     def _doubt_relay(self, node_id: str) -> None:
         """One of two nodes does not hear the other. That may be the fault of a relay, so dial through all of them."""
-        route, member = self._links.route_of(node_id), self.machine.view.members.get(node_id)
+        route = self._links.route_of(node_id)
+        member = self.machine.view.members.get(node_id)
         if route is not None and route.path.relay and member is not None and len(relays_of(member.contact)) > 1:
             self._routes.doubt(member.contact)
 
     def _member_changed(self, change: NotifyMember) -> None:
-        kind, alive = change.kind, change.alive
+        kind = change.kind
+        alive = change.alive
         self._was_near |= self.machine.view.is_small_mesh
         node_id = alive.node_id
         if kind not in ENDS:

@@ -78,8 +78,14 @@ class NatTraversal:
         clock: Callable[[], float],
         announce: Callable[[tuple[RelayAddress, ...]], None],
     ) -> None:
-        self._members, self._links, self._introductions, self._thread = members, links, introductions, thread
-        self._settings, self._incidents, self._random, self._clock = settings, incidents, random, clock
+        self._members = members
+        self._links = links
+        self._introductions = introductions
+        self._thread = thread
+        self._settings = settings
+        self._incidents = incidents
+        self._random = random
+        self._clock = clock
         self._announce = announce
         self._choice = RelayChoice(identity.node_id, settings.timeout_scale)
         self._dials = HandshakeSockets(
@@ -100,7 +106,8 @@ class NatTraversal:
 
     def welcomed(self, welcome: Welcome) -> None:
         """Handle a node that has answered an introduction. It should be heard soon, unless it has nothing to say."""
-        contact, own = welcome.contact, self._members.record
+        contact = welcome.contact
+        own = self._members.record
         view = self._members.view
         if contact.machine == own.machine or len(self._watched) >= MAX_WATCHED:
             return
@@ -119,7 +126,8 @@ class NatTraversal:
 
     def record_came(self, record: NodeRecord) -> None:
         """Handle the record of a member. Its relays may be unable to dial this node too."""
-        view, own = self._members.view, self._members.record
+        view = self._members.view
+        own = self._members.record
         for via in record.via:
             relay = view.members.get(via.relay)
             if relay is None:
@@ -136,7 +144,9 @@ class NatTraversal:
                 self._watched[via.relay] = (due, now_ms(), relay.contact)
 
     def tunnel_changed(self, relay: str, state: TunnelState) -> None:
-        is_up, is_busy, failure = state.is_up, state.is_busy, state.failure
+        is_up = state.is_up
+        is_busy = state.is_busy
+        failure = state.failure
         self._do(self._choice.tunnel_changed(self._clock(), relay, is_up=is_up, is_busy=is_busy, failure=failure))
 
     def revoked(self, node_id: str) -> None:
@@ -191,7 +201,8 @@ class NatTraversal:
 
     def review(self, now: float) -> bool:
         """Ask neighbours that can be dialled, and are silent. Returns whether this is needed again in a second."""
-        machine, own = self._members.machine, self._members.record
+        machine = self._members.machine
+        own = self._members.record
         for contact in machine.silent_for(SILENT_S * self._settings.timeout_scale + machine.interval_s):
             if contact.machine != own.machine and self._links.connected_route(contact.node_id) is not None:
                 self._do(self._choice.doubt(now, contact))
@@ -280,7 +291,9 @@ class NatTraversal:
                     self._report(effect)
 
     def _report(self, unreached: PeerCannotDial) -> None:
-        node_id, answer, first = unreached.node_id, unreached.answer, self._members.record.introduction_port
+        node_id = unreached.node_id
+        answer = unreached.answer
+        first = self._members.record.introduction_port
         route = self._links.route_of(unreached.relay.relay) if unreached.relay is not None else None
         open_ports = (
             f"let it reach the ports {first} to {first + PORTS_PER_NODE - 1} of this machine, with --advertise "
@@ -297,7 +310,8 @@ class NatTraversal:
             if len(self._members.view) == 1:
                 reason += ". To join those that are up to date, give the address of one with --bootstrap"
         elif unreached.relay is not None and route is not None:
-            relay, port = unreached.relay.relay, route.port - 1 + unreached.relay.offset
+            relay = unreached.relay.relay
+            port = route.port - 1 + unreached.relay.offset
             reason = (
                 f"{node_id} cannot dial back ({answer.trouble}), and the relay of {relay} cannot be used "
                 f"({unreached.failure}): open port {port} in the firewall of its machine"

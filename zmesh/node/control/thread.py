@@ -318,7 +318,8 @@ class BlockedLoopDetector:
         idle_interval_s: float = IDLE_INTERVAL_S,
     ) -> None:
         """``least_wait_s`` is that of ``Timings``: on a machine that stalls, only a handler is sure to be at fault."""
-        self._least_wait_s, self._idle_interval_s = least_wait_s, idle_interval_s
+        self._least_wait_s = least_wait_s
+        self._idle_interval_s = idle_interval_s
         self._loop = asyncio._get_running_loop()  # None where the control plane runs alone
         self._incidents = incidents
         self._plane_state = plane_state
@@ -344,7 +345,8 @@ class BlockedLoopDetector:
             self._incidents.end(IncidentKind.BLOCKED, source=line)
 
     def _report(self) -> None:
-        what, line = "handler", _handler_line(self._loop_thread)
+        what = "handler"
+        line = _handler_line(self._loop_thread)
         if not line and self._loop is not None and self._still_pulses * self._idle_interval_s >= self._least_wait_s:
             task = asyncio.current_task(self._loop)
             what = "line" if task is None else f"line of the task {task.get_name()!r}"
@@ -354,7 +356,8 @@ class BlockedLoopDetector:
                 f"this {what} has blocked its node's event loop for seconds, and other messages wait: "
                 "put slow calls into 'await asyncio.to_thread(...)'"
             )
-            self._line, self._free_s[line] = line, 0
+            self._line = line
+            self._free_s[line] = 0
             self._incidents.begin(IncidentKind.BLOCKED, source=line, reason=reason)
 
 
@@ -371,7 +374,8 @@ def _calling_line(thread: int) -> str:
 
 def _handler_line(thread: int) -> str:
     """The line at which a handler is running on that thread, or "" if none is."""
-    frame, inner = sys._current_frames().get(thread), None
+    frame = sys._current_frames().get(thread)
+    inner = None
     while frame is not None and frame.f_code.co_filename != mailbox.__file__:
         frame, inner = frame.f_back, frame
     return _shown(inner) if frame is not None and inner is not None else ""
@@ -425,7 +429,8 @@ class ControlLoop:
         is_informed: bool,
         relays: RelayThread,
     ) -> None:
-        self._bound, self._notify = bound, notify
+        self._bound = bound
+        self._notify = notify
         self.zap = zap
         self._incidents = incidents
         self._reactor = Reactor()
@@ -514,7 +519,9 @@ class ControlLoop:
         random: random.Random,
     ) -> None:
         """Create the parts for nodes that cannot be dialled."""
-        settings, reactor, record = membership_settings(timings), self._reactor, self.membership.record
+        settings = membership_settings(timings)
+        reactor = self._reactor
+        record = self.membership.record
         self._relays = relays
         self._checks = DirectChecks(
             context,
@@ -659,7 +666,8 @@ class ControlLoop:
 
         Heartbeats that change nothing are the only input at rest, so they get the shortest way.
         """
-        members, began = self.membership, time.monotonic()
+        members = self.membership
+        began = time.monotonic()
         heartbeats = [members.handle_frames]
         due = earliest(
             members.own_deadline(),
@@ -709,7 +717,8 @@ class ControlLoop:
 
     def _review(self, now: float) -> None:
         """Runs once a second while something happens or is open, and else at each pulse."""
-        self._review_at, is_hidden = now + REVIEW_INTERVAL_S, False
+        self._review_at = now + REVIEW_INTERVAL_S
+        is_hidden = False
         if self.membership.next_deadline() is not None:
             self.membership.review(now)
             self.peer_reach.review(now)

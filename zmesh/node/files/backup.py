@@ -65,7 +65,8 @@ def back_up_machine(home: Path, mesh: str, target: Path, timeout_s: float) -> Ma
 
     Raises ``JournalError``, ``KeystoreError``, ``UsageError``.
     """
-    keystore, directory = Keystore(home, mesh), home / mesh
+    keystore = Keystore(home, mesh)
+    directory = home / mesh
     keystore.mesh_id()  # raises if there is no mesh
     key = find_key(directory / AUDIT)
     _check_target(target, directory)
@@ -147,7 +148,8 @@ def _write(keystore: Keystore, directory: Path, new: Path, key: StorageKey | Non
     )
     with ExitStack() as stack:
         file = stack.enter_context(open(new, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)))
-        writer, count = BackupWriter(file, header, key), 0
+        writer = BackupWriter(file, header, key)
+        count = 0
         # The other files come first: what they say of a journal must not be ahead of it.
         for path, source in _other_files(keystore, directory):
             count += _add(writer, directory, path, source)
@@ -164,7 +166,8 @@ def _write(keystore: Keystore, directory: Path, new: Path, key: StorageKey | Non
 
 
 def _add(writer: BackupWriter, directory: Path, path: Path, source: BinaryIO) -> int:
-    size, changed_ms = source.seek(0, os.SEEK_END), now_ms()
+    size = source.seek(0, os.SEEK_END)
+    changed_ms = now_ms()
     source.seek(0)
     with suppress(FileNotFoundError):
         changed_ms = path.stat().st_mtime_ns // 1_000_000
@@ -174,7 +177,8 @@ def _add(writer: BackupWriter, directory: Path, path: Path, source: BinaryIO) ->
 
 def _other_files(keystore: Keystore, directory: Path) -> Iterator[tuple[Path, BinaryIO]]:
     """Each is replaced as a whole, except for the audit log, which is read while nobody appends to it."""
-    audit, logged = keystore.audit(), {}
+    audit = keystore.audit()
+    logged = {}
     if audit.directory.is_dir():
         with audit.locked():
             logged = {path: path.read_bytes() for path in audit.segments()}
@@ -194,11 +198,13 @@ def _copy_journals(
     copies: dict[Path, Path] = {}
     unchanged: dict[Path, object] = {}
     for number, path in enumerate(journals):
-        request, asked = BeginCopy(path.name, os.fsencode(work.absolute())), clients.get(path.parent)
+        request = BeginCopy(path.name, os.fsencode(work.absolute()))
+        asked = clients.get(path.parent)
         if name := asked.ask(request, str, is_patient=True) if asked is not None else "":
             copies[path] = work / name if (work / name).exists() else path.with_name(name)
             continue
-        unchanged[path], copies[path] = _stamp(path), work / f"{number}.sqlite"
+        unchanged[path] = _stamp(path)
+        copies[path] = work / f"{number}.sqlite"
         for source, copy in _with_logs(path, copies[path]):
             with suppress(FileNotFoundError):
                 shutil.copyfile(source, copy)

@@ -99,7 +99,8 @@ class FileAnswer(Struct):
 def service_address(directory: Path, pid: int) -> Iterator[str]:
     """The socket of a node's process. Other users cannot take its name in advance. Raises ``OSError``."""
     if has_abstract_sockets():
-        secret, status = (directory.parent.parent / "mesh.msgpack").read_bytes(), directory.stat()
+        secret = (directory.parent.parent / "mesh.msgpack").read_bytes()
+        status = directory.stat()
         name = hashlib.blake2b(secret + b"%d %d" % (status.st_ino, pid), digest_size=16).hexdigest()
         yield abstract_address(f"zmesh-files-{name}")
     else:
@@ -127,7 +128,10 @@ class FileService:
         incidents: IncidentLog,
     ) -> None:
         self._directory = directory
-        self._durable, self._registry, self._auditor, self._incidents = durable, registry, auditor, incidents
+        self._durable = durable
+        self._registry = registry
+        self._auditor = auditor
+        self._incidents = incidents
         self._tasks = Tasks(incidents)
         self._listener: socket.socket | None = None
         self._callers: dict[socket.socket, None] = {}
@@ -149,7 +153,8 @@ class FileService:
         self._listen()
 
     async def close(self) -> None:
-        listener, self._listener = self._listener, None
+        listener = self._listener
+        self._listener = None
         if listener is not None:
             asyncio.get_running_loop().remove_reader(listener.fileno())
             direct_descriptors.discard(listener.fileno())
@@ -208,9 +213,11 @@ class FileService:
         try:
             value = await self._do(msgspec.msgpack.decode(data, type=FileRequest), copies)
         except (msgspec.MsgspecError, UnicodeDecodeError):
-            error, value = UsageError.__name__, "the running node does not know this request: restart it, to update it"
+            error = UsageError.__name__
+            value = "the running node does not know this request: restart it, to update it"
         except NetworkError as failure:
-            error, value = type(failure).__name__, str(failure)
+            error = type(failure).__name__
+            value = str(failure)
         return FileAnswer(Raw(msgspec.msgpack.encode(value)), error)
 
     async def _do(self, request: FileRequest, copies: list[_OpenCopy]) -> object:

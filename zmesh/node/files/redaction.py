@@ -65,7 +65,8 @@ class StoppedFiles:
     """The files of the nodes in one directory. All methods block, and raise ``KeystoreError`` or ``JournalError``."""
 
     def __init__(self, directory: Path, on_loss: Callable[[Path, JournalLoss], None]) -> None:
-        self._nodes, self._on_loss = NodeStore(directory), on_loss
+        self._nodes = NodeStore(directory)
+        self._on_loss = on_loss
 
     def stopped(self, own: str) -> list[StoppedNode]:
         """A node that is just starting may be among them."""
@@ -181,8 +182,12 @@ class StoppedNodeCleaner:
         incidents: IncidentLog,
     ) -> None:
         """``directory`` is this node's own."""
-        self._own, self._shared, self._access, self._roles_of = own, shared, access, roles_of
-        self._incidents, self._directory = incidents, directory.parent
+        self._own = own
+        self._shared = shared
+        self._access = access
+        self._roles_of = roles_of
+        self._incidents = incidents
+        self._directory = directory.parent
         self._loop = asyncio.get_running_loop()
         self._files = StoppedFiles(self._directory, self._lost)
         self._rights_changed = asyncio.Event()
@@ -198,7 +203,9 @@ class StoppedNodeCleaner:
         """Look at the start, when the policy or a role changes, and every ``LOOK_S`` under a policy."""
         while True:
             self._rights_changed.clear()
-            self._rights, self._found, self._elsewhere = {}, {}, {}
+            self._rights = {}
+            self._found = {}
+            self._elsewhere = {}
             while not self._rights_changed.is_set():
                 policy = self._access.enforced
                 try:
@@ -269,7 +276,8 @@ class StoppedNodeCleaner:
 
     async def _is_out_of_group(self, name: str) -> bool:
         """Whether a leader has committed a group without the node. Until then, its vote or its log may be needed."""
-        strong, removed_at = self._shared.strong, None
+        strong = self._shared.strong
+        removed_at = None
         if not isinstance(strong, StrongService):
             return False  # an etcd does not have what the file has
         with suppress(NetworkError):

@@ -163,7 +163,8 @@ def _create(directory: Path, entry: BackupEntry) -> int:
 
 
 def _mend(new: Path, directory: Path, header: BackupHeader, source: Path) -> RestoredMachine:
-    keystore, now = Keystore(new.parent, new.name), now_ms()
+    keystore = Keystore(new.parent, new.name)
+    now = now_ms()
     is_shared = False
     for name, files in keystore.state_files().items():
         if files.weak.exists():

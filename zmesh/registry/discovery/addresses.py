@@ -292,8 +292,12 @@ class AnnouncementTracker:
         gone: Callable[[DiscoveredNode], None] = lambda _: None,
     ) -> None:
         """``way`` is for the log. ``gone`` gets a node that ``found`` got, when it is no longer announced."""
-        self._mesh_id, self._node_id, self._way = mesh_id, node_id, way
-        self._found, self._nearby, self._gone = found, nearby, gone
+        self._mesh_id = mesh_id
+        self._node_id = node_id
+        self._way = way
+        self._found = found
+        self._nearby = nearby
+        self._gone = gone
         self._known: dict[str, tuple[DiscoveredNode, int]] = {}  # by the name of the announcement
         # the same for other meshes, stored separately so that they do not displace nodes of this mesh
         self._strangers: dict[str, Announcement] = {}
@@ -312,7 +316,8 @@ class AnnouncementTracker:
             if _is_news(self._strangers, name, stranger):
                 self._nearby(stranger)
             return
-        node, before = DiscoveredNode(hosts, seen.port, f"{self._way}: {seen.node_id}"), self._known.get(name)
+        node = DiscoveredNode(hosts, seen.port, f"{self._way}: {seen.node_id}")
+        before = self._known.get(name)
         if _is_news(self._known, name, (node, seen.incarnation)):
             if before is not None:
                 self._gone(before[0])

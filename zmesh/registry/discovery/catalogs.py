@@ -91,7 +91,10 @@ class CatalogDiscovery:
         least_wait_s: float = 0.0,
     ) -> None:
         """``name`` is the catalog's address without secrets."""
-        self._name, self._catalog, self._describe, self._failed = name, catalog, describe, failed
+        self._name = name
+        self._catalog = catalog
+        self._describe = describe
+        self._failed = failed
         self._announcements = AnnouncementTracker(own.mesh_id, own.node_id, name, found, nearby, gone)
         self._own = (own.mesh_id, own.node_id)
         self._least_wait_s = least_wait_s
@@ -261,7 +264,9 @@ class EtcdCatalog:
             await self._gateway.revoke_lease(self._lease, timeout_s)
 
     async def listings(self) -> AsyncGenerator[Listing, None]:
-        """See ``ServiceCatalog``. Reads everything again after a broken connection, since the server may have lost its data.
+        """See ``ServiceCatalog``.
+
+        Reads everything again after a broken connection, since the server may have lost its data.
 
         Its revisions may then start again from 1.
         """

@@ -103,14 +103,16 @@ class ConsulCatalog:
 
         An answer with the same index can still differ, if the agent has lost its data in between.
         """
-        index, last = 0, b""
+        index = 0
+        last = b""
         while True:
             query = {"passing": "true", "index": str(index), "wait": f"{WAIT_S:.0f}s"}
             patience_s = WAIT_S * 17 / 16 + self._answer_s if index else self._answer_s
             headers, data = await self._ask("GET", f"health/service/{SERVICE}", patience_s, query)
             index = index_after(index, headers.get("X-Consul-Index", ""))
             if data != last:
-                last, listing = data, entries_in(self._url, data)
+                last = data
+                listing = entries_in(self._url, data)
                 if not listing and headers.get("X-Consul-Results-Filtered-By-ACLs") == "true":
                     raise Refused(f"{self._url} hides all nodes from this token: {PERMISSION}")
                 yield listing

@@ -60,8 +60,11 @@ class DnsDiscovery:
         failed: Callable[[str], None],
     ) -> None:
         """``name`` is the address as the user has written it."""
-        self._name, self._address = name, address
-        self._found, self._gone, self._failed = found, gone, failed
+        self._name = name
+        self._address = address
+        self._found = found
+        self._gone = gone
+        self._failed = failed
         self._known: frozenset[DiscoveredNode] = frozenset()
         self._trouble = ""
         self._has_answered = asyncio.Event()
@@ -105,20 +108,23 @@ class DnsDiscovery:
                 self._note_trouble(str(error))
                 pause_s = retry_s = RETRY.longer(retry_s)
             else:
-                self._trouble, retry_s = "", 0.0
+                self._trouble = ""
+                retry_s = 0.0
                 self._compare(places)
             self._has_answered.set()
             await asyncio.sleep(pause_s)
 
     def _compare(self, places: frozenset[DiscoveredNode]) -> None:
-        before, self._known = self._known, places
+        before = self._known
+        self._known = places
         for place in before - places:
             self._gone(place)
         for place in places - before:
             self._found(place)
 
     def _note_trouble(self, reason: str) -> None:
-        is_news, self._trouble = not self._trouble, reason
+        is_news = not self._trouble
+        self._trouble = reason
         if is_news:
             self._failed(f"{self._name}: {reason}; it is looked up again from time to time")
 

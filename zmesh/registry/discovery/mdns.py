@@ -50,7 +50,10 @@ MAX_DIGITS = 19
 
 FIRST_PAUSE_S = 1.0  # after a change of the links, which may need a moment
 
-QUERY, PTR, INTERNET = 0, 12, 1  # the flags of a query, a type and a class (RFC 1035, sections 3.2 and 4.1.1)
+# the flags of a query, a type and a class (RFC 1035, sections 3.2 and 4.1.1)
+QUERY = 0
+PTR = 12
+INTERNET = 1
 
 _FAILURES = (OSError, RuntimeError, TimeoutError, zeroconf.Error)  # zeroconf raises RuntimeError without an interface
 
@@ -179,10 +182,12 @@ class MdnsDiscovery:
         if self._announcing is not None:
             self._announcing.cancel()
             await asyncio.gather(self._announcing, return_exceptions=True)
-        browser, self._browser = self._browser, None
+        browser = self._browser
+        self._browser = None
         if browser is not None:
             await browser.async_cancel()
-        opened, self._zeroconf = self._zeroconf, None
+        opened = self._zeroconf
+        self._zeroconf = None
         if opened is not None:
             await opened.async_close()
         self._announcements.clear()

@@ -77,7 +77,9 @@ class Candidates:
         members: Callable[[], set[tuple[str, int]]],
     ) -> None:
         """``members`` returns the addresses of the other members."""
-        self._dial, self._forget, self._members = dial, forget, members
+        self._dial = dial
+        self._forget = forget
+        self._members = members
         self._listed: dict[DiscoveredNode, None] = {}
         self._dialled: dict[DiscoveredNode, None] = {}
         self._has_news = asyncio.Event()
@@ -152,10 +154,13 @@ class Discovery:
         ``members`` returns the addresses of the other members. ``delays_mdns`` starts mDNS after ``MDNS_DELAY_S``.
         """
         self._own = own
-        self._listening, self._more = listening, listening.more()
+        self._listening = listening
+        self._more = listening.more()
         self._candidates = Candidates(dial, forget, members)
-        self._hosts_changed, self._incidents = hosts_changed, incidents
-        self._is_alone, self._nearby = is_alone, nearby
+        self._hosts_changed = hosts_changed
+        self._incidents = incidents
+        self._is_alone = is_alone
+        self._nearby = nearby
         self._least_wait_s = least_wait_s
         self._tasks = Tasks(incidents)
         self._bootstrap = BootstrapDiscovery(
@@ -280,7 +285,8 @@ class Discovery:
         }
 
     def _describe(self) -> Announcement:
-        pairing_port, listening = self._own.pairing_port, self._listening
+        pairing_port = self._own.pairing_port
+        listening = self._listening
         if pairing_port == listening.listen_port + PORTS_PER_NODE:  # any other port is outside a mapped block
             pairing_port = listening.port + PORTS_PER_NODE
         return replace(
@@ -295,7 +301,8 @@ class Discovery:
     async def _watch_interfaces(self) -> None:
         async with aclosing(watch_addresses()) as changes:
             async for _ in changes:
-                hosts, more = self._listening.hosts(), self._listening.more()
+                hosts = self._listening.hosts()
+                more = self._listening.more()
                 if (hosts, more) != (self._own.hosts, self._more):
                     self._more = more
                     self._change(replace(self._own, hosts=hosts))

@@ -75,7 +75,8 @@ class Neighbour:
         """Count a numbered heartbeat. If it follows the last one, the caller may set ``number`` instead."""
         missed = number - self.number - 1
         if self.number == NONE_YET or missed > WINDOW:
-            self.first, self.lost = number, ()
+            self.first = number
+            self.lost = ()
         elif missed > 0:
             kept = [lost for lost in self.lost if lost > number - WINDOW]
             self.lost = (*kept, *range(max(self.number, number - WINDOW) + 1, number))
@@ -138,7 +139,8 @@ class FailureDetector:
 
     def follow(self) -> None:
         """Watch the neighbours that the new view assigns to this node."""
-        state, before = self.state, self._neighbours
+        state = self.state
+        before = self._neighbours
         self._neighbours = {}
         self.pace = self._pace()
         for node_id in state.view.neighbours(state.own.node_id):
@@ -381,7 +383,8 @@ class FailureDetector:
                 self._accuse(neighbour, AccusationReason.LOSSY)
 
     def _next_due(self, silent: int) -> float:
-        patience, suspect_after_s = self._timeout_factor(silent), self.pace.suspect_after_s
+        patience = self._timeout_factor(silent)
+        suspect_after_s = self.pace.suspect_after_s
         due = FOREVER
         for neighbour in self._neighbours.values():
             if neighbour.is_accused:

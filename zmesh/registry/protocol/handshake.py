@@ -307,7 +307,8 @@ class Dialler:
             self._finish(target, "")
         elif target is not None:
             if code in PASSING and isinstance(target.key, tuple):
-                target.is_persistent, target.failures = True, 0
+                target.is_persistent = True
+                target.failures = 0
             self._fail_dial(target, dial, reason)
         return self._end()
 
@@ -333,7 +334,9 @@ class Dialler:
         for target in self._targets.values():
             if target.dials or target.retry_at is not None:
                 self._close(target)
-                target.retry_at, target.failures, target.is_waiting = None, 0, True
+                target.retry_at = None
+                target.failures = 0
+                target.is_waiting = True
         return self._end()
 
     def is_overdue(self, dial: int) -> bool:
@@ -372,11 +375,13 @@ class Dialler:
     def _open(self, target: _DialTarget) -> None:
         target.is_waiting = False
         target.deadline = self._now + self._timeout_s
-        target.reason, target.timeouts = NO_ANSWER, 0
+        target.reason = NO_ANSWER
+        target.timeouts = 0
         for host, port in target.addresses:
             self._last_dial += 1
             target.dials.append(self._last_dial)
-            self._of_dial[self._last_dial], self._ports[self._last_dial] = target, port
+            self._of_dial[self._last_dial] = target
+            self._ports[self._last_dial] = port
             self._effects.append(OpenDial(self._last_dial, host, port))
 
     def _close(self, target: _DialTarget) -> None:

@@ -63,7 +63,8 @@ class JoinBatcher:
         if not is_held or not (is_new or node_id in self._waiting):
             return False  # one that asks again has waited for an earlier crowd
         if not self._waiting:
-            self._first_at, self.due = now, now + LOOK_S
+            self._first_at = now
+            self.due = now + LOOK_S
         if is_new:
             self._last_at = now
         self._waiting[node_id] = request
@@ -83,7 +84,9 @@ class JoinBatcher:
         if self._waiting and now < min(self._last_at + quiet_s, self._first_at + LONGEST_S * self._timeout_scale):
             self.due = now + LOOK_S
             return {}
-        waiting, self._waiting, self.due = self._waiting, {}, inf
+        waiting = self._waiting
+        self._waiting = {}
+        self.due = inf
         self._expected.clear()
         return waiting
 
@@ -115,7 +118,8 @@ class DialOrder:
         """Note the present view. A node that comes from one of at most half its size has just joined."""
         if members is not self._members:
             self._has_joined = len(members) >= 2 * len(self._members)
-            self._members, self._fellows = members, None
+            self._members = members
+            self._fellows = None
 
     def wait_s(self, own: Alive, new: Alive) -> float:
         """Even the one that begins waits: those that have started with it need time to get the view."""

@@ -170,7 +170,8 @@ class Membership:
                 and message.rulings == neighbour.rulings
                 and not (neighbour.is_suspect or neighbour.is_accused or now > self._due)
             ):
-                neighbour.heard_at, neighbour.number = now, message.number
+                neighbour.heard_at = now
+                neighbour.number = message.number
                 if self._due < self._heartbeats.due:  # else the node would wake to find that nobody is silent
                     self._detector.postpone()
                     self._due = min(self._heartbeats.due, self._detector.due, self._rest_due)
@@ -342,7 +343,8 @@ class Membership:
         self.exchange.process_digest(sender, message.digest)
 
     def _on_hello(self, sender: str, message: Hello) -> None:
-        state, alive = self.state, message.alive
+        state = self.state
+        alive = message.alive
         if alive.node_id != sender or not state.verifies(alive):
             return
         if sender == state.own.node_id:
@@ -384,7 +386,8 @@ class Membership:
         self._steward.take(sender, message.turn, message.statements)
 
     def _on_suspect_query(self, sender: str, message: SuspectQuery) -> None:
-        state, own = self.state, self.state.own
+        state = self.state
+        own = self.state.own
         if message.node_id == own.node_id:
             self._heartbeats.answer_accusation(
                 sender, Refutation(own.node_id, own.incarnation, own.life, message.charge)
@@ -522,7 +525,8 @@ class Membership:
             self.records.handle_timeout()
 
     def _install(self, put: list[Alive], drop: list[Departure], source: str, body: ViewUpdate | None = None) -> None:
-        state, before = self.state, self.state.view
+        state = self.state
+        before = self.state.view
         led_here = state.install(put, drop, body)
         self.records.follow(put, drop, source)
         self._steward.review()
@@ -572,7 +576,9 @@ class ViewMerger:
     def select_alive(self, body: ViewUpdate) -> tuple[list[Alive], list[Departure]]:
         """The new statements of life, and the departures that refute other statements."""
         state = self.state
-        members, gone, own_id = state.view.members, state.gone, state.own.node_id
+        members = state.view.members
+        gone = state.gone
+        own_id = state.own.node_id
         put: list[Alive] = []
         refuted: list[Departure] = []
         for alive in body.alive:

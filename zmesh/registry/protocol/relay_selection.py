@@ -95,7 +95,8 @@ class RelayChoice:
     """Decides whom to ask, and which lines to keep. Inputs take the time and return effects, in order."""
 
     def __init__(self, node_id: str, timeout_scale: float = 1.0) -> None:
-        self._node_id, self._timeout_scale = node_id, timeout_scale
+        self._node_id = node_id
+        self._timeout_scale = timeout_scale
         self.via: tuple[RelayAddress, ...] = ()  # as announced
         self._relays: dict[str, _Relay] = {}
         self._complaints: dict[str, _Complaint] = {}
@@ -132,7 +133,8 @@ class RelayChoice:
 
     def answered(self, now: float, contact: Contact, answer: DialBack | None, *, is_direct: bool) -> list[RelayEffect]:
         """Process the answer to an ``AskDialBack``. ``is_direct``: it did not come through a relay."""
-        node_id, asked = contact.node_id, self._open.pop(contact.node_id, None)
+        node_id = contact.node_id
+        asked = self._open.pop(contact.node_id, None)
         if asked is None:
             return []
         if answer is None:
@@ -157,7 +159,8 @@ class RelayChoice:
     def tunnel_changed(
         self, now: float, node_id: str, *, is_up: bool, is_busy: bool, failure: str
     ) -> list[RelayEffect]:
-        relay, had_line = self._relays.get(node_id), bool(self._up())
+        relay = self._relays.get(node_id)
+        had_line = bool(self._up())
         if relay is None:
             return []
         if (is_up, is_busy) != (relay.is_up, relay.is_busy):
@@ -167,7 +170,9 @@ class RelayChoice:
             relay.turn = self._turn  # a new contact makes all peers find a new route at once
             if not had_line:
                 self._effects.append(Reconnect())
-        relay.is_up, relay.is_busy, relay.failure = is_up, is_busy, failure
+        relay.is_up = is_up
+        relay.is_busy = is_busy
+        relay.failure = failure
         if had_line and not self._up():
             self._asked.clear()  # any of them may know another relay
         self._announce()
@@ -186,7 +191,9 @@ class RelayChoice:
         self._asked.clear()
         self._open.clear()
         for node_id, relay in self._relays.items():
-            relay.is_up, relay.is_busy, relay.since = False, False, now
+            relay.is_up = False
+            relay.is_busy = False
+            relay.since = now
             self._effects.append(OpenTunnel(node_id, relay.offset))
         return self._take()
 
@@ -215,7 +222,8 @@ class RelayChoice:
     # -- steps ---------------------------------------------------------------------------------------------------------
 
     def _take(self) -> list[RelayEffect]:
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         return effects
 
     def _up(self) -> list[str]:
@@ -241,7 +249,8 @@ class RelayChoice:
         return has_room and self._ask(now, contact, RelayQuestion.RELAY)
 
     def _offered(self, now: float, contact: Contact, offset: int) -> None:
-        node_id, relay = contact.node_id, self._relays.get(contact.node_id)
+        node_id = contact.node_id
+        relay = self._relays.get(contact.node_id)
         if not offset:
             self._drop(node_id)
         elif relay is not None and relay.offset == offset:

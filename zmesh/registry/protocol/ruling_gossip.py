@@ -118,7 +118,8 @@ class RulingExchange:
             return
         for neighbour in self._detector:
             neighbour.rulings = -1
-        state, own_id = self.state, self.state.own.node_id
+        state = self.state
+        own_id = self.state.own.node_id
         audience = state.view.relays(own_id) if source else state.view.neighbours(own_id)
         for node_id in audience:
             if node_id != source and self.digests.get(node_id):

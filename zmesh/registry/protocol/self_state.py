@@ -1,8 +1,8 @@
 """This node's own membership: how it joins, stays, and returns.
 
 ``SelfState`` joins the mesh, refutes this node's removal, and returns after it. ``HeartbeatSender`` sends
-heartbeats to the neighbours. ``IncarnationBumper`` gets a higher incarnation if the mesh remembers a later start than this
-one.
+heartbeats to the neighbours. ``IncarnationBumper`` gets a higher incarnation if the mesh remembers a later start than
+this one.
 """
 
 from __future__ import annotations
@@ -133,7 +133,8 @@ class SelfState:
 
     def removed(self, gone: Departure, informer: str) -> None:
         """Process another node's report that this one has left or was removed."""
-        state, own = self.state, self.state.own
+        state = self.state
+        own = self.state.own
         if self.renumbering.process_departure(gone) or isinstance(gone, Left) or gone.incarnation != own.incarnation:
             return
         self._note_contact()
@@ -170,7 +171,8 @@ class SelfState:
 
     def restate(self, **changes: object) -> None:
         """Change this node's own statement, and propose it for the next view."""
-        state, before = self.state, self.state.own.incarnation
+        state = self.state
+        before = self.state.own.incarnation
         changed: Alive = replace(state.own, **changes)
         state.own = signed(changed, state.signer)
         if state.own.incarnation != before:
@@ -228,7 +230,8 @@ class SelfState:
         self._settle_due()
 
     def handle_timeout(self) -> None:
-        now, settings = self.state.now, self.state.settings
+        now = self.state.now
+        settings = self.state.settings
         if self._restate_at <= now:
             self._restate_at = FOREVER
             self.restate(life=self.state.own.life + 1)
@@ -245,7 +248,8 @@ class SelfState:
         self._settle_due()
 
     def _return(self) -> None:
-        end, self._return_at = self._end, FOREVER
+        end = self._end
+        self._return_at = FOREVER
         if self.state.now - self._contact_at > CONTACT_GAP_S:
             self._return_at = self.state.now + self._wait_s
         elif end is not None:
@@ -321,7 +325,8 @@ class HeartbeatSender:
         self.due = self.state.now
 
     def beat(self) -> None:
-        state, detector = self.state, self._detector
+        state = self.state
+        detector = self._detector
         self._number += 1
         if detector.contacts and not self._own_membership.is_out:
             heartbeat = Heartbeat(

@@ -152,7 +152,8 @@ class ViewStore:
     def changed(self, view: View | None, put: Iterable[Alive], drop: Iterable[str]) -> View:
         """The view with some members added or replaced, and others dropped."""
         old = view.members if view is not None else {}
-        put, drop = list(put), list(drop)
+        put = list(put)
+        drop = list(drop)
         digest = view.digest if view is not None else 0
         for node_id in drop:
             digest -= old[node_id].token
@@ -273,10 +274,12 @@ class MembershipState:
 
     def refuses(self, contact: Contact) -> str:
         """See ``Membership.refuses``."""
-        node_id, incarnation = contact.node_id, contact.incarnation
+        node_id = contact.node_id
+        incarnation = contact.incarnation
         if node_id == self.own.node_id:
             return "self" if incarnation == self.own.incarnation else "duplicate_name"
-        member, gone = self.member(node_id), self.gone.get(node_id)
+        member = self.member(node_id)
+        gone = self.gone.get(node_id)
         is_over = isinstance(gone, Left) and incarnation == gone.incarnation
         is_older = incarnation < max(known.incarnation for known in (member, gone, contact) if known is not None)
         return "superseded" if is_over or is_older else ""
@@ -320,7 +323,8 @@ class MembershipState:
             gone.incarnation,
             gone.life,
         )
-        accuser, node_id = accusation.accuser, gone.node_id
+        accuser = accusation.accuser
+        node_id = gone.node_id
         may_accuse = self.is_observer(accuser, node_id) or self.was_observer(accuser, node_id)
         return is_about and may_accuse and self.verifies(accusation)
 
@@ -342,7 +346,8 @@ class MembershipState:
         if old is None:
             ends = tuple(gone for node_id, gone in self.gone.items() if node_id not in self.unverified)
             return ViewUpdate(0, self.view.digest, tuple(self.view.members.values()), ends)
-        before, after = old.members, self.view.members
+        before = old.members
+        after = self.view.members
         put = tuple(alive for node_id, alive in after.items() if before.get(node_id) is not alive)
         drop = tuple(self.gone[node_id] for node_id in before if node_id not in after and node_id in self.gone)
         return ViewUpdate(digest, self.view.digest, put, drop)
@@ -502,7 +507,8 @@ class RecordStore:
 
     def get(self, node_id: str) -> bytes | None:
         """The member's current record, if it is here."""
-        member, found = self.state.member(node_id), self.records.get(node_id)
+        member = self.state.member(node_id)
+        found = self.records.get(node_id)
         return found[1] if found is not None and member is not None and found[0] == member.record_hash else None
 
     def put_own(self, record: bytes) -> None:
@@ -542,7 +548,8 @@ class RecordStore:
             known.pop(node_id, None)
 
     def _learn(self, alive: Alive, source: str) -> None:
-        node_id, want = alive.node_id, self.wants.get(alive.node_id)
+        node_id = alive.node_id
+        want = self.wants.get(alive.node_id)
         if want is not None and want.record_hash != alive.record_hash:
             del self.wants[node_id]
             self._asked.pop(node_id, None)
@@ -626,7 +633,8 @@ class RecordStore:
                 answer.append((node_id, b""))
             if size >= ANSWER_BYTES:
                 self.state.send(sender, Records(tuple(answer)))
-                answer, size = [], 0
+                answer = []
+                size = 0
         if answer:
             self.state.send(sender, Records(tuple(answer)))
 
@@ -687,10 +695,12 @@ class ViewExchange:
         The node that made the view sends it to all its neighbours. Other nodes forward it along the rings: where all
         nodes are neighbours, it would otherwise be sent n times n times.
         """
-        state, own_id = self.state, self.state.own.node_id
+        state = self.state
+        own_id = self.state.own.node_id
         audience = [view.relays(own_id) if source else view.neighbours(own_id) for view in (state.view, before)]
         is_small = len(body.alive) + len(body.gone) <= PUSHED
-        digest, size = state.view.digest, len(state.view)
+        digest = state.view.digest
+        size = len(state.view)
         known: ViewUpdate | ViewNotice = body if is_small else ViewNotice(digest, size)
         unknown = Hello(state.own, digest, size)
         self._pulled = None
@@ -737,7 +747,8 @@ class ViewExchange:
         patience_s = PULL_PATIENCE_S if self._pulled == digest else 0.0 if is_alone else PULL_PATIENCE_S / 4
         if self._pulled is not None and state.now - self._pulled_at < patience_s * state.settings.timeout_scale:
             return
-        self._pulled, self._pulled_at = digest, state.now
+        self._pulled = digest
+        self._pulled_at = state.now
         is_member = sender in state.view.members
         # A node that is alone has not put its latest statement into its view, and must still be recognised as alone.
         own_digest = state.own.token if is_alone and not is_member else state.view.digest

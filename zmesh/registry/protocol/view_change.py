@@ -161,7 +161,8 @@ class ViewLeader:
         return self.state.is_in_force(alive.node_id, alive.incarnation, alive.life)
 
     def _take_alive(self, sender: str, alive: Alive) -> None:
-        state, known = self.state, self.alive.get(alive.node_id)
+        state = self.state
+        known = self.alive.get(alive.node_id)
         end = state.gone.get(alive.node_id)
         if end is not None and not outlives(alive, end):
             if sender != state.own.node_id:
@@ -201,7 +202,8 @@ class ViewLeader:
         self.state.report(IncidentKind.DUPLICATE_NAME, source=name, reason=reason)
 
     def _take_left(self, left: Left) -> None:
-        member, newcomer = self.state.member(left.node_id), self.alive.get(left.node_id)
+        member = self.state.member(left.node_id)
+        newcomer = self.alive.get(left.node_id)
         if newcomer is not None and newcomer.incarnation == left.incarnation and self.state.verifies(left, newcomer):
             del self.alive[left.node_id]
             self.conflicts.pop(left.node_id, None)
@@ -212,7 +214,8 @@ class ViewLeader:
             self._first_at = min(self._first_at, self.state.now)
 
     def _take_accusation(self, accusation: Accusation) -> None:
-        state, node_id = self.state, accusation.node_id
+        state = self.state
+        node_id = accusation.node_id
         if node_id == state.own.node_id or not self.may_accuse(accusation):
             return
         if not state.verifies(accusation):
@@ -235,7 +238,8 @@ class ViewLeader:
         return until <= state.now and state.is_observer(accusation.accuser, accusation.node_id)
 
     def _question_observers(self, suspect: Suspect, accusation: Accusation) -> None:
-        state, alive = self.state, suspect.alive
+        state = self.state
+        alive = suspect.alive
         ask = SuspectQuery(alive.node_id, alive.incarnation, alive.life, accusation.charge)
         for observer in state.view.neighbours(alive.node_id):
             if observer == state.own.node_id:
@@ -255,7 +259,8 @@ class ViewLeader:
     def _changes_due(self) -> float:
         if not self.alive and not self.left:
             return FOREVER
-        settings, view = self.state.settings, self.state.view
+        settings = self.state.settings
+        view = self.state.view
         are_many = len(self.alive) > CROWD
         is_urgent = view.is_small_mesh and (self.left or not self.alive.keys() <= view.members.keys())
         due = self._first_at + (NEWCOMER_WAIT_S if is_urgent else self.state.batch_wait_s(are_many=are_many))
@@ -321,7 +326,8 @@ class ViewLeader:
 
     def _has_changed_alone(self) -> bool:
         """Whether this node has a later version than its view shows: it proposes none while it is alone."""
-        state, own = self.state, self.state.own
+        state = self.state
+        own = self.state.own
         is_alone = len(state.view) == 1 and state.is_in_force(own.node_id, own.incarnation, own.life)
         return is_alone and own.node_id not in self.alive and state.is_news(own)
 
@@ -404,7 +410,8 @@ class Proposals:
         entry = self._open.pop(("accusation", node_id), None)
         if entry is None or not isinstance(entry.statement, Accusation):
             return
-        state, said = self.state, entry.statement
+        state = self.state
+        said = entry.statement
         refutation = Refutation(said.node_id, said.incarnation, said.life, said.charge)
         for leader in self._stewards(entry):
             if leader == state.own.node_id:
@@ -456,7 +463,8 @@ class Proposals:
         """Send the proposals collected during the present input, one message for each steward."""
         if not self._outgoing:
             return
-        outgoing, self._outgoing = self._outgoing, {}
+        outgoing = self._outgoing
+        self._outgoing = {}
         for (leader, turn), statements in outgoing.items():
             if leader == self.state.own.node_id:
                 self._steward.take(leader, turn, statements)
@@ -477,7 +485,8 @@ class Proposals:
         self.due = min(self.due, entry.retry_at)
 
     def _stewards(self, entry: _OpenProposal) -> list[str]:
-        view, statement = self.state.view, entry.statement
+        view = self.state.view
+        statement = entry.statement
         if view.is_small_mesh and isinstance(statement, Accusation):
             return [name for name in view.members if name != statement.node_id]
         if isinstance(statement, Alive) and not view.is_small_mesh:

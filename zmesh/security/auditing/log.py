@@ -225,13 +225,15 @@ class AuditFiles:
                 repairs = [*repairs, _trimmed(int(self.segments()[len(doomed)].stem) - 1)]
         else:
             doomed = []
-        end, lines = tail.end, []
+        end = tail.end
+        lines = []
         for entry in (*repairs, *entries):
             data = encode_json(replace(_shortened(entry), number=end.number + 1))
             end = LogEnd(end.log, end.number + 1, chain_hash(end.hash, data))
             lines.append(encode_json(AuditLine(end.hash, Raw(data))))
         self._write(tail, lines)
-        tail.end, self._tail = end, tail
+        tail.end = end
+        self._tail = tail
         for path in doomed:
             path.unlink()
         return end
@@ -257,7 +259,8 @@ class AuditFiles:
         repairs: list[AuditEntry] = []
         while segments := self.segments():
             path = segments[-1]
-            tail, status = self._tail, path.stat()
+            tail = self._tail
+            status = path.stat()
             if tail is not None and (tail.path, tail.size, tail.inode) == (path, status.st_size, status.st_ino):
                 return tail, repairs
             data = path.read_bytes()
@@ -301,13 +304,15 @@ class AuditFiles:
         ``entry`` becomes the first entry, with the place and a digest of the old files. Its proof is kept for as long
         as the log lasts.
         """
-        box, before = self.box(), self.ended()
+        box = self.box()
+        before = self.ended()
         if len(before) >= MAX_ENDED_LOGS:
             raise KeystoreError(f"{before[0].parent} has {len(before)} earlier logs: move some away, and try again")
         place = self.directory.with_name(ENDED) / str(max((int(each.name) for each in before), default=0) + 1)
         make_directory(self.directory)
         with self.locked(), explained("begin a new audit log in", self.directory):
-            old, digest = self.segments(), hashlib.sha256()
+            old = self.segments()
+            digest = hashlib.sha256()
             for path in old:
                 digest.update(path.read_bytes())
             detail = f"{entry.detail}; its files are in {ENDED}/{place.name}, SHA-256 {digest.hexdigest()}"
@@ -386,13 +391,17 @@ class AuditFiles:
     def follow(self) -> Iterator[AuditEntry | None]:
         """Yield new entries as they are written, and None while there are none, so that the caller can wait."""
         path = next(reversed(self.segments()), None)
-        number, offset = 0, 0
+        number = 0
+        offset = 0
         if path is not None:
-            number, offset = int(path.stem) + len(self._lines(path)), path.stat().st_size
+            number = int(path.stem) + len(self._lines(path))
+            offset = path.stat().st_size
         log = self.log_id()
         while True:
             if (present := self.log_id()) not in ("", log):
-                log, path, offset = present, None, 0
+                log = present
+                path = None
+                offset = 0
             begun = [segment for segment in self.segments() if path is None or segment > path]
             data = b"" if path is None else _read_from(path, offset)
             whole = data[: data.rfind(b"\n") + 1]
@@ -401,7 +410,9 @@ class AuditFiles:
                 number += 1
             offset += len(whole)
             if not whole and begun:
-                path, number, offset = begun[0], int(begun[0].stem), 0
+                path = begun[0]
+                number = int(begun[0].stem)
+                offset = 0
             elif not whole:
                 yield None
 
@@ -551,7 +562,8 @@ class AuditLog:
 
     def close(self) -> None:
         """Write the remaining entries, if the disk allows it. Does nothing if ``start`` was not called."""
-        thread, self._thread = self._thread, None
+        thread = self._thread
+        self._thread = None
         if thread is not None:
             self._queue.put(None)
             thread.join()

@@ -76,7 +76,8 @@ def check_reason(reason: object) -> str:
 
 def sign_log_reset(identity: Identity, machine: str, ended: Iterable[str], reason: str, now_ms: int) -> SignedLogReset:
     """Of too many logs that end, the last ones count."""
-    logs, log = tuple(dict.fromkeys(ended))[-MAX_ENDED:], os.urandom(16).hex()
+    logs = tuple(dict.fromkeys(ended))[-MAX_ENDED:]
+    log = os.urandom(16).hex()
     reset = LogReset(identity.mesh_id, machine, log, logs, identity.node_id, acting_user(), reason, now_ms)
     body = msgspec.msgpack.encode(reset)
     signature = SigningKey(identity.signing_seed).sign(CONTEXT + body).signature
@@ -113,5 +114,6 @@ def log_reset_of(files: AuditFiles, mesh_id: str, authority_public: bytes) -> Si
 
 def logs_so_far(files: AuditFiles, mesh_id: str, authority_public: bytes) -> list[str]:
     """The present log and those that it has ended, which a witness that was away may still remember. Blocks."""
-    signed, present = log_reset_of(files, mesh_id, authority_public), files.log_id()
+    signed = log_reset_of(files, mesh_id, authority_public)
+    present = files.log_id()
     return [*(signed.reset.ended if signed is not None else ()), *([present] if present else [])]

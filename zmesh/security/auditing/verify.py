@@ -135,7 +135,8 @@ def check_log(
         check.compare(remembered)
     except _ProblemFound as found:
         check.problem = found.problem
-    last, signed = check.end.number if check.end else 0, log_reset_of(files, mesh_id, authority_public)
+    last = check.end.number if check.end else 0
+    signed = log_reset_of(files, mesh_id, authority_public)
     beginning = str(signed.reset) if signed is not None else ""
     return AuditVerdict(check.first, last, check.signed, tuple(check.signers), check.problem, beginning=beginning)
 
@@ -209,7 +210,8 @@ class _Check:
         self.end = LogEnd(header.log, header.first - 1, header.previous)
 
     def _read_line(self, path: Path, line: bytes) -> None:
-        end, number = self.end, self._next
+        end = self.end
+        number = self._next
         if end is None:
             return
         try:
@@ -243,7 +245,8 @@ class _Check:
 
     def _compare(self, checkpoint: Checkpoint, path: Path | None) -> None:
         """Compare the log with a countersignature. Raises ``_ProblemFound`` if they do not match."""
-        end, number = self.end, checkpoint.number
+        end = self.end
+        number = checkpoint.number
         who = f"{checkpoint.witness} has countersigned"
         if end is None or checkpoint.log != end.log:
             raise _ProblemFound(1, path, f"the log was replaced: {who} another one, up to entry {number}")

@@ -59,7 +59,8 @@ class Outcome(Struct, frozen=True):
 
     def concerns(self, machine: str) -> bool:
         """Whether the decision is incomplete until that machine has it."""
-        first, amendment = self.rulings[0], amendment_in(self.rulings[0])
+        first = self.rulings[0]
+        amendment = amendment_in(self.rulings[0])
         if amendment is not None:
             return amendment.kind is AmendmentKind.ROLES or machine == self.withdrawn[0].by
         return first.standing is not Standing.MEMBER or machine != first.name  # it may not even be told
@@ -113,7 +114,9 @@ class Administration:
             )
         known = self._rulings.ruling_on(_key_names(keys))
         if known is not None and known.standing is Standing.REVOKED and (back := self._reinstated(name)) is not None:
-            keys, known = back.subject, back  # another machine of this name
+            # another machine of this name
+            keys = back.subject
+            known = back
         names = _key_names(keys)
         if known is not None and known.standing is Standing.REVOKED:
             raise UsageError(f"{name or who} is revoked already: `zmesh reinstate {name or who}` takes that back")
@@ -326,7 +329,8 @@ class Administration:
         if not is_observed:
             number = max(now_ms, number)
         elif in_force := texts_of(known.order)[0] if known is not None else b"":
-            text, is_observed = join_texts(in_force, text) if text else in_force, False
+            text = join_texts(in_force, text) if text else in_force
+            is_observed = False
         by = self._own[0] if self._own else ""
         order = PolicyOrder(self._authority.mesh_id, number, text, is_observed and bool(text), by, now_ms)
         return self._sign_policy(order)
@@ -409,7 +413,8 @@ class Administration:
             raise UsageError(
                 f"{who} is a further node of the machine {machine}, which can start more: revoke {machine}"
             )
-        there, issued = members.get(who), certified.get(who)
+        there = members.get(who)
+        issued = certified.get(who)
         if there is not None and issued is not None and issued.holder != there.machine.holder:
             raise UsageError(
                 f"two machines have been called {who}: say which by its fingerprint. The one heard "

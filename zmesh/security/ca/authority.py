@@ -268,7 +268,8 @@ def _decode_join_body(encoded: str) -> _JoinBody:
         data = base64.b64decode(encoded + "=" * (-len(encoded) % 4), altchars=b"-_", validate=True)
     except binascii.Error as error:
         raise ValueError("not base64") from error
-    body, checksum = data[:-CHECKSUM_BYTES], data[-CHECKSUM_BYTES:]
+    body = data[:-CHECKSUM_BYTES]
+    checksum = data[-CHECKSUM_BYTES:]
     if not hmac.compare_digest(checksum, _checksum(body)):
         raise ValueError("checksum")
     return msgspec.msgpack.decode(body, type=_JoinBody)
@@ -370,7 +371,8 @@ class AuthorityRecords(StoredRecord, dict=True):
 
     def record(self, name: str, keys: KeyNames, not_after_ms: int) -> int:
         """Record a new certificate. Returns its serial."""
-        serial, self.next_serial = self.next_serial, self.next_serial + 1
+        serial = self.next_serial
+        self.next_serial = self.next_serial + 1
         self.certificates[name] = IssuedCertificate(serial, keys.holder, not_after_ms)
         self.new_fingerprints[name] = keys.fingerprint
         return serial
@@ -462,7 +464,8 @@ class _Issued(Struct, frozen=True):
             elif invitation.used_by != self.used_by[invitation_id]:
                 let_in[invitation.used_by] = label
         for name, fingerprint in records.new_fingerprints.items():
-            issued, key = records.certificates[name], show_fingerprint(fingerprint)
+            issued = records.certificates[name]
+            key = show_fingerprint(fingerprint)
             if label := let_in.get(issued.holder, ""):
                 yield _act(AuditEvent.INVITATION_USED, now_ms, name, label, key=key, rule=label)
             detail = f"serial {issued.serial}"
@@ -555,7 +558,8 @@ class Authority(HoldsSecrets):
         replace those of the certificate. Raises ``NameTaken`` if the name belongs to other keys, since two holders of
         the authority have certified it.
         """
-        name, holder = verified.name, holder_of(verified.curve_public, verified.signing_public)
+        name = verified.name
+        holder = holder_of(verified.curve_public, verified.signing_public)
         roles = tuple(role for role in (verified.roles if roles is None else roles) if role != AUTHORITY_ROLE)
         with self._store.transaction(now_ms) as records:
             if not records.may_have(name, holder) and not is_revoked(records.certificates[name].holder):
@@ -703,7 +707,8 @@ class Authority(HoldsSecrets):
         """
         with self._store.transaction(now_ms) as records:
             if not records.strong_founder:
-                records.strong_group, records.strong_founder = os.urandom(GROUP_ID_BYTES), node_id
+                records.strong_group = os.urandom(GROUP_ID_BYTES)
+                records.strong_founder = node_id
             return records.strong_group, records.strong_founder
 
     def _sign(
@@ -719,10 +724,12 @@ class Authority(HoldsSecrets):
         is_first: bool = False,
     ) -> bytes:
         above = decode_chain(self.share.certificate) if self.share is not None else []
-        not_before_ms, not_after_ms = now_ms, now_ms + life_ms
+        not_before_ms = now_ms
+        not_after_ms = now_ms + life_ms
         if above:
             given = above[0].certificate
-            not_before_ms, not_after_ms = max(now_ms, given.not_before_ms), min(not_after_ms, given.not_after_ms)
+            not_before_ms = max(now_ms, given.not_before_ms)
+            not_after_ms = min(not_after_ms, given.not_after_ms)
         keys = key_names(curve_public, signing_public)
         # A machine that only renews its certificate here was admitted earlier, perhaps by another holder.
         admitted_ms = now_ms if is_first and records.certificates.get(name, FREED).holder != keys.holder else 0

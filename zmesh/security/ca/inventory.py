@@ -145,7 +145,8 @@ class Inventory:
 
     def listing(self, now_ms: int, *, warns: bool = True) -> InventoryListing:
         """The machines and the invitations. Warnings take the time to read the policy."""
-        records, changes = self._records(now_ms), self.rulings.role_changes()
+        records = self._records(now_ms)
+        changes = self.rulings.role_changes()
         machines = [self._machine(entry, changes) for entry in records.machines]
         if warns and any(each.roles for each in machines):
             named = named_roles(self.rulings)
@@ -184,11 +185,16 @@ class Inventory:
         return role_warnings(roles, named_roles(self.rulings)) if roles else ()
 
     def _machine(self, entry: MachineEntry, changes: RoleChanges) -> Machine:
-        names, roles = KeyNames(entry.holder, entry.holder), changes.given.get(entry.holder)
-        fingerprint, issuer, is_revoked = "", "", False
+        names = KeyNames(entry.holder, entry.holder)
+        roles = changes.given.get(entry.holder)
+        fingerprint = ""
+        issuer = ""
+        is_revoked = False
         with suppress(CertificateRefused):  # the ledger has no certificates
             _, verified, keys = prove(entry.certificate, *self.rulings.mesh)
-            names, fingerprint, issuer = keys.public_keys[0], verified.fingerprint, verified.issuer
+            names = keys.public_keys[0]
+            fingerprint = verified.fingerprint
+            issuer = verified.issuer
             roles = tuple(role for role in changes.roles_of(entry.holder, verified.roles) if role != AUTHORITY_ROLE)
             is_revoked = self.rulings.objection(keys) is not None
         ruling = self.rulings.ruling_on(names)
@@ -211,7 +217,8 @@ class Inventory:
 
     def _only_revoked(self, records: InventoryRecords, machines: list[Machine]) -> Iterator[Machine]:
         """Machines that this one knows only by their revocation."""
-        holders, fingerprints = {each.holder for each in records.machines}, {each.fingerprint for each in machines}
+        holders = {each.holder for each in records.machines}
+        fingerprints = {each.fingerprint for each in machines}
         for ruling in self.rulings.in_force():
             key = show_fingerprint(ruling.subject) if len(ruling.subject) == FINGERPRINT_BYTES else ""
             is_listed = key in fingerprints if key else ruling.subject in holders
@@ -241,7 +248,8 @@ class Inventory:
         """The signed entries from this index on, as many as fit. Also returns the next index, or 0 at the end."""
         records = self._records(now_ms)
         entries: list[MachineEntry | InvitationEntry] = [*records.machines, *records.invitations]
-        end, room = first, PAGE_BYTES
+        end = first
+        room = PAGE_BYTES
         while end < len(entries) and (room := room - len(msgspec.msgpack.encode(entries[end]))) >= 0:
             end += 1
         machines = tuple(each for each in entries[first:end] if isinstance(each, MachineEntry))

@@ -40,7 +40,8 @@ class DiallerProof(HoldsSecrets):
 
     def __init__(self, protocol: bytes, keys: tuple[bytes, bytes], listener_key: bytes) -> None:
         """``protocol`` names the protocol and its version. All keys are Z85."""
-        self._keys, self._listener_key = keys, listener_key
+        self._keys = keys
+        self._listener_key = listener_key
         new_public, self._new_secret = _new_keys()
         self.hello = protocol + new_public  # the first packet
         self._said = self.hello + z85_decode(listener_key)

@@ -87,7 +87,8 @@ def parse_recovery_code(code: str) -> bytes:
     """Decode a recovery code that a user has typed. Raises ``ValueError`` if it has a typing error."""
     text = _BETWEEN_GROUPS.sub("", code).upper().replace("0", "O").replace("1", "I")  # base 32 has no 0 and 1
     data = base64.b32decode(text)
-    seed, check = data[:KEY_BYTES], data[KEY_BYTES:]
+    seed = data[:KEY_BYTES]
+    check = data[KEY_BYTES:]
     if len(check) != RECOVERY_CHECK_BYTES or check != hashlib.blake2b(seed).digest()[:RECOVERY_CHECK_BYTES]:
         raise ValueError("checksum")
     return seed
@@ -329,7 +330,8 @@ class FileLock:
 
     def release(self) -> None:
         """Free the lock. Does nothing if it is not held."""
-        descriptor, self._descriptor = self._descriptor, None
+        descriptor = self._descriptor
+        self._descriptor = None
         if descriptor is not None:
             fcntl.flock(descriptor, fcntl.LOCK_UN)  # closing is not enough while another process has a copy
             locked_descriptors.discard(descriptor)
@@ -357,7 +359,8 @@ def _why(error: OSError) -> str:
 
 def _check_access(path: Path, status: os.stat_result, forbidden: int, wanted: int) -> None:
     if status.st_uid != os.geteuid():
-        owner, me = _user_name(status.st_uid), _user_name(os.geteuid())
+        owner = _user_name(status.st_uid)
+        me = _user_name(os.geteuid())
         raise KeystoreError(f"{path} belongs to the user {owner!r}, not to {me!r}: run this as {owner!r}, {_ELSEWHERE}")
     mode = stat.S_IMODE(status.st_mode)
     if mode & forbidden:

@@ -58,7 +58,8 @@ class PairingGuest(HoldsSecrets):
 
     def answer(self, reply: bytes) -> bytes:
         """Check the host's proof, and return the guest's. Raises ``InvitationError`` if the host has a wrong code."""
-        message, proof = reply[:MESSAGE_BYTES], reply[MESSAGE_BYTES:]
+        message = reply[:MESSAGE_BYTES]
+        proof = reply[MESSAGE_BYTES:]
         self._key = _finish(self._exchange, message)
         if not hmac.compare_digest(proof, _proof(self._key, b"host")):
             raise InvitationError("the code that was typed on the other machine is wrong")

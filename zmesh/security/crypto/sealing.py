@@ -146,7 +146,8 @@ class Sealer:
 
     def _checked(self, sealed: bytes) -> _Envelope:
         """Decode sealed data, and check that a member has signed it. Raises ``Refused``."""
-        signature, body = sealed[len(MAGIC) : len(MAGIC) + SIGNATURE_BYTES], sealed[len(MAGIC) + SIGNATURE_BYTES :]
+        signature = sealed[len(MAGIC) : len(MAGIC) + SIGNATURE_BYTES]
+        body = sealed[len(MAGIC) + SIGNATURE_BYTES :]
         try:
             if not is_sealed(sealed):
                 raise ValueError

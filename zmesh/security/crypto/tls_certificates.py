@@ -115,7 +115,8 @@ class WebAuthority(HoldsSecrets):
 
         networks = [x509.IPAddress(network) for network in LOCAL_NETWORKS]
         names = [x509.DNSName(name) for name in LOCAL_NAMES]
-        public, serial = self._key.public_key(), x509.random_serial_number()
+        public = self._key.public_key()
+        serial = x509.random_serial_number()
         made = (
             x509.CertificateBuilder(self._name, self._name, public, serial, *AUTHORITY_PERIOD)
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
@@ -132,7 +133,8 @@ class WebAuthority(HoldsSecrets):
         from cryptography.hazmat.primitives import hashes, serialization
         from cryptography.hazmat.primitives.asymmetric import ec
 
-        hosts, now = list(dict.fromkeys(hosts)), datetime.now(UTC)
+        hosts = list(dict.fromkeys(hosts))
+        now = datetime.now(UTC)
         if foreign := next((host for host in hosts if not is_local(host)), None):
             raise UsageError(
                 f"the mesh certifies local names and addresses alone, such as desk.local, and not {foreign!r:.80}: "

@@ -18,7 +18,8 @@ def compare_policies(old: Policy | None, new: Policy | None) -> list[str]:
 
     What is taken away comes first. The list is empty if both policies decide alike.
     """
-    old, new = old or NO_POLICY, new or NO_POLICY
+    old = old or NO_POLICY
+    new = new or NO_POLICY
     return [
         *_rights(old, new, "may no longer"),
         *_members(old, new, "no longer belongs to"),

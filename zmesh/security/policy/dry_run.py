@@ -39,7 +39,8 @@ def split_text(text: bytes) -> tuple[bytes, bytes]:
         pieces = _decode_pieces(zlib.decompressobj().decompress(packed, MAX_PIECES_BYTES))
     except (ValueError, zlib.error, msgspec.DecodeError):
         return text, b""
-    lines, observed = in_force.splitlines(keepends=True), bytearray()
+    lines = in_force.splitlines(keepends=True)
+    observed = bytearray()
     for piece in pieces:
         observed += piece if isinstance(piece, bytes) else b"".join(lines[piece[0] : piece[1]])
         if len(observed) > MAX_POLICY_BYTES:

@@ -35,7 +35,9 @@ NOBODY: Final = 0  # the agent id of messages from the node itself
 KEYED: Final = "keyed"  # in the metadata of an agent that sends and answers for keyed agents: their name
 OTHERS: Final = "others"  # refusals beyond ``MAX_REFUSALS``
 SUSPENDED: Final = "the node cannot write its audit log, and the policy of the mesh lets nothing in until it can"
-REFUSES, ALLOWS = "refuses", "allows"  # see ``Refusal.observed``
+# see ``Refusal.observed``
+REFUSES = "refuses"
+ALLOWS = "allows"
 KEEP_STATE: Final = "store shared state for others"
 
 Rule = Callable[[Policy], object]  # true if a policy allows the act in question
@@ -120,7 +122,9 @@ class AccessControl:
         self.refused_total = self.observed_total = 0  # since the start: what was refused, and what only would have been
         # called with a node and its agent when they are allowed to send
         self.on_sender: list[Callable[[str, int], None]] = []
-        self._own, self._directory, self._roles_of = own, directory, roles_of
+        self._own = own
+        self._directory = directory
+        self._roles_of = roles_of
         self._publishers: dict[tuple[str, str | None, int], None] = {}  # node, group and agent that may publish
         self._actors: dict[tuple[Policy, str, int | None], Actor] = {}
         self._refusals: Counter[tuple[str, str, str]] = Counter()  # by the fields of a ``Refusal``
@@ -130,7 +134,8 @@ class AccessControl:
         self._while_reading: Container[str] | None = None
         # by node, and the agent of another node in whose name it has sent
         self.impostors: Counter[tuple[str, int]] = Counter()
-        self._has_audit, self._was_suspended = True, False
+        self._has_audit = True
+        self._was_suspended = False
 
     def install(self, policy: Policy | None, *, is_observing: bool = False, beside: Policy | None = None) -> None:
         """Use this policy from now on, and observe the one ``beside`` it. None allows everything.
@@ -140,7 +145,8 @@ class AccessControl:
         for call in self.before_policy:
             call()
         self.enforced, self.observed = (None, policy) if is_observing else (policy, beside)
-        self.policy, self._while_reading = self.enforced or self.observed, None
+        self.policy = self.enforced or self.observed
+        self._while_reading = None
         self._refusals.clear()
         self.logged_elsewhere.clear()
         self._unjudged.clear()
@@ -247,7 +253,8 @@ class AccessControl:
         return policy.find_for_message(sender, self._actor(policy, to_node, to_agent)) is not None
 
     def _lets_send(self, policy: Policy, node_id: str, from_agent: int, to_agent: int) -> bool:
-        sender, receiver = self._actor(policy, node_id, from_agent), self._actor(policy, self._own, to_agent)
+        sender = self._actor(policy, node_id, from_agent)
+        receiver = self._actor(policy, self._own, to_agent)
         return policy.find_for_message(sender, receiver) is not None
 
     def _what_is(self, agent_id: int) -> tuple[Act, str]:
@@ -550,7 +557,8 @@ def explain_refusal(who: str, act: Act, target: str, policy: Policy | None = Non
         return explain_refused_message(who, int(target.removeprefix("agent ")))
     other = other_lines_for(policy, act, target) if policy is not None else ""
     needs = f"beside {other}, it needs" if other else "it needs"
-    what, line = _words(act, shown or target), line_for(act, target)
+    what = _words(act, shown or target)
+    line = line_for(act, target)
     return f"the policy of the mesh does not let {machine_of(who)} {what}: {needs} the line {line}"
 
 

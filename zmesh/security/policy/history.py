@@ -38,7 +38,8 @@ class PolicyHistory:
 
     def note(self, policy: SignedPolicy) -> None:
         """Remember an order that replaces the present one, until ``store``. It uses no disk."""
-        before, self._in_force = self._in_force, texts_of(policy.order)[0]
+        before = self._in_force
+        self._in_force = texts_of(policy.order)[0]
         if before != self._in_force:
             self._unstored = dict([*self._unstored.items(), (policy.order.number, policy.data)][-MAX_VERSIONS:])
 

@@ -57,7 +57,8 @@ class PolicyError(ConfigurationError):
     """A policy has errors. ``problems`` has them, in the order of the lines."""
 
     def __init__(self, file: str, problems: Iterable[PolicyProblem]) -> None:
-        self.file, self.problems = file, tuple(problems)
+        self.file = file
+        self.problems = tuple(problems)
         super().__init__(file, self.problems)
 
     def __str__(self) -> str:
@@ -183,7 +184,9 @@ class _LineFinder:
         if self._key and not self._is_value:  # it was a header
             self._table = tuple(self._key)
             self._note(self._table)
-        self._key, self._is_value, self._items = [], False, 0
+        self._key = []
+        self._is_value = False
+        self._items = 0
 
     def _take_value(self, kind: str, token: str) -> None:
         if kind in ("text", "long", "word"):

@@ -184,7 +184,8 @@ class Grants:
     __slots__ = ("_act", "_index", "all")
 
     def __init__(self, act: Act, grants: Iterable[Grant]) -> None:
-        self.all, self._act = list(grants), act
+        self.all = list(grants)
+        self._act = act
         self._index = PatternIndex(words_of(act, grant.target) for grant in self.all)
 
     def covering(self, target: str) -> Grant | None:

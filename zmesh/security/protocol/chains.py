@@ -126,7 +126,8 @@ def check_claims(
     check_signatures(links, authority_public, is_genuine)
     check_root(links[-1].certificate)
     for link, above in pairwise(links):
-        certificate, issuer = link.certificate, above.certificate
+        certificate = link.certificate
+        issuer = above.certificate
         if "/" in certificate.name:
             check_delegated_name(certificate, issuer)
             check_period_within(certificate, issuer, MAX_DELEGATED_LIFE_MS)

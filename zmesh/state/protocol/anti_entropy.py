@@ -547,7 +547,10 @@ class AntiEntropy:
         ``stand_ins`` hold the shards that have no reachable holder, as long as that lasts.
         """
         is_new = epoch > self.epoch
-        self.epoch, self._holders, self._holders_before, self._stand_ins = epoch, holders, before, stand_ins
+        self.epoch = epoch
+        self._holders = holders
+        self._holders_before = before
+        self._stand_ins = stand_ins
         for copy in list(self.copies.values()):
             self._place(copy)
         for number in range(SHARDS):
@@ -860,7 +863,8 @@ class AntiEntropy:
             self._send_delta(copy, gone, [sender])
             download.is_exact = False
         download.context = download.context or page.context
-        download.after, download.deadline = page.until, None
+        download.after = page.until
+        download.deadline = None
         if page.until is None:
             self._finish_download(now, copy, download)
         elif copy.shard.after_commit(NextPage(download)):
@@ -952,7 +956,8 @@ class AntiEntropy:
 
     def _set_holders(self, copy: ShardCopy) -> list[str]:
         """Set the copy's holders. Returns the new ones among the other nodes."""
-        before, holders = copy.holders, self._holders_of(copy.number)
+        before = copy.holders
+        holders = self._holders_of(copy.number)
         copy.placed_on = self._holders[copy.number]
         copy.is_holder = self.node in holders
         copy.holders = tuple(node for node in holders if node != self.node)
@@ -1076,7 +1081,8 @@ class AntiEntropy:
         self._effects.append(SendShardMessage(node, message, is_urgent))
 
     def _take_effects(self) -> list[Effect]:
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         return effects
 
 
@@ -1111,13 +1117,15 @@ def list_page(shard: Shard, request: PageRequest, piece_bytes: int) -> ShardPage
         if ours != theirs and (after is None or bucket >= after.bucket)
     )
     found: dict[str, tuple[list[CrdtItem], list[Dot]]] = {}
-    size, until = 0, None
+    size = 0
+    until = None
     for cursor, item in _walk(shard, buckets, after):
         is_seen = request.context.covers(item.dot)
         cost = 4 * len(cursor.key) + (dot_bytes(item.dot) if is_seen else item_bytes(item))
         if size and size + cost > piece_bytes:
             break
-        size, until = size + cost, cursor
+        size = size + cost
+        until = cursor
         items, seen = found.setdefault(cursor.key, ([], []))
         if is_seen:
             seen.append(item.dot)
@@ -1221,7 +1229,8 @@ def _batches(parts: Iterable[T], size_of: Callable[[T], int], piece_bytes: int) 
         cost = size_of(part)
         if piece and size + cost > piece_bytes:
             yield tuple(piece)
-            piece, size = [], 0
+            piece = []
+            size = 0
         piece.append(part)
         size += cost
     if piece:
@@ -1238,12 +1247,16 @@ def _parts(change: KeyDelta, piece_bytes: int) -> Iterator[KeyDelta]:
     if _change_bytes(change) <= piece_bytes:
         yield change
         return
-    key, added, removed = change.key, change.added, change.removed
+    key = change.key
+    added = change.added
+    removed = change.removed
     for item in added[:-1]:
         yield KeyDelta(key, (item,), ())
-    last, a_dot = added[-1:], max(map(dot_bytes, removed), default=1)
+    last = added[-1:]
+    a_dot = max(map(dot_bytes, removed), default=1)
     room = piece_bytes - sum(map(item_bytes, last))
-    at_once, in_last = max(piece_bytes // a_dot, 1), max(room // a_dot, 1)
+    at_once = max(piece_bytes // a_dot, 1)
+    in_last = max(room // a_dot, 1)
     before = max(len(removed) - in_last, 0)
     for at in range(0, before, at_once):
         yield KeyDelta(key, (), removed[at : min(at + at_once, before)])

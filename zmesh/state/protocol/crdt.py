@@ -298,7 +298,8 @@ class Shard:
         clock: tuple[Dot, ...] = (),
     ) -> CrdtItem:
         """Write an item under a new dot. It replaces the items of the dots ``replaced``."""
-        key_items, changes = self._items_of(key), self._changes.of(key)
+        key_items = self._items_of(key)
+        changes = self._changes.of(key)
         for dot in replaced:
             changes.drop(dot, self._drop(key, key_items, dot), is_own=True)
         item = CrdtItem(self._next_dot(), kind, name, value, stamp, expires_ms, version, clock)
@@ -308,7 +309,9 @@ class Shard:
 
     def remove(self, key: str, dots: Iterable[Dot]) -> None:
         """Remove local items. That uses a dot too, so that a node that has seen all dots knows of the removal."""
-        key_items, changes, is_any = self._items_of(key), self._changes.of(key), False
+        key_items = self._items_of(key)
+        changes = self._changes.of(key)
+        is_any = False
         for dot in dots:
             item = self._drop(key, key_items, dot)
             if item is not None:
@@ -345,7 +348,8 @@ class Shard:
 
     def continue_as(self, last: Dot) -> None:
         """Write as another replica from now on. No other node may, and all its writes up to ``last`` must be here."""
-        self.replica_id, self.last_counter = last.replica_id, last.counter
+        self.replica_id = last.replica_id
+        self.last_counter = last.counter
         self._frozen_counter = last.counter
 
     # -- writes of other replicas --------------------------------------------------------------------------------------
@@ -386,7 +390,8 @@ class Shard:
         return (key_items is not None and dot in key_items.items) or not self.context.covers(dot)
 
     def _take(self, key: str, added: Iterable[CrdtItem], removed: Iterable[Dot]) -> None:
-        key_items, changes = self._items_of(key), self._changes.of(key)
+        key_items = self._items_of(key)
+        changes = self._changes.of(key)
         for item in added:
             if item.dot.replica_id == self.replica_id:
                 self._skip_forgotten(item.dot.counter)
@@ -441,7 +446,8 @@ class Shard:
 
     def committed(self) -> Committed:
         """End a commit that is on the disk."""
-        log, self._committing = self._committing, None
+        log = self._committing
+        self._committing = None
         check(log is not None, "a commit ended that had not begun")
         if log is None:
             return Committed((), ())
@@ -453,7 +459,8 @@ class Shard:
 
     def failed(self) -> None:
         """End a commit that may not be on the disk: its changes go into the next one, and none of them is amended."""
-        log, self._committing = self._committing, None
+        log = self._committing
+        self._committing = None
         check(log is not None, "a commit failed that had not begun")
         if log is not None:
             log.follow(self._changes)
@@ -519,7 +526,9 @@ class Shard:
 
     def _add_up(self, key: str) -> None:
         """Turn the counted amount into an item that includes this replica's earlier sums."""
-        amount, key_items, own = self._sums.pop(key), self._items_of(key), self._own_sums(key)
+        amount = self._sums.pop(key)
+        key_items = self._items_of(key)
+        own = self._own_sums(key)
         del self._sums_before[key]
         # can exceed it if others have removed a sum meanwhile
         value = max(-MAX_SUM, min(amount + _sum_of(own), MAX_SUM))
@@ -590,7 +599,8 @@ class PartChanges:
 
     def take(self) -> Iterable[bytes] | None:
         """The changed names without duplicates; None: read everything."""
-        names, self._names = self._names, {}
+        names = self._names
+        self._names = {}
         return names
 
 
@@ -690,7 +700,8 @@ class CausalContext:
 
     def covers(self, dot: Dot) -> bool:
         """Whether this write has been seen."""
-        replica_id, counter = dot.replica_id, dot.counter
+        replica_id = dot.replica_id
+        counter = dot.counter
         if counter <= self.vector.get(replica_id, 0):
             return True
         spans = self.cloud.get(replica_id)
@@ -707,7 +718,8 @@ class CausalContext:
 
     def add(self, dot: Dot) -> None:
         """Mark a write as seen."""
-        replica_id, counter = dot.replica_id, dot.counter
+        replica_id = dot.replica_id
+        counter = dot.counter
         last = self.vector.get(replica_id, 0)
         if counter <= last:
             return
@@ -886,7 +898,8 @@ class BucketHashes:
         return sorted(self._keys[bucket])
 
     def _catch_up(self) -> None:
-        waiting, self._waiting = self._waiting, {}
+        waiting = self._waiting
+        self._waiting = {}
         for (key, dot), sign in waiting.items():
             bucket = bucket_of(key)
             self._buckets[bucket] = (self._buckets[bucket] + sign * _hash_item(key, dot)) & SUM_BITS

@@ -240,7 +240,8 @@ class KeyValueStore:
 
     def read(self, reads: tuple[Read, ...]) -> TxnDone:
         """Answer reads as a transaction would, without the log. The caller ensures that this replica is up to date."""
-        answers, room = [], ANSWER_BYTES
+        answers = []
+        room = ANSWER_BYTES
         for read in reads:
             found, room = self._items.find(read, room)
             answers.append(found)
@@ -315,7 +316,8 @@ class KeyValueStore:
 
     def _carry_out(self, succeeded: bool, operations: tuple[Operation, ...]) -> TxnDone:
         items = self._items
-        revision, room = items.revision + 1, ANSWER_BYTES
+        revision = items.revision + 1
+        room = ANSWER_BYTES
         answers: list[int | ReadResult] = []
         for operation in operations:
             if isinstance(operation, Put):
@@ -344,7 +346,8 @@ class KeyValueStore:
 
     def _end(self, leases: tuple[int, ...]) -> LeasesEnded:
         """End leases, and delete their keys under one revision. The order is the same with and without snapshots."""
-        ended, revision = [], self.revision + 1
+        ended = []
+        revision = self.revision + 1
         for number in leases:
             if self._leases.pop(number, None) is not None:
                 for key in sorted(self._items.attached.get(number, ())):
@@ -418,13 +421,19 @@ class Items:
 
     def put(self, put: Put, revision: int) -> int:
         """Write a key under a new revision. Returns its new version."""
-        key, value, lease = put.key, put.value, put.lease
+        key = put.key
+        value = put.value
+        lease = put.lease
         before = self.now.get(key)
         if before is None:
             self._order.add(key)
-            created, version, held_by = revision, 1, 0
+            created = revision
+            version = 1
+            held_by = 0
         else:
-            created, version, held_by = before.create_revision, before.version + 1, before.lease
+            created = before.create_revision
+            version = before.version + 1
+            held_by = before.lease
         item = KeyValue(key, value, created, revision, version, lease)
         self.now[key] = item
         self.history.add(item)
@@ -609,8 +618,11 @@ class EventHistory:
             return Compacted(self.oldest)
         if self._searched > SEARCHED_EVENTS and self._events:
             self._by_key = sorted([(event.key, place, event) for place, event in enumerate(self._events)])
-            self._sorted_to, self._searched = self._events[-1].mod_revision, 0
-        found, first, searched = [], max(revision, self._sorted_to + 1), 0
+            self._sorted_to = self._events[-1].mod_revision
+            self._searched = 0
+        found = []
+        first = max(revision, self._sorted_to + 1)
+        searched = 0
         for event in reversed(self._events):
             if event.mod_revision < first:
                 break
@@ -692,7 +704,9 @@ class StoreSnapshot(Struct, frozen=True):
             for entry in entries:
                 if size >= PIECE_BYTES or count >= PIECE_ENTRIES:
                     yield self._piece(number, False, parts)
-                    size, count, number = 0, 0, number + 1
+                    size = 0
+                    count = 0
+                    number = number + 1
                 part.append(entry)
                 size += _size(entry)
                 count += 1

@@ -179,7 +179,8 @@ class Placement:
         while len(chosen) < self._replicas:
             best: dict[str, tuple[bytes, str]] = {}
             for node in candidates:
-                zone, score = self._zones[node], (self._scores[node][shard], node)
+                zone = self._zones[node]
+                score = (self._scores[node][shard], node)
                 if node not in chosen and (zone not in best or score > best[zone]):
                     best[zone] = score
             if not best:

@@ -41,7 +41,10 @@ LOCKS: Final = ("~lock/", "~leader/", WORK)  # followed by the lock's name and a
 KEYED_TABLE: Final = ("", "node", "slot")  # below a name in ``WORK``: the table of keyed agents, and its two parts
 WRITER_PREFIX: Final = "~by/"  # followed by the key whose writer it names
 JOBS: Final = "~job/"  # followed by the name of a function and a slash
-JOB_ARGUMENTS, JOB_ANSWER, JOB_STEP = "arguments", "answer ", "step "  # what follows "data/TOKEN/" there
+# what follows "data/TOKEN/" there
+JOB_ARGUMENTS = "arguments"
+JOB_ANSWER = "answer "
+JOB_STEP = "step "
 CALLERS_KEYS: Final = ("live/job/", "live/bell", "ended/", "count/")  # that those who may ask may write there
 CALLERS_STATES: Final = (b"q", b"c")  # a status begins with one of these if it is queued or cancelled
 
@@ -54,7 +57,9 @@ class StrongAccessCheck:
 
     def __init__(self, own: str, access: AccessControl, keys_of: Callable[[int], Iterable[str]]) -> None:
         """``own`` is this node's name. ``keys_of(lease)`` returns the keys that are deleted when a lease ends."""
-        self._own, self._access, self._keys_of = own, access, keys_of
+        self._own = own
+        self._access = access
+        self._keys_of = keys_of
 
     def check(self, txn: Txn) -> None:
         """Raises ``Refused`` if this node may not carry out the transaction."""

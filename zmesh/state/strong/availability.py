@@ -59,8 +59,14 @@ class QuorumMonitor:
     ) -> None:
         """``check`` sends an empty read. ``is_leaderless`` returns whether requests have found no leader for long."""
         self.voters: Sequence[str] = ()
-        self._own, self._registry, self._peers, self._clock = own, registry, peers, clock
-        self._memory, self._tasks, self._check, self._is_leaderless = memory, tasks, check, is_leaderless
+        self._own = own
+        self._registry = registry
+        self._peers = peers
+        self._clock = clock
+        self._memory = memory
+        self._tasks = tasks
+        self._check = check
+        self._is_leaderless = is_leaderless
         self._began_at = clock()
         self._is_hearsay = True  # ``voters`` is from an earlier run, or from a node that is no member
         self._kept: Sequence[str] = ()
@@ -165,7 +171,8 @@ class QuorumMonitor:
         if not known:
             return None
         # One of two members may have no vote. Of more than two, some may have replaced others that are gone.
-        up, needed = sum(map(self._was_up_lately, self._seen_at)), min(known, USUAL_VOTERS) // 2 + 1
+        up = sum(map(self._was_up_lately, self._seen_at))
+        needed = min(known, USUAL_VOTERS) // 2 + 1
         return None if known == 2 and up == 1 else up >= needed
 
     # -- news ----------------------------------------------------------------------------------------------------------
@@ -178,7 +185,8 @@ class QuorumMonitor:
             if not self.known:
                 self.voters = tuple(voters)
         elif self._is_hearsay or not self.voters or node_id in self.voters:
-            self.voters, self._is_hearsay = tuple(voters), False
+            self.voters = tuple(voters)
+            self._is_hearsay = False
 
     def answered(self) -> None:
         """Note that the leader has answered a request."""
@@ -190,13 +198,15 @@ class QuorumMonitor:
         Returns whether the store is in doubt. Then time alone may change what is known, so call this every 250 ms.
         """
         records = [record for record in self._registry.records_up() if record.strong is StrongPart.MEMBER]
-        members, before = [record.node_id for record in records], self._members_before
+        members = [record.node_id for record in records]
+        before = self._members_before
         self._members_before = members
         self._seen_at |= dict.fromkeys(before, now)  # the last review may be long ago
         if members:
             lately = {name: at for name, at in self._seen_at.items() if now - at < KNOWN_S}
             self._seen_at = lately | dict.fromkeys(members, now)
-        voters, is_led = self.voters, self._note_voters(records, status)
+        voters = self.voters
+        is_led = self._note_voters(records, status)
         if members != before or voters != self.voters:
             self._changed_at = now
         self._keep_voters()
@@ -218,11 +228,13 @@ class QuorumMonitor:
     def _note_voters(self, members: Sequence[NodeRecord], status: RaftStatus | None) -> bool:
         """Returns whether the store seems to have a leader."""
         if status is not None and status.leader and status.configuration.voters:
-            self.voters, self._is_hearsay = status.configuration.electorate, False
+            self.voters = status.configuration.electorate
+            self._is_hearsay = False
             return True
         leaders = [record for record in members if record.voters]
         if leaders:
-            self.voters, self._is_hearsay = leaders[0].voters, False
+            self.voters = leaders[0].voters
+            self._is_hearsay = False
         elif status is not None:
             self.hear(self._own, status.configuration.electorate)
         if status is not None and self._own in self.voters:

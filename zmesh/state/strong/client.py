@@ -99,9 +99,12 @@ class StrongClient(StrongStore):
         super().__init__(clock, incidents)
         self._check = check
         self._new_rights = asyncio.Event()  # set and replaced when a policy or a role changes
-        self._exists, self._attendance, self._candidates = exists, attendance, candidates
+        self._exists = exists
+        self._attendance = attendance
+        self._candidates = candidates
         self._least_wait_s = least_wait_s
-        self._requests, self._watches = requests, watches
+        self._requests = requests
+        self._watches = watches
         self._session: _Session | None = None
         self._opening = asyncio.Lock()
         self._slots = asyncio.Semaphore(IN_FLIGHT)
@@ -173,7 +176,8 @@ class StrongClient(StrongStore):
     async def _execute_in(
         self, session: _Session, command: Txn | GrantLease | RevokeLease, deadline: float
     ) -> tuple[Result, int]:
-        number, session.next = session.next, session.next + 1
+        number = session.next
+        session.next = session.next + 1
         session.open[number] = None
         try:
             answered = next(iter(session.open))
@@ -282,7 +286,8 @@ class StrongClient(StrongStore):
         key = f"{CHOICE_PREFIX}{name}"
         choice = Delete(key) if vote is None else Put(key, ADDED if vote else REMOVED)
         self._check(Txn((), (choice,)))
-        seating, nodes = VoterPlan.of((await self.items(VOTERS_PREFIX, timeout_s))[0]), self._candidates()
+        seating = VoterPlan.of((await self.items(VOTERS_PREFIX, timeout_s))[0])
+        nodes = self._candidates()
         names = [node.name for node in nodes] + [member.node_id for member in (*status.voters, *status.learners)]
         names += [*seating.seniors, *seating.choices]
         if not vote and name not in names and name not in [each.partition("/")[0] for each in names]:
@@ -375,7 +380,8 @@ class StrongClient(StrongStore):
     def rights_changed(self) -> None:
         """Continue the watches that have paused, and the calls that wait after a refusal."""
         self._watches.rights_changed()
-        changed, self._new_rights = self._new_rights, asyncio.Event()
+        changed = self._new_rights
+        self._new_rights = asyncio.Event()
         changed.set()
 
     async def wait_after_refusal(self, last_s: float) -> float:
@@ -494,9 +500,13 @@ class GroupRequests:
         ``missing(())`` returns all known members if all of them are gone. A request fails at once if every member that
         is up reports that it lacks a majority, or as soon as ``absence`` returns a reason.
         """
-        self._loop, self._clock, self._send, self.members = loop, clock, send, members
+        self._loop = loop
+        self._clock = clock
+        self._send = send
+        self.members = members
         self._thread = LoopThread(loop)
-        self.missing, self._absence = missing, absence
+        self.missing = missing
+        self._absence = absence
         self._leader = ""
         self._tickets = count(1)
         self._attempts: dict[int, _Attempt] = {}
@@ -555,7 +565,8 @@ class GroupRequests:
         if not target:
             self._retry_later(waiting, make)
             return
-        now, is_lost = self._clock(), self._is_lost(target, LISTED_S)
+        now = self._clock()
+        is_lost = self._is_lost(target, LISTED_S)
         while waiting:
             batch = _first_batch(waiting)
             waiting = waiting[len(batch) :]
@@ -567,7 +578,8 @@ class GroupRequests:
             self._send(target, make(ticket, [request.data for request in batch]))
 
     def _unanswered_of(self, requests: list[GroupRequest]) -> list[GroupRequest]:
-        now, members = self._clock(), self.members() if not self._leader else ()
+        now = self._clock()
+        members = self.members() if not self._leader else ()
         for request in requests:
             if request.future.done():
                 continue
@@ -616,7 +628,8 @@ class GroupRequests:
         self._lost.pop(node_id, None)
         if isinstance(message, CommandResults) and message.ticket in self._attempts:
             attempt = self._attempts.pop(message.ticket)
-            self._leader, self._retry_s = node_id, RETRY.first_s
+            self._leader = node_id
+            self._retry_s = RETRY.first_s
             _resolve(attempt.requests, message.results)
         elif isinstance(message, CommandResults):
             _resolve(self.late.pop(message.ticket, []), message.results)
@@ -819,8 +832,12 @@ class GroupRequest:
     )
 
     def __init__(self, data: bytes, deadline: float, future: asyncio.Future[bytes]) -> None:
-        self.data, self.deadline, self.future = data, deadline, future
-        self.sent, self.turn, self.patience_s = 0, 0, ATTEMPT.first_s
+        self.data = data
+        self.deadline = deadline
+        self.future = future
+        self.sent = 0
+        self.turn = 0
+        self.patience_s = ATTEMPT.first_s
         self.missed: dict[str, Sequence[str]] = {}
         self.failures: dict[str, str] = {}
         self.alone_since = self.failing_since = NEVER
@@ -828,7 +845,8 @@ class GroupRequest:
 
     def note_failure(self, now: float, node_id: str, reason: str, voters: Sequence[str]) -> None:
         """Give up a large write that most voters keep failing to store: each attempt costs the store its leader."""
-        self.failures[node_id], self.failing_since = reason, min(self.failing_since, now)
+        self.failures[node_id] = reason
+        self.failing_since = min(self.failing_since, now)
         is_hopeless = 2 * sum(name in self.failures for name in voters) > len(voters)
         if is_hopeless and len(self.data) > LARGE_BYTES and now - self.failing_since >= FULL_S:
             self.deadline = now
@@ -846,7 +864,10 @@ class _Attempt:
         requests: list[GroupRequest],
         make: Callable[[int, list[bytes]], MemberRequest],
     ) -> None:
-        self.node_id, self.until, self.requests, self.make = node_id, until, requests, make
+        self.node_id = node_id
+        self.until = until
+        self.requests = requests
+        self.make = make
 
 
 def _resolve(requests: list[GroupRequest], results: list[bytes]) -> None:
@@ -925,10 +946,14 @@ class WatchClient:
 
         A watch begins at this node, ``own``, if that is a member.
         """
-        self._pauses, self._own = pauses, own
+        self._pauses = pauses
+        self._own = own
         self._unconfirmed: dict[int, float] = {}  # by watch: until when its member must answer
         self._asked: dict[str, None] = {}  # the members that may have watches
-        self._loop, self._send, self._members, self._check = loop, send, members, check
+        self._loop = loop
+        self._send = send
+        self._members = members
+        self._check = check
         self._rights_news = asyncio.Event()
         self._thread = LoopThread(loop)
         self._numbers = count(1)
@@ -995,7 +1020,8 @@ class WatchClient:
             return
         self._turn += 1
         watch.node_id = self._own if watch.is_new and self._own in members else members[self._turn % len(members)]
-        watch.is_new, self._asked[watch.node_id] = False, None
+        watch.is_new = False
+        self._asked[watch.node_id] = None
         is_prefix = isinstance(watch.watched, Range)
         key = watch.watched.prefix if isinstance(watch.watched, Range) else watch.watched.key
         if watch.node_id in watch.ignored:
@@ -1007,11 +1033,13 @@ class WatchClient:
         """Changes that follow ignored ones may still be on their way, and must not be taken for the new beginning."""
         del self._watches[watch.number]
         self._unconfirmed.pop(watch.number, None)
-        watch.number, watch.ignored = next(self._numbers), ()
+        watch.number = next(self._numbers)
+        watch.ignored = ()
         self._watches[watch.number] = watch
 
     def _pause(self, watch: _Watch, refusal: Refused) -> None:
-        watch.is_paused, watched = True, watch.watched
+        watch.is_paused = True
+        watched = watch.watched
         what = f"keys {watched.prefix}..." if isinstance(watched, Range) else f"key {watched.key}"
         if self._pauses is not None:
             self._pauses.begin(watch, f"watch of the strong {what}", str(refusal))
@@ -1075,7 +1103,8 @@ class WatchClient:
     def review(self) -> bool:
         """Move watches away from members that are not listed, or have not answered. Returns whether some still must."""
         if self._watches:
-            members, now = self._members(), self._loop.time()
+            members = self._members()
+            now = self._loop.time()
             if any(name not in members for name in self._asked):
                 self._asked = dict.fromkeys(name for name in self._asked if name in members)
                 for number, watch in list(self._watches.items()):
@@ -1090,7 +1119,9 @@ class WatchClient:
 
     def close(self, error: NetworkError) -> None:
         """End all watches with ``error``."""
-        watches, self._watches, self._closed = self._watches, {}, error
+        watches = self._watches
+        self._watches = {}
+        self._closed = error
         self._rights_news.set()
         for watch in watches.values():
             watch.changes.put_nowait(error)
@@ -1098,11 +1129,13 @@ class WatchClient:
 
 class _Watch:
     def __init__(self, number: int, watched: Read, since: int) -> None:
-        self.number, self.watched = number, watched
+        self.number = number
+        self.watched = watched
         self.ignored: tuple[str, ...] = ()  # members whose changes under this number came while it was elsewhere
         self.since = since  # the first revision that has not arrived
         self.node_id = ""
         self.changes: asyncio.Queue[list[KeyValue] | NetworkError] = asyncio.Queue()
         self.waiting = 0
         self.may_pause = self.is_paused = False  # while the policy forbids it
-        self.is_new, self.patience_s = True, CONFIRMATION.first_s
+        self.is_new = True
+        self.patience_s = CONFIRMATION.first_s

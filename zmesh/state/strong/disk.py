@@ -154,7 +154,8 @@ class ReplicaFile:
         return self._log.damage
 
     def take_stored(self) -> StoredState:
-        entries, self._entries = self._entries, []
+        entries = self._entries
+        self._entries = []
         snapshot = self._snapshot
         point = LOG_START if snapshot is None else _point_of(snapshot)
         runs = tuple(EntryBatch(term, EntryKind(kind), payloads) for _, term, kind, payloads in entries)
@@ -177,14 +178,17 @@ class ReplicaFile:
         await in_thread(write_private, self._note, group_id)
         state = StoredHardState(0, "", 0, group_id, node_id)
         await wait_for_callback(lambda done: self._log.write(hard_state=state, done=done))
-        self.group_id, self.node_id, self._hard_state = group_id, node_id, state
+        self.group_id = group_id
+        self.node_id = node_id
+        self._hard_state = state
 
     async def reset(self, group_id: bytes, node_id: str, term: int, leader: str) -> None:
         """See ``ReplicaDisk``. The file is damaged, so its old contents are not used."""
         state = StoredHardState(term, leader, 0, group_id, node_id)
         await in_thread(write_private, self._note, group_id)
         await wait_for_callback(lambda done: self._log.reset(state, done))
-        self.group_id, self.node_id = group_id, node_id
+        self.group_id = group_id
+        self.node_id = node_id
         self._hard_state, self._snapshot, self._entries, self.store = state, None, [], KeyValueStore()
 
     async def mark_invalid(self, reason: str) -> None:
@@ -197,7 +201,8 @@ class ReplicaFile:
         if effect.hard_state is not None:
             term, vote = effect.hard_state
             state = self._hard_state = self._hard_state._replace(term=term, vote=vote)
-        entries, first = [], effect.first
+        entries = []
+        first = effect.first
         for run in effect.batches:
             entries.append(StoredEntries(first, *run))
             first += len(run.payloads)
@@ -236,7 +241,8 @@ class ReplicaFile:
 
     async def store_snapshot(self, point: SnapshotPoint, snapshot: StoreSnapshot) -> None:
         """See ``ReplicaDisk``. Writes piece by piece, so that other writes can go on meanwhile."""
-        snapshots, pieces = self._log.snapshots, 0
+        snapshots = self._log.snapshots
+        pieces = 0
         await wait_for_callback(snapshots.begin)
         try:
             for piece in snapshot.pieces():

@@ -91,7 +91,9 @@ class EtcdService:
     ) -> None:
         """Raises ``ConfigurationError``."""
         self.client = EtcdStore(parse_etcd_address(address), mesh_id, clock, least_wait_s, incidents)
-        self._channel, self._incidents, self._tasks = channel, incidents, Tasks(incidents)
+        self._channel = channel
+        self._incidents = incidents
+        self._tasks = Tasks(incidents)
         self._checking: asyncio.Task[None] | None = None
         channel.listen(Service.RAFT, self._refuse)
         channel.listen(Service.STRONG, self._receive)
@@ -157,7 +159,8 @@ class EtcdStore(StrongStore):
         self._keys = KeySpace(mesh_id)
         self.session: EtcdSession | None = None
         self._opening = asyncio.Lock()
-        self._machines, self._least_wait_s = ", ".join(address.endpoints), least_wait_s
+        self._machines = ", ".join(address.endpoints)
+        self._least_wait_s = least_wait_s
         self._absence = ""
 
     @property
@@ -284,7 +287,8 @@ class EtcdStore(StrongStore):
         return HeldLease(granted.ID, granted.TTL / GRACE, asked_at)
 
     async def _is_there(self, lease: int, deadline: float) -> bool:
-        question, left_s = LeaseRequest(lease), deadline - self.clock()
+        question = LeaseRequest(lease)
+        left_s = deadline - self.clock()
         return (await self.gateway.ask("/v3/lease/timetolive", question, LeaseTimeToLive, left_s)).TTL >= 0
 
     async def renew(self, leases: list[int], timeout_s: float) -> list[int]:
@@ -298,7 +302,8 @@ class EtcdStore(StrongStore):
 
     async def watch(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
         first, end = self._keys.span(watched)
-        is_refused, reasons = False, Reasons()
+        is_refused = False
+        reasons = Reasons()
         while True:
             endpoint = self.gateway.endpoint
             try:
@@ -345,7 +350,9 @@ def _unknown() -> MinorityPartition:
 # transaction at a time. All guards of a node are attached to one lease, and are deleted when it ends. (The idea is from
 # Ongaro, "Consensus: bridging theory and practice", 2014, section 6.3; here the client keeps the sequence numbers.)
 
-THEN, ELSE = b"1", b"0"  # the value of a guard: the branch that the transaction took
+# the value of a guard: the branch that the transaction took
+THEN = b"1"
+ELSE = b"0"
 
 
 class TransactionGuard:

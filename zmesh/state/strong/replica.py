@@ -125,7 +125,11 @@ class RaftReplica:
     ) -> None:
         """``file`` is open, and belongs to the group. ``send`` may lose a message. ``rng`` draws election timeouts."""
         self.store: KeyValueStore = file.store
-        self._loop, self._clock, self._file, self._send, self._server = loop, clock, file, send, server
+        self._loop = loop
+        self._clock = clock
+        self._file = file
+        self._send = send
+        self._server = server
         self.machine = Raft(clock(), file.node_id, file.group_id, file.take_stored(), rng, settings)
         self.pending = PendingRequests(loop, clock, self.machine, self.perform)
         # committed entries, and the reads behind them, that wait for later turns of the loop
@@ -139,7 +143,9 @@ class RaftReplica:
         self._tasks = tasks
         self._needs_room = False  # a write has failed since the last snapshot began
         self._room_at = 0.0  # when that may cause the next one
-        self._failure, self._failed_at = "", -NEVER  # of the last failed write
+        # of the last failed write
+        self._failure = ""
+        self._failed_at = -NEVER
         self._failed_term = -1  # the last term in which one has failed
         self._is_storing = self._is_closed = self._is_failing = False
         self._arm()
@@ -190,7 +196,8 @@ class RaftReplica:
             self.perform(self.machine.persist_failed(self._clock(), token))
 
     def _time_out(self) -> None:
-        self._timer, self._timer_at = None, NEVER
+        self._timer = None
+        self._timer_at = NEVER
         now = self._clock()
         self.perform(self.machine.handle_timeout(now) if self.machine.next_deadline() <= now else ())
 
@@ -226,7 +233,8 @@ class RaftReplica:
 
     def _store_piece(self, effect: StorePiece) -> None:
         if effect.number == 0:
-            self._restoring, self._pieces = SnapshotLoader(), 0
+            self._restoring = SnapshotLoader()
+            self._pieces = 0
         if self._restoring is not None:
             self._restoring.add(decode_piece(effect.data))
         self._pieces += 1
@@ -238,7 +246,8 @@ class RaftReplica:
     def _restore(self, _effect: Restore) -> None:
         self._backlog = deque(each for each in self._backlog if not isinstance(each, Apply))
         if self._restoring is not None:
-            self.store, self._restoring = self._restoring.store, None
+            self.store = self._restoring.store
+            self._restoring = None
         self._server.restored()
 
     def _committed(self, effect: Apply) -> None:
@@ -316,8 +325,11 @@ class RaftReplica:
         if self._backlog:  # the store is not at the machine's point; the last entries ask again
             self._is_storing = False
             return
-        point, snapshot = self.machine.snapshot_point(), self.store.freeze()
-        needs_room, self._needs_room = self._needs_room, False  # only a snapshot frees the room of deleted values
+        point = self.machine.snapshot_point()
+        snapshot = self.store.freeze()
+        # only a snapshot frees the room of deleted values
+        needs_room = self._needs_room
+        self._needs_room = False
         try:
             await self._file.store_snapshot(point, snapshot)
             if not self._is_closed:
@@ -333,7 +345,8 @@ class RaftReplica:
     async def _send_piece(self, effect: ReadPiece) -> None:
         read = await self._file.read_piece(effect)
         if read is not None and not self._is_closed:
-            (data, is_last), asked = read, (effect.to, effect.point, effect.number)
+            (data, is_last) = read
+            asked = (effect.to, effect.point, effect.number)
             self.perform(self.machine.piece_read(self._clock(), *asked, data, is_last=is_last))
 
     def stop(self) -> None:
@@ -382,7 +395,10 @@ class PendingRequests:
         perform: Callable[[Iterable[RaftEffect]], Any],
     ) -> None:
         self.term = 0  # the machine's term
-        self._loop, self._clock, self._machine, self._perform = loop, clock, machine, perform
+        self._loop = loop
+        self._clock = clock
+        self._machine = machine
+        self._perform = perform
         self._proposals: list[_Proposal] = []
         self._readers: list[Readable] = []
         self._batches: deque[_Batch] = deque()
@@ -404,8 +420,10 @@ class PendingRequests:
             self._loop.call_soon(self._ask)
 
     def _ask(self) -> None:
-        proposals, self._proposals = self._proposals, []
-        readers, self._readers = self._readers, []
+        proposals = self._proposals
+        self._proposals = []
+        readers = self._readers
+        self._readers = []
         if readers:
             ticket, effects = (0, []) if self._is_closed else self._machine.read(self._clock())
             if ticket:
@@ -429,7 +447,8 @@ class PendingRequests:
 
     def applied(self, first: int, term: int, results: list[Result]) -> None:
         """Resolve the commands from the index ``first`` on, which were applied in one term with these results."""
-        batches, end = self._batches, first + len(results)
+        batches = self._batches
+        end = first + len(results)
         while batches and batches[0].first < end:
             batch = batches[0]
             if batch.term != term:  # another leader's entries are in its place
@@ -450,7 +469,8 @@ class PendingRequests:
 
     def stop_leading(self) -> None:
         """Redirect all callers to the next leader. Commands in the log may still take effect, but only once."""
-        batches, self._batches = self._batches, deque()
+        batches = self._batches
+        self._batches = deque()
         for batch in batches:
             _turn_away(batch.proposals)
 
@@ -472,7 +492,10 @@ class _Batch:
     __slots__ = ("count", "first", "proposals", "results", "term")
 
     def __init__(self, first: int, count: int, term: int, proposals: list[_Proposal]) -> None:
-        self.first, self.count, self.term, self.proposals = first, count, term, proposals
+        self.first = first
+        self.count = count
+        self.term = term
+        self.proposals = proposals
         self.results: list[Result] = []
 
     def settle(self) -> None:
@@ -568,7 +591,8 @@ class StrongServer:
         self._open_member.pending.read(readable)
 
     def _renew(self, _node_id: str, message: RenewLeases, reply: Reply) -> None:
-        leases, now = self._leases, self._clock()
+        leases = self._leases
+        now = self._clock()
         renewed = [lease for lease in message.leases if leases is not None and leases.renew(now, lease)]
 
         def readable(is_readable: bool) -> None:
@@ -579,7 +603,8 @@ class StrongServer:
 
     def _watch(self, node_id: str, message: WatchKeys, reply: Reply) -> None:
         self._unwatch(node_id, CancelWatch(message.watch), reply)
-        watches, numbers = self._watches, self._numbers.setdefault(node_id, {})
+        watches = self._watches
+        numbers = self._numbers.setdefault(node_id, {})
         if watches is None or len(numbers) >= MAX_WATCHES:
             raise ProtocolViolation("too_many_watches", f"a node watches {MAX_WATCHES} keys and prefixes at most")
 
@@ -628,7 +653,8 @@ class StrongServer:
 
     def _describe(self, _node_id: str, message: DescribeGroup, reply: Reply) -> None:
         member = self._open_member
-        status, store = member.status(), member.store
+        status = member.status()
+        store = member.store
         peers = {peer.name: peer for peer in status.peers}
         configuration = status.configuration
         # A leader names the old voters until the new ones are in force. An election needs both.
@@ -643,7 +669,8 @@ class StrongServer:
             for name in configuration.members
         ]
         log = (status.first_index, status.last_index, status.commit, status.snapshot_index)
-        role, leader = status.role.value, status.leader
+        role = status.role.value
+        leader = status.leader
         reply(GroupDescription(message.ticket, role, status.term, leader, *log, store.revision, len(store), members))
 
     @property
@@ -775,7 +802,8 @@ class WatchServer:
         revision = self._store.revision
         if revision == self._told:
             return
-        since, self._told = self._told + 1, revision
+        since = self._told + 1
+        self._told = revision
         if not self._tell:
             return
         events = self._store.events(since, EVERYTHING)
@@ -795,7 +823,8 @@ class WatchServer:
 
     def restored(self, store: KeyValueStore) -> None:
         """End all watches, because the store was built from a snapshot and has no history."""
-        self._store, self._told = store, store.revision
+        self._store = store
+        self._told = store.revision
         over, self._tell, self._watchers = self._tell, {}, Watchers()
         for _, tell in over.values():
             tell(-1, [])

@@ -108,9 +108,16 @@ class ReplicaLifecycle:
     ) -> None:
         """``changed`` is called when ``replica`` has changed."""
         self.replica: RaftReplica | None = None
-        self._settings, self._own = settings, settings.own
-        self._channel, self._server, self._clock, self._incidents = channel, server, clock, incidents
-        self._is_up, self._has_met, self._members_up, self._changed = is_up, has_met, members_up, changed
+        self._settings = settings
+        self._own = settings.own
+        self._channel = channel
+        self._server = server
+        self._clock = clock
+        self._incidents = incidents
+        self._is_up = is_up
+        self._has_met = has_met
+        self._members_up = members_up
+        self._changed = changed
         self._loop = asyncio.get_running_loop()
         self._tasks = Tasks(incidents)
         self._file: ReplicaDisk | None = None
@@ -270,7 +277,10 @@ class ReplicaLifecycle:
 
     def _condemn(self, reason: str) -> None:
         """Stop voting at once, and mark the file, so that it does not vote after a restart either."""
-        member, self.replica, self._check, self._damage = self.replica, None, None, reason
+        member = self.replica
+        self.replica = None
+        self._check = None
+        self._damage = reason
         if member is not None:
             member.stop()
             self._server.stop()
@@ -294,7 +304,9 @@ class ReplicaLifecycle:
         await _ended(self._opening)
         if self._is_leaving or (self._opening is not None and not self._opening.done()):
             return
-        member, self.replica, self._check = self.replica, None, None
+        member = self.replica
+        self.replica = None
+        self._check = None
         if member is not None:
             member.stop()
             self._server.stop()
@@ -306,11 +318,15 @@ class ReplicaLifecycle:
         if member is not None:
             await member.close()
         await _ended(self._saving)
-        self._histories, self._floor = RollbackDetector(self._own, {}, 0, 0), NO_FLOOR
+        self._histories = RollbackDetector(self._own, {}, 0, 0)
+        self._floor = NO_FLOOR
         if self._file is not None:
             await in_thread(self._file.close)
         await in_thread(self._storage.erase)
-        self._file, self._damage, self._is_readmitted, self._wanted_until = None, "", False, 0.0
+        self._file = None
+        self._damage = ""
+        self._is_readmitted = False
+        self._wanted_until = 0.0
 
     # -- messages ------------------------------------------------------------------------------------------------------
 
@@ -371,7 +387,9 @@ class ReplicaLifecycle:
 
     def _send(self, node_id: str, data: bytes, *, is_election: bool) -> None:
         """Send a message, with the histories if they are due. No vote is asked for or given without them."""
-        now, told, member = self._clock(), self._told.get(node_id), self.replica
+        now = self._clock()
+        told = self._told.get(node_id)
+        member = self.replica
         if member is not None and (is_election or told is None or now - told.at >= TELL_S) and len(data) < ROOM_BYTES:
             self._histories.reached(*member.machine.kept)
             version = self._histories.version
@@ -431,7 +449,8 @@ class ReplicaLifecycle:
             for name in self._members_up():
                 self._ask_for_readmission(name, self.group_id)
         if member is not None and self._is_readmitted and member.machine.has_reached(self._floor):
-            self._is_readmitted, self._wanted_until = False, 0.0
+            self._is_readmitted = False
+            self._wanted_until = 0.0
         self._report()
 
     def _report(self) -> None:
@@ -458,7 +477,8 @@ class ReplicaLifecycle:
 
     async def _save(self) -> None:
         histories = self._histories
-        version, histories.has_new_start = histories.version, False
+        version = histories.version
+        histories.has_new_start = False
         self._saved = _Told(self._saved.version, self._clock())
         try:
             await self._write_histories(StoredHistories(1, self.group_id, self._floor, histories.table(with_own=True)))
@@ -482,7 +502,8 @@ class ReplicaLifecycle:
     async def leave(self) -> None:
         """Stop being a member."""
         self._is_leaving = True
-        member, self.replica = self.replica, None
+        member = self.replica
+        self.replica = None
         if member is not None:
             self._histories.reached(*member.machine.kept)
             await member.close()

@@ -99,8 +99,8 @@ class StrongService:
     """This node's part in the strong store. Used on the event loop's thread.
 
     The node where the mesh was founded creates the group when the store is first used. From then on, the leader adds
-    members, and each opens its file when the group first writes to it. ``replica`` is None while this node is not in the
-    group.
+    members, and each opens its file when the group first writes to it. ``replica`` is None while this node is not in
+    the group.
     """
 
     def __init__(
@@ -119,9 +119,14 @@ class StrongService:
         timers: Timers,
     ) -> None:
         self._timers = timers
-        self._channel, self._registry, self._clock = channel, registry, clock
-        self._settings, self._own = settings, settings.own
-        self._announce, self._incidents, self._has_met = announce, incidents, peers.are_met
+        self._channel = channel
+        self._registry = registry
+        self._clock = clock
+        self._settings = settings
+        self._own = settings.own
+        self._announce = announce
+        self._incidents = incidents
+        self._has_met = peers.are_met
         self._loop = asyncio.get_running_loop()
         self._began_at = clock()
         self._least_wait_s = least_wait_s
@@ -133,7 +138,8 @@ class StrongService:
         self._review_at = self._seek_at = 0.0
         self._sought = 0
         self._damaged: dict[str, None] = {}  # members with damaged files, to be removed from the group
-        self._access, self._guard = access, StrongAccessCheck(self._own, access, self._keys_of)
+        self._access = access
+        self._guard = StrongAccessCheck(self._own, access, self._keys_of)
         self._server = StrongServer(clock)
         self._tasks = Tasks(incidents)
         self._erasing: asyncio.Task[None] | None = None
@@ -270,7 +276,8 @@ class StrongService:
             self._receive_answer(node_id, message)
         elif isinstance(message, MemberDamaged):
             if self.replica is not None and self.replica.is_leader:
-                self._damaged[node_id], self._review_at = None, 0.0
+                self._damaged[node_id] = None
+                self._review_at = 0.0
         elif isinstance(message, Readmit):
             self._seat.readmit(message.group_id, message.term, node_id)
         elif self.replica is not None:
@@ -326,7 +333,8 @@ class StrongService:
 
     async def _erase_when_removed(self) -> None:
         """Delete this node's copy, which the policy forbids, once another leader has committed a group without it."""
-        late_at, removed_at = self._clock() + ERASE_LATE_S, None
+        late_at = self._clock() + ERASE_LATE_S
+        removed_at = None
         while self._seat.has_file and not self._access.may_replicate_state(self._own):
             with suppress(NetworkError):
                 status = await self.client.status(max(TIMEOUT_S, self._least_wait_s))
@@ -495,7 +503,8 @@ class StrongService:
         """As the leader, make the next change towards the members that the group should have."""
         if member.is_behind:
             return
-        status, seating = member.status(), _seating_in(member)
+        status = member.status()
+        seating = _seating_in(member)
         if not status.configuration.is_joint:
             self._readmit(status)
         available = self._available()
@@ -540,7 +549,8 @@ class StrongService:
     async def _leave_group(self) -> None:
         self._is_leaving = True
         self._seat.refuse_work()
-        member, deadline = self.replica, self._clock() + HAND_OVER_S
+        member = self.replica
+        deadline = self._clock() + HAND_OVER_S
         if member is None:
             return
         if member.is_leader and member.status().configuration.voters != (self._own,):
@@ -573,7 +583,8 @@ class StrongService:
             voters = [voter.node_id for voter in (await self.client.status(wait_s)).voters]
 
     def _heirs(self, member: RaftReplica, voters: Sequence[str]) -> list[str]:
-        available, successors = self._available(), self.successors()
+        available = self._available()
+        successors = self.successors()
         own = next(node for node in available if node.name == self._own)
         others = [node for node in available if node.name in successors]
         return self._planner.heirs(self._clock(), own, others, voters, _seating_in(member))

@@ -153,7 +153,8 @@ class StrongStore(ABC):
         the keys that begin with ``skip``, one page at most is read.
         """
         found: list[KeyValue] = []
-        revision, after = 0, ""
+        revision = 0
+        after = ""
         while True:
             done = await self.read((Range(prefix, after),), timeout_s)
             (page,) = done.answers
@@ -252,9 +253,12 @@ class HeldLeases:
 
     def __init__(self, clock: Callable[[], float], renew: Renew, revoke: Revoke, incidents: IncidentLog) -> None:
         """``renew`` and ``revoke`` are the methods of ``StrongStore``."""
-        self._clock, self._renew_all, self._revoke = clock, renew, revoke
+        self._clock = clock
+        self._renew_all = renew
+        self._revoke = revoke
         self._held: dict[int, tuple[HeldLease, Callable[[], None]]] = {}
-        self._incidents, self._tasks = incidents, Tasks(incidents)
+        self._incidents = incidents
+        self._tasks = Tasks(incidents)
         self._names: dict[int, str] = {}  # of the leases whose loss the user must hear of
         self._renewing: asyncio.Task[None] | None = None
         self._unwanted: dict[int, None] = {}  # leases to revoke
@@ -339,9 +343,11 @@ class HeldLeases:
         try:
             renewed = await self._renew_all(leases, max(ASK_S, patience_s))
         except NetworkError as error:
-            self._failure, self._failures = error, self._failures + 1
+            self._failure = error
+            self._failures = self._failures + 1
             return  # the next turn tries again, until the lease expires
-        self._failure, self._failures = None, 0
+        self._failure = None
+        self._failures = 0
         self._took_s.append(self._clock() - asked_at)
         self.renewal_s = min(sorted(self._took_s)[-2], max(self._took_s[-1], self._took_s[-2]))
         for lease in renewed:
@@ -422,7 +428,9 @@ class StrongValue:
     ) -> None:
         """``fence`` returns the fence for writes that are called without one."""
         self.key = key  # the key's name
-        self._client, self._timeout_s, self._fence = client, timeout_s, fence
+        self._client = client
+        self._timeout_s = timeout_s
+        self._fence = fence
 
     def __repr__(self) -> str:
         return f"StrongValue({self.key!r})"
@@ -505,7 +513,8 @@ class Transaction:
     """
 
     def __init__(self, client: StrongStore, timeout_s: float) -> None:
-        self._client, self._timeout_s = client, timeout_s
+        self._client = client
+        self._timeout_s = timeout_s
         self._seen: dict[str, KeyValue | None] = {}
         self._written: dict[str, bytes | None] = {}
         self._spoilt = ""  # a key that its own function has written in another way after reading it
@@ -667,9 +676,14 @@ class Lock:
         The holder relies on the lock for ``validity_s`` after each renewal, but never longer than its lease lasts.
         """
         check_timeout(timeout_s)
-        self._queued, self._trust_s = queued, trust_s
+        self._queued = queued
+        self._trust_s = trust_s
         self.fencing_token = 0  # of this holder; greater than those of all earlier ones
-        self._client, self._prefix, self._ttl_s, self._timeout_s, self._value = client, prefix, ttl_s, timeout_s, value
+        self._client = client
+        self._prefix = prefix
+        self._ttl_s = ttl_s
+        self._timeout_s = timeout_s
+        self._value = value
         self._lease: HeldLease | None = None
         self._fence: Fence | None = None
         self._lost = asyncio.Event()
@@ -758,7 +772,8 @@ class Lock:
 
     async def release(self) -> None:
         """Release the lock. If the store cannot be reached, this is tried again in the background."""
-        lease, self._lease = self._lease, None
+        lease = self._lease
+        self._lease = None
         if lease is not None:
             try:
                 await self._client.revoke(lease.lease_id, RELEASE_S)
@@ -795,7 +810,8 @@ class Election:
     """Elects one leader. The first candidate leads until it stops or is cut off, then the next one does."""
 
     def __init__(self, client: StrongStore, prefix: str) -> None:
-        self._client, self._prefix = client, prefix
+        self._client = client
+        self._prefix = prefix
 
     def lead(self, value: bytes = b"", *, ttl_s: float = TTL_S, timeout_s: float | None = None) -> Lock:
         """Become a candidate: ``async with election.lead(b"my address") as term:`` waits until this candidate leads.

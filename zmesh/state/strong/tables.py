@@ -70,7 +70,8 @@ class RaftLog:
         done: Done[None] | None = None,
     ) -> None:
         """Delete the entries from ``truncate_from`` on (0: none), append others and set the hard state, atomically."""
-        rows, end = [], 0
+        rows = []
+        end = 0
         for stretch in entries:
             check(stretch.payloads and end in (0, stretch.first), "entries in the order of their indexes")
             rows.append(_seal_entries(stretch))
@@ -269,7 +270,8 @@ def append(
     for position, head in connection.execute("SELECT position, head FROM entries ORDER BY position DESC LIMIT 1"):
         follows = position + _HEAD.unpack(head)[2]
     if not follows:
-        follows, end = 1 + snapshot_end(connection), rows[-1][0] + _HEAD.unpack(rows[-1][1])[2]
+        follows = 1 + snapshot_end(connection)
+        end = rows[-1][0] + _HEAD.unpack(rows[-1][1])[2]
         follows = rows[0][0] if rows[0][0] <= follows <= end else follows
     check(rows[0][0] == follows, f"entry {follows} of the log stored next, and not {rows[0][0]}")
     _INSERT.run(connection, rows)
@@ -408,7 +410,8 @@ def _open_hard_state(body: object, checksum: object) -> StoredHardState | None:
     if not isinstance(body, bytes) or crc32(body) != checksum:
         return None
     term, commit, vote_bytes, group_bytes = _FIELDS.unpack_from(body)
-    group, node = _FIELDS.size + vote_bytes, _FIELDS.size + vote_bytes + group_bytes
+    group = _FIELDS.size + vote_bytes
+    node = _FIELDS.size + vote_bytes + group_bytes
     return StoredHardState(term, body[_FIELDS.size : group].decode(), commit, body[group:node], body[node:].decode())
 
 
@@ -467,7 +470,8 @@ class SnapshotTable:
     def append(self, data: bytes, done: Done[None] | None = None) -> None:
         """Write the next piece."""
         check(len(data) <= MAX_PIECE_BYTES, "a piece of a snapshot of at most 1 MiB")
-        piece, self._pieces = self._pieces, self._pieces + 1
+        piece = self._pieces
+        self._pieces = self._pieces + 1
         self._submit(partial(self._append, self._draft, piece, data), done)
 
     def finish(self, last_index: int, last_term: int, configuration: bytes, done: Done[None] | None = None) -> None:
@@ -477,7 +481,8 @@ class SnapshotTable:
         it.
         """
         snapshot = StoredSnapshot(last_index, last_term, configuration, self._pieces)
-        draft, self._draft = self._draft, _Draft()
+        draft = self._draft
+        self._draft = _Draft()
         self._submit(partial(self._finish, draft, snapshot), done)
 
     def piece(self, snapshot: StoredSnapshot, piece: int, done: Done[bytes]) -> None:

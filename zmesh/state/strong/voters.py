@@ -15,7 +15,9 @@ from zmesh.state.protocol.raft import Configuration
 VOTERS_PREFIX: Final = "~voters/"  # the keys of ``VoterPlan``
 SENIORS_KEY: Final = f"{VOTERS_PREFIX}seniors"
 CHOICE_PREFIX: Final = f"{VOTERS_PREFIX}choice/"  # then comes a node's name
-ADDED, REMOVED = b"add", b"remove"  # the values of those keys
+# the values of those keys
+ADDED = b"add"
+REMOVED = b"remove"
 
 SPREAD_VOTERS: Final = 5  # unless a setting says otherwise: any two machines may fail
 FEWEST: Final = 3  # voters that outlast a failure; and so many nodes have a copy, even if only one of them votes
@@ -60,7 +62,8 @@ class AvailableNode(NamedTuple):
         voter_preference = record.voter_preference
         if voter_preference not in RANKS and voter_preference != VoterPreference.NO_VOTE:  # it is of another version
             voter_preference = VoterPreference.UNNAMED if "/" in record.node_id else VoterPreference.NAMED
-        name, is_relayed = record.node_id, bool(record.via)
+        name = record.node_id
+        is_relayed = bool(record.via)
         return cls(
             name, record.zone, record.incarnation, record.machine, voter_preference, record.voter_count, is_relayed
         )
@@ -124,8 +127,10 @@ class _RelayedNodes:
         self._direct_since: dict[str, float] = {}  # of those that still count
 
     def see(self, now: float, available: Sequence[AvailableNode], voters: Container[str]) -> None:
-        before, direct_since = self._from, self._direct_since
-        self._from, self._direct_since = {}, {}
+        before = self._from
+        direct_since = self._direct_since
+        self._from = {}
+        self._direct_since = {}
         for node in available:
             name = node.name
             if node.is_relayed:
@@ -133,7 +138,8 @@ class _RelayedNodes:
             elif name in before:
                 since = direct_since.get(name, now)
                 if now - since < min(self._settings.stay_s, since - before[name]):
-                    self._from[name], self._direct_since[name] = before[name], since
+                    self._from[name] = before[name]
+                    self._direct_since[name] = since
 
     def marked(self, now: float, nodes: Sequence[AvailableNode], voters: Container[str]) -> list[AvailableNode]:
         """Voters begin to count together, or the last of them would get all votes for a moment."""
@@ -179,7 +185,8 @@ class VoterPlanner:
             del self._voted[oldest]
             self._away_s.pop(oldest, None)
         self._there_since = {node.name: self._there_since.get(node.name, now) for node in available}
-        names, lately = self._there_since, now - self._settings.drop_after_s
+        names = self._there_since
+        lately = now - self._settings.drop_after_s
         self._wishes = {name: wish for name, wish in self._wishes.items() if wish[1] > lately and name not in names}
         self._wishes |= {node.name: (node.voter_count, now) for node in available if node.voter_count}
 
@@ -239,7 +246,8 @@ class VoterPlanner:
             voters = list(present.voters)
         elif len(present.voters) == 1 and len(voters) > FEWEST and heirs is None:
             # The majority of five would be three nodes that have never voted. With three, one of those is enough.
-            voters, self._grown_at = voters[:FEWEST], now
+            voters = voters[:FEWEST]
+            self._grown_at = now
         elif len(voters) > len(present.voters) and now < self._grown_at + self._settings.settle_s:
             voters = list(present.voters)
         learners = tuple(name for name in members if name not in voters)
@@ -401,7 +409,8 @@ def _one_of_each_machine(nodes: Sequence[AvailableNode], seating: VoterPlan, mos
     for node in nodes:
         firsts.setdefault(node.machine, node)
         seniority[node.machine] = min(seniority.get(node.machine, MAX_SENIORS), seating.seniority_of_machine(node.name))
-    rest, chosen = list(firsts.values()), list[AvailableNode]()
+    rest = list(firsts.values())
+    chosen = list[AvailableNode]()
     while rest and len(chosen) < most:
         zones = [node.zone for node in chosen]
         best = min(

@@ -46,7 +46,9 @@ class WeakAccessCheck:
         self, access: AccessControl, clock: Callable[[], float], dots_of: Callable[[int, str], Iterable[Dot]]
     ) -> None:
         """``dots_of(shard, key)`` returns the dots of this node's items for a key."""
-        self._access, self._clock, self._dots_of = access, clock, dots_of
+        self._access = access
+        self._clock = clock
+        self._dots_of = dots_of
         self._former: dict[str, float] = {}  # nodes that held copies before a policy, and until when they may hand over
         self._unwritable: dict[int, list[Dot]] = {}  # by shard: this machine's writes to keys that it may not write now
 
@@ -158,7 +160,8 @@ class WeakAccessCheck:
         return self._access.may(node_id, Act.WRITE, key) is True
 
     def _admit_delta(self, node_id: str, shard: int, delta: Delta) -> Delta:
-        machine, admitted = machine_of(node_id), []
+        machine = machine_of(node_id)
+        admitted = []
         for change in delta:
             if self._may_write(node_id, change.key):
                 there = set(self._dots_of(shard, change.key))

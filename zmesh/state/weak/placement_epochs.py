@@ -97,10 +97,15 @@ class EpochFollower:
         timers: Timers,
     ) -> None:
         self._timers = timers
-        self._guard, self._incarnation_of = guard, incarnation_of
-        self._strong, self._own, self._is_client, self._copies = strong, own, is_client, copies
+        self._guard = guard
+        self._incarnation_of = incarnation_of
+        self._strong = strong
+        self._own = own
+        self._is_client = is_client
+        self._copies = copies
         self._places = copies.places
-        self._tasks, self._planning = Tasks(incidents), Tasks(incidents)
+        self._tasks = Tasks(incidents)
+        self._planning = Tasks(incidents)
         self._is_checked = False  # whether the disk's serial was compared
         self._has_stored = asyncio.Event()  # set if the disk has changed since its last serial
         self._news = asyncio.Event()  # set when the next epoch begins
@@ -185,7 +190,8 @@ class EpochFollower:
             if self._progress.is_done:
                 self._say_ready(epoch)
             self._copies.set_epoch(epoch)  # this may call ``synchronised`` at once
-            news, self._news = self._news, asyncio.Event()
+            news = self._news
+            self._news = asyncio.Event()
             news.set()
 
     def synchronised(self, shard: int, node: str, epoch: int) -> None:
@@ -259,8 +265,10 @@ class EpochFollower:
         return is_wanted and self._guard.may_keep(self._own)
 
     async def _begin_next(self, planner: EpochPlanner) -> None:
-        ready, noted = await self._numbers(READY_PREFIX), await self._numbers(LEAVING_PREFIX)
-        now, epoch = self._strong.clock(), self._epoch
+        ready = await self._numbers(READY_PREFIX)
+        noted = await self._numbers(LEAVING_PREFIX)
+        now = self._strong.clock()
+        epoch = self._epoch
         following = planner.next_epoch(now, epoch, self._places(), ready, self._leaving(noted), self._copies.barred())
         if following is None and epoch is not None:
             await self._forget_others(epoch, ready, noted)

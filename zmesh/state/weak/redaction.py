@@ -62,7 +62,8 @@ class UnreadableValues:
 
     def _row_to_store(self, state: _ShardOnDisk, shard: Shard, row: ItemRow) -> ItemRow:
         place = row.key, row.kind, row.name
-        omitted, stayed = set(state.omitted.pop(place, ())), state.staying.pop(place, ())
+        omitted = set(state.omitted.pop(place, ()))
+        stayed = state.staying.pop(place, ())
         if self._may_read(row.key):
             return row
         dots = [item.dot for item in row.items]

@@ -47,7 +47,9 @@ class DiskHistory:
     """What a disk says about its own past."""
 
     def __init__(self, own: str, disk: MarkerDisk, wall_ms: Callable[[], int]) -> None:
-        self._own, self._disk, self._wall_ms = own, disk, wall_ms
+        self._own = own
+        self._disk = disk
+        self._wall_ms = wall_ms
         try:
             marker = msgspec.msgpack.decode(disk.marker, type=DiskMarker)
         except msgspec.DecodeError:
@@ -155,7 +157,8 @@ class IncompleteShards:
         """The holders that the copy still has to be synchronised with: all of them, or some."""
         if not any(self._own in group for group in groups):
             return []  # if it becomes a holder, it gets the shard as any new one does
-        read, awaited = self._read.get(shard, {}), dict[str, None]()
+        read = self._read.get(shard, {})
+        awaited = dict[str, None]()
         for group in groups:
             others = [node for node in group if node != self._own]
             if sum(node in read for node in others) < min(len(group) - majority(group) + 1, len(others)):

@@ -146,19 +146,28 @@ class WeakStore:
         timers: Timers,
     ) -> None:
         """``others_met`` waits until this node knows which other nodes there are."""
-        self._access, self._timers = access, timers
+        self._access = access
+        self._timers = timers
         self.guard = WeakAccessCheck(access, clock, self._dots_of)
         self.epochs = EpochFollower(
             strong, own, is_client, self, registry.incarnation_of, self.guard, incidents, timers
         )
         self._strong = strong
-        self.watchers, self.pauses = KeyWatchers(), PausedWatches(incidents)
+        self.watchers = KeyWatchers()
+        self.pauses = PausedWatches(incidents)
         self.tasks = Tasks(incidents)  # each is ended by the one who has started it
         self.uses = [ShardUse(number) for number in range(SHARDS)]
         self.wall_ms = wall_ms
-        self._channel, self._registry, self._own, self._incarnation = channel, registry, own, incarnation
-        self._is_client, self._clock, self._storage, self._incidents = is_client, clock, storage, incidents
-        self._loop, self._others_met = asyncio.get_running_loop(), others_met
+        self._channel = channel
+        self._registry = registry
+        self._own = own
+        self._incarnation = incarnation
+        self._is_client = is_client
+        self._clock = clock
+        self._storage = storage
+        self._incidents = incidents
+        self._loop = asyncio.get_running_loop()
+        self._others_met = others_met
         self._thread = LoopThread(self._loop)
         self._stamps = HybridClock()
         # Set when the store opens:
@@ -243,7 +252,8 @@ class WeakStore:
         for look, spacing_s in self._looks():
             self._timers.add(look, spacing_s)
         self.epochs.start()
-        early, self._early = self._early, []
+        early = self._early
+        self._early = []
         for node_id, payload in early:
             self._receive(node_id, payload)
 
@@ -478,7 +488,9 @@ class WeakStore:
     def _scrub_soon(self) -> None:
         unreadable = self._unreadable
         if unreadable.has_deleted and self.disk_error is None:
-            rewrites, unreadable.has_deleted, unreadable.must_rewrite = unreadable.must_rewrite, False, False
+            rewrites = unreadable.must_rewrite
+            unreadable.has_deleted = False
+            unreadable.must_rewrite = False
             self._disk.scrub(self._scrubbed, rewrites=rewrites)
 
     def _scrubbed(self, error: Exception | None) -> None:
@@ -537,7 +549,8 @@ class WeakStore:
 
     def _place(self, *, is_new: bool = False) -> None:
         """Pass the placement to the machine: the epoch's or, without an epoch, one on the nodes that are up."""
-        places, epoch = self.places(), self._epoch
+        places = self.places()
+        epoch = self._epoch
         if self._machine is None or (not is_new and places == self._places):
             return
         self._places = places
@@ -606,7 +619,8 @@ class WeakStore:
         self._do(self._machine.receive(self._clock(), node_id, message))
         if isinstance(message, ShardPage):
             self.commit_soon()  # it may contain only removals, which must be committed too
-        news, self._news = self._news, asyncio.Event()
+        news = self._news
+        self._news = asyncio.Event()
         news.set()
 
     def _note_digest(self, machine: AntiEntropy, node_id: str, digest: Digest, *, is_admitted: bool) -> None:
@@ -678,7 +692,8 @@ class WeakStore:
                 self.quorum_answers[effect.ticket](effect)
 
     def _synchronised(self, effect: Synchronised) -> None:
-        use, shard = self.uses[effect.shard], self.copies[effect.shard].shard
+        use = self.uses[effect.shard]
+        shard = self.copies[effect.shard].shard
         if not self._was_set_back and shard.was_set_back:
             self._report_set_back()
         if not use.is_synchronised:
@@ -795,16 +810,20 @@ class WeakStore:
         self._is_commit_due = False
         if self._machine is None or self._is_committing:
             return
-        commits, dropped = self._machine.begin_commits(), self._dropped
+        commits = self._machine.begin_commits()
+        dropped = self._dropped
         if not commits and not dropped:
-            waiting, self._waiting_for_commit = self._waiting_for_commit, []
+            waiting = self._waiting_for_commit
+            self._waiting_for_commit = []
             _release(waiting)
             return
         self._dropped, self._is_committing, began = {}, True, self._loop.time()
-        waiting, self._waiting_for_commit = self._waiting_for_commit, []
+        waiting = self._waiting_for_commit
+        self._waiting_for_commit = []
         commits = {number: self._to_store(number, commit) for number, commit in commits.items()}
         self._unreadable.dropped(dropped)
-        copies, to_store = self.copies, self._unreadable.to_store
+        copies = self.copies
+        to_store = self._unreadable.to_store
         commits = {number: to_store(number, copies[number].shard, commit) for number, commit in commits.items()}
         self._disk.store(commits, dropped, lambda error: self._stored(commits, dropped, waiting, began, error))
 
@@ -816,7 +835,8 @@ class WeakStore:
         began: float,
         error: Exception | None,
     ) -> None:
-        self._is_committing, self.disk_error = False, error
+        self._is_committing = False
+        self.disk_error = error
         if self._machine is None:
             return
         if error is not None:
@@ -842,7 +862,8 @@ class WeakStore:
 
     def _give_up(self, error: NetworkError) -> None:
         """Fail the callers that wait for a commit: the node leaves, its disk fails, and the writes are lost."""
-        waiting, self._waiting_for_commit = self._waiting_for_commit, []
+        waiting = self._waiting_for_commit
+        self._waiting_for_commit = []
         for future in waiting:
             if not future.done():
                 future.set_exception(error)
@@ -896,7 +917,8 @@ class WeakStore:
                 self.watchers.notify(keys)
                 self.commit_soon()
             if use.is_touched or use.watchers:
-                use.is_touched, use.used_at = False, now
+                use.is_touched = False
+                use.used_at = now
             elif use.shard is not None and now - use.used_at > IDLE_S:
                 use.shard = use.writable = None
                 machine.release(now, use.number)
@@ -993,7 +1015,8 @@ class KeyWatchers:
 
     def add_prefix(self, prefix: str) -> tuple[asyncio.Event, dict[str, None]]:
         """An event for all keys with a prefix, and a dict that collects the keys that have changed."""
-        event, keys = asyncio.Event(), dict[str, None]()
+        event = asyncio.Event()
+        keys = dict[str, None]()
         self._prefixes[event] = prefix, keys
         return event, keys
 
@@ -1071,7 +1094,8 @@ class MemoryDisk:
     """The ``ShardsDisk`` of a client: it stores nothing, so each start of the client is a new replica."""
 
     def __init__(self, node_id: str, incarnation: int) -> None:
-        self.replica_id, self.marker = fresh_replica(node_id, incarnation), b""
+        self.replica_id = fresh_replica(node_id, incarnation)
+        self.marker = b""
         self.is_ephemeral = True
         self.shards: dict[int, Shard] = {}
         self.last_counters: dict[int, int] = {}

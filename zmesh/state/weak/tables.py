@@ -56,8 +56,8 @@ class Shards:
     """The tables of a journal of the kind ``SHARDS_FILE``. Creating this blocks. Afterwards, one thread may call it.
 
     ``incomplete`` has the shards that may have lacked acknowledged data at the start, with the reasons. Such a shard
-    must not answer for a quorum until it has synchronised with one, and ``mark_complete`` was called. ``journal.journal_id`` is
-    part of the name under which this node writes.
+    must not answer for a quorum until it has synchronised with one, and ``mark_complete`` was called.
+    ``journal.journal_id`` is part of the name under which this node writes.
 
     A context covers all writes that were ever seen. If it covers an item that is missing, the item was removed. So a
     damaged row must not simply be left out: all other holders would remove an item that is only unreadable here.
@@ -127,7 +127,8 @@ class Shards:
         return self._journal.run(lambda connection: self._load(connection, shard))
 
     def _load(self, connection: sqlite3.Connection, shard: int) -> StoredShard:
-        context, items = b"", {}
+        context = b""
+        items = {}
         for place, blob, checksum in connection.execute(_LOAD, _bounds(shard)):
             if not _is_whole(place, blob, checksum):
                 raise JournalError(f"shard {shard} of {self._journal.path} was damaged while it was open: restart")
@@ -181,7 +182,9 @@ def _damaged(rows: Iterator[tuple[Any, Any, Any]]) -> tuple[dict[int, None], int
     If a row's place is damaged too, its shard lies between those of its neighbours.
     """
     shards: dict[int, None] = {}
-    count, before, is_unsure = 0, b"\0", False
+    count = 0
+    before = b"\0"
+    is_unsure = False
     for place, blob, checksum in rows:
         is_whole = _is_whole(place, blob, checksum)
         count += not is_whole
@@ -194,7 +197,8 @@ def _damaged(rows: Iterator[tuple[Any, Any, Any]]) -> tuple[dict[int, None], int
             shards |= dict.fromkeys(range(before[0], place[0] + 1))
         if not is_whole:
             shards[place[0]] = None
-        before, is_unsure = place, False
+        before = place
+        is_unsure = False
     return shards | (dict.fromkeys(range(before[0], SHARDS)) if is_unsure else {}), count
 
 

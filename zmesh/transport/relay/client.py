@@ -43,7 +43,8 @@ async def ask_relay(keys: CurveKeys, relay: ControlAddress, request: RelayReques
     """Connect to a relay's port, and return the connection once the request is granted. Raises ``OSError``."""
     async with asyncio.timeout(CONNECT_S):
         connection = await dial(relay.host, relay.port)
-    proof, data = DiallerProof(PROTOCOL, keys, relay.curve_public), encode_request(request)
+    proof = DiallerProof(PROTOCOL, keys, relay.curve_public)
+    data = encode_request(request)
     with released_on_failure(connection):
         try:
             async with asyncio.timeout(REQUEST_S if request.wish is RelayPurpose.CALL else CONNECT_S):
@@ -85,11 +86,15 @@ class Tunnel:
         patience_s: float,
     ) -> None:
         """``offset`` counts from the relay's first port. A relay that is silent for ``patience_s`` is dialled anew."""
-        self.relay, self.offset = relay, offset
+        self.relay = relay
+        self.offset = offset
         self.is_up = self.is_busy = False
         self.failure = ""  # of the last attempt
-        self._incarnation, self._keys, self._owner = incarnation, keys, owner
-        self._pipes, self._tasks = pipes, tasks
+        self._incarnation = incarnation
+        self._keys = keys
+        self._owner = owner
+        self._pipes = pipes
+        self._tasks = tasks
         self._ping_s = min(patience_s / PINGS, MAX_PING_S)
         self._pings = round(patience_s / self._ping_s)
         self._grace_s = max(self._ping_s, patience_s * GRACE_SHARE)
@@ -98,7 +103,8 @@ class Tunnel:
     async def keep(self) -> None:
         """Runs until it is cancelled."""
         while True:
-            failure, heard = "", self._heard
+            failure = ""
+            heard = self._heard
             try:
                 relay = self._owner.find_relay(self.relay, self.offset)
                 line = await ask_relay(self._keys, relay, RelayRequest(RelayPurpose.STAY, self._incarnation))
@@ -112,7 +118,9 @@ class Tunnel:
 
     def _change(self, *, is_up: bool, is_busy: bool = False, failure: str = "") -> None:
         if (is_up, is_busy, failure) != (self.is_up, self.is_busy, self.failure):
-            self.is_up, self.is_busy, self.failure = is_up, is_busy, failure
+            self.is_up = is_up
+            self.is_busy = is_busy
+            self.failure = failure
             self._owner.tunnel_changed(self)
 
     async def use(self, line: socket.socket, relay: ControlAddress) -> None:

@@ -64,7 +64,8 @@ async def dial(host: str, port: int) -> socket.socket:
 
 async def receive_exactly(connection: socket.socket, size: int) -> bytes:
     """Read exactly so many bytes. Raises ``OSError``."""
-    loop, heard = asyncio.get_running_loop(), b""
+    loop = asyncio.get_running_loop()
+    heard = b""
     while len(heard) < size:
         if not (more := await loop.sock_recv(connection, size - len(heard))):
             raise ConnectionResetError("the other side has hung up")

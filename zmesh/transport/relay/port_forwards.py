@@ -41,7 +41,9 @@ class PortForwards:
 
     def __init__(self, call: Callable[[str, int], Awaitable[Called]], pipes: Pipes, tasks: Tasks) -> None:
         """``call(host, port)`` raises ``OSError``. Each pipe is also owned by this object."""
-        self._call, self._pipes, self._tasks = call, pipes, tasks
+        self._call = call
+        self._pipes = pipes
+        self._tasks = tasks
         self._open: dict[tuple[str, int], _StandIn] = {}
         self._lock = threading.Lock()
         self._reviewing: asyncio.TimerHandle | None = None

@@ -79,14 +79,19 @@ class RelayServer:
         limits: RelayLimits,
     ) -> None:
         """``name_of`` returns the name of the node that is admitted with a key (Z85) now, or ""."""
-        self._keys, self._name_of = keys, name_of
-        self._pipes, self._tasks, self._incidents, self._limits = pipes, tasks, incidents, limits
+        self._keys = keys
+        self._name_of = name_of
+        self._pipes = pipes
+        self._tasks = tasks
+        self._incidents = incidents
+        self._limits = limits
         self._guests: dict[tuple[bytes, int], _Guest] = {}  # by hash of the name, and incarnation
         self._rings: dict[int, tuple[_Guest, asyncio.Future[socket.socket]]] = {}
         self._ringing: Counter[str] = Counter()  # by the names of callers and guests
         self._numbers = itertools.count(1)
         self._greeted_from: Counter[str] = Counter()
-        self._second, self._accepted = 0.0, 0
+        self._second = 0.0
+        self._accepted = 0
 
     async def serve(self, listener: socket.socket) -> None:
         await accept_all(listener, self._accept)
@@ -102,13 +107,15 @@ class RelayServer:
         guest = self._guests.get((name, incarnation))
         if guest is None:
             raise RelayRefused(Reply.ABSENT)
-        names, limits = Counter({caller, guest.node_id}), self._limits
+        names = Counter({caller, guest.node_id})
+        limits = self._limits
         if len(self._pipes) + len(self._rings) >= limits.pipes:
             raise self._full(f"{limits.pipes} connections")
         for each in names:
             if self._pipes.of_owner[each] + self._ringing[each] >= limits.pipes_of_member:
                 raise self._full(f"{limits.pipes_of_member} connections of {each}")
-        number, answer = next(self._numbers), self._pipes.loop.create_future()
+        number = next(self._numbers)
+        answer = self._pipes.loop.create_future()
         self._rings[number] = guest, answer
         self._ringing += names
         try:
@@ -134,14 +141,17 @@ class RelayServer:
     # -- handshakes ----------------------------------------------------------------------------------------------------
 
     def _accept(self, connection: socket.socket, address: str) -> Awaitable[None] | None:
-        machine, limits, now = machine_at(address), self._limits, self._pipes.loop.time()
+        machine = machine_at(address)
+        limits = self._limits
+        now = self._pipes.loop.time()
         if self._greeted_from.total() >= limits.handshakes or self._greeted_from[machine] >= limits.handshakes_from:
             release(connection)
         else:
             self._greeted_from[machine] += 1
             self._tasks.spawn(self._serve_one(connection, address), "relayed connection")
         if now >= self._second + 1:
-            self._second, self._accepted = now, 0
+            self._second = now
+            self._accepted = 0
         self._accepted += 1
         return asyncio.sleep(self._second + 1 - now) if self._accepted >= limits.handshakes_per_s else None
 

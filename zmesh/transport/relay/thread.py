@@ -86,7 +86,10 @@ class RelayThread:
     ) -> None:
         """``incidents`` is used on the relay's thread. ``patience_s``: see ``Tunnel``."""
         self.incidents = incidents
-        self._node_id, self._keys, self._patience_s, self._limits = node_id, keys, patience_s, limits
+        self._node_id = node_id
+        self._keys = keys
+        self._patience_s = patience_s
+        self._limits = limits
         self._ports = OwnPorts("", 0)
         self._name_of: Callable[[bytes], str] = lambda key: ""
         self._route_to: Callable[[str], ControlAddress | None] = lambda node_id: None
@@ -110,7 +113,10 @@ class RelayThread:
         changed: Callable[[str, TunnelState], None],
     ) -> None:
         """Call this first. The callbacks run on the relay's thread. ``name_of``: see ``RelayServer``."""
-        self._ports, self._name_of, self._route_to, self._changed = ports, name_of, route_to, changed
+        self._ports = ports
+        self._name_of = name_of
+        self._route_to = route_to
+        self._changed = changed
 
     def open_port(self) -> int:
         """Begin to relay for others. Returns the port, counted from the node's first; 0 if there is no free one."""

@@ -79,7 +79,8 @@ class Leader:
         self.is_over = not self.hears_majority(now)
 
     def hears_majority(self, now: float) -> bool:
-        peers, patience_s = self.peers, self.state.settings.election_timeout_s[0]
+        peers = self.peers
+        patience_s = self.state.settings.election_timeout_s[0]
         return self.state.configuration.has_majority(
             lambda name: name == self.state.name or (name in peers and now - peers[name].heard_at < patience_s)
         )
@@ -152,7 +153,8 @@ class Leader:
 
     def _replicate_to(self, peer: Peer) -> None:
         """Send the entries that a peer lacks, within its window."""
-        state, log = self.state, self.state.log
+        state = self.state
+        log = self.state.log
         last = self._released if peer.is_spare else log.last_index
         while peer.next <= last and peer.has_room(state.settings.window_messages):
             if peer.next <= log.base_index:
@@ -166,7 +168,8 @@ class Leader:
 
     def _append_from(self, first: int) -> tuple[Append, int]:
         """A message with entries from ``first`` on, and the index after them. Peers at the same index share one."""
-        state, log = self.state, self.state.log
+        state = self.state
+        log = self.state.log
         if self._last_append is not None:
             message, end, last = self._last_append
             is_equal = (message.previous_index, message.commit, message.round) == (
@@ -197,11 +200,14 @@ class Leader:
 
     def _send_heartbeat(self, peer: Peer) -> None:
         """Send a heartbeat. The peer rejects it if an earlier message was lost."""
-        state, log = self.state, self.state.log
+        state = self.state
+        log = self.state.log
         previous = peer.next - 1
         term = log.term_at(previous) if peer.state is not PeerState.SNAPSHOT else None
         if term is None:
-            previous, term = 0, 0  # every log has this entry
+            # every log has this entry
+            previous = 0
+            term = 0
         peer.commit = state.commit
         state.send(peer.name, Append(state.group_id, state.term, self.round, previous, term, state.commit, ()))
 
@@ -270,7 +276,8 @@ class Leader:
 
     def piece_read(self, now: float, to: str, point: SnapshotPoint, number: int, data: bytes, *, is_last: bool) -> None:
         """Send a piece if the peer still needs it."""
-        peer, state = self.peers.get(to), self.state
+        peer = self.peers.get(to)
+        state = self.state
         if peer is not None and peer.point == point and peer.piece == number:
             peer.piece_at = now
             state.send(to, SnapshotPiece(state.group_id, state.term, self.round, point, number, is_last, data))
@@ -302,7 +309,8 @@ class Leader:
 
     def change(self, now: float, voters: tuple[str, ...], learners: tuple[str, ...]) -> ChangeResult:
         """Begin a change of the members if that is possible now. Raises ``UsageError`` for impossible members."""
-        present, names = self.state.configuration, voters + learners
+        present = self.state.configuration
+        names = voters + learners
         if not voters or len(dict.fromkeys(names)) != len(names) or any(name.split() != [name] for name in names):
             raise UsageError(
                 f"no members of a group: voters {voters}, learners {learners}; give each name once, one voter"
@@ -400,7 +408,8 @@ class Leader:
 
     def most_advanced(self) -> str:
         """The voter with most of the log, which is the best successor; "" if there is no other voter."""
-        peers, configuration = self.peers.values(), self.state.configuration
+        peers = self.peers.values()
+        configuration = self.state.configuration
         voters = [peer for peer in peers if peer.name in configuration.voters]
         return max(voters, key=lambda peer: (peer.match, peer.heard_at)).name if voters else ""
 
@@ -491,10 +500,13 @@ class Peer:
     def send_snapshot(self, point: SnapshotPoint) -> None:
         """Switch to sending the snapshot."""
         self._become(PeerState.SNAPSHOT, point.index + 1)
-        self.point, self.piece, self.piece_at = point, 0, NEVER
+        self.point = point
+        self.piece = 0
+        self.piece_at = NEVER
 
     def _become(self, state: PeerState, next_index: int) -> None:
-        self.state, self.next = state, next_index
+        self.state = state
+        self.next = next_index
         self.is_probed = False
         self.point = None
         self.in_flight.clear()

@@ -178,7 +178,8 @@ class RaftState:
         if self._unpersisted_sends:
             self.effects += self.disk.hold(self._unpersisted_sends)
             self._unpersisted_sends = []
-        effects, self.effects = self.effects, []
+        effects = self.effects
+        self.effects = []
         return effects
 
     def _write(self) -> None:
@@ -253,7 +254,8 @@ class Log:
             self._kinds.clear()
         elif self._firsts[0] <= index:
             self._firsts[0] = index + 1
-        self.base_index, self.base_term = index, term or 0
+        self.base_index = index
+        self.base_term = term or 0
 
     def term_at(self, index: int) -> int | None:
         """The term of an entry, or None if the log does not have it."""
@@ -266,7 +268,8 @@ class Log:
     def batches(self, first: int, end: int) -> tuple[EntryBatch, ...]:
         """The entries from ``first`` to ``end`` (exclusive)."""
         found = []
-        at, offset = bisect_right(self._firsts, first) - 1, self.base_index + 1
+        at = bisect_right(self._firsts, first) - 1
+        offset = self.base_index + 1
         while first < end:
             stop = min(end, self._firsts[at + 1]) if at + 1 < len(self._firsts) else end
             term, kind = self._kinds[at]
@@ -286,7 +289,8 @@ class Log:
 
     def count_known(self, first: int, run: EntryBatch) -> int:
         """How many entries of a run that begins at ``first`` are in the log already."""
-        index, end = first, first + len(run.payloads)
+        index = first
+        end = first + len(run.payloads)
         while index < end and (index <= self.base_index or self.term_at(index) == run.term):
             index += 1
         return index - first

@@ -121,11 +121,13 @@ class Raft:
     # -- time, and processes that end ----------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
-        deadline, retry_at = self._role.deadline, self.state.disk.retry_at
+        deadline = self._role.deadline
+        retry_at = self.state.disk.retry_at
         return deadline if retry_at is None else min(deadline, retry_at)
 
     def handle_timeout(self, now: float) -> list[RaftEffect]:
-        role, disk = self._role, self.state.disk
+        role = self._role
+        disk = self.state.disk
         if disk.retry_at is not None and now >= disk.retry_at:
             disk.retry_at = None
         if now >= role.deadline:
@@ -147,7 +149,8 @@ class Raft:
 
     def persisted(self, now: float, token: int) -> list[RaftEffect]:
         """Process a finished write: all writes up to this one are on the disk, and would survive a power failure."""
-        state, role = self.state, self._role
+        state = self.state
+        role = self._role
         state.effects += state.disk.persisted(token)
         installed = self._snapshot_receiver.persisted(token)
         if isinstance(role, Leader):
@@ -169,7 +172,8 @@ class Raft:
         Entries that are neither stored nor committed are dropped, as a restart would drop them. Otherwise a value that
         a full disk refuses would hold up the votes and the deletions behind it.
         """
-        state, role = self.state, self._role
+        state = self.state
+        role = self._role
         if state.disk.failed(token, now + state.settings.disk_retry_s):
             self._snapshot_receiver.forget()
             follower = role if isinstance(role, Follower) else self.become_follower(now, state.term)
@@ -202,8 +206,10 @@ class Raft:
 
         A large state machine passes ``least_entries``, so that each entry's share of a snapshot stays small.
         """
-        state, role = self.state, self._role
-        settings, waiting = state.settings, state.commit - state.snapshot.index
+        state = self.state
+        role = self._role
+        settings = state.settings
+        waiting = state.commit - state.snapshot.index
         is_large = state.log.size_bytes > settings.snapshot_bytes
         is_due = waiting >= max(settings.snapshot_entries, least_entries) or (waiting > 0 and is_large)
         return is_due and not (isinstance(role, Leader) and role.is_sending_snapshot(now))
@@ -247,7 +253,8 @@ class Raft:
         return self.state.log.term_at(index)
 
     def status(self, now: float) -> RaftStatus:
-        state, role = self.state, self._role
+        state = self.state
+        role = self._role
         return RaftStatus(
             self.role,
             state.term,
@@ -264,10 +271,12 @@ class Raft:
 
     def become_follower(self, now: float, term: int) -> Follower:
         """Follow the leader of this term, as soon as it sends a message."""
-        state, role = self.state, self._role
+        state = self.state
+        role = self._role
         check(term >= state.term, f"back from term {state.term} to {term}")
         if term > state.term:
-            state.term, state.vote = term, ""
+            state.term = term
+            state.vote = ""
         if isinstance(role, Leader):
             self._last_ticket = role.reads.ticket
             if role.reads.are_open:
@@ -360,7 +369,8 @@ class Raft:
         state.send_when_persisted(sender, VoteAnswer(state.group_id, state.term, is_granted, False))
 
     def _handle_vote_answer(self, now: float, sender: str, message: VoteAnswer) -> None:
-        state, role = self.state, self._role
+        state = self.state
+        role = self._role
         asked = state.term + message.is_pre_vote
         if message.term > state.term and not (message.is_pre_vote and message.is_granted):
             self.become_follower(now, message.term)
@@ -381,7 +391,9 @@ class Raft:
 
     def _handle_snapshot_piece(self, now: float, sender: str, message: SnapshotPiece) -> None:
         """InstallSnapshot (the paper, 7). If the log has the snapshot's last entry, only the commit index changes."""
-        follower, state, point = self.follow_sender(now, sender, message.term), self.state, message.point
+        follower = self.follow_sender(now, sender, message.term)
+        state = self.state
+        point = message.point
         if follower is None:
             return
         if point.index > state.commit and state.log.term_at(point.index) != point.term:
@@ -396,7 +408,8 @@ class Raft:
 
         Returns None if the sender's term is over, which it is told, or if a snapshot is replacing this node's log.
         """
-        state, role = self.state, self._role
+        state = self.state
+        role = self._role
         if term < state.term:
             state.send(sender, Rejected(state.group_id, state.term, 0, 0, 0, 0))
             return None
@@ -479,7 +492,8 @@ class Follower:
 
     def append(self, message: Append) -> None:
         """Append the leader's entries, if the log has the entry before them."""
-        state, log = self.state, self.state.log
+        state = self.state
+        log = self.state.log
         self._round = max(self._round, message.round)
         previous = message.previous_index
         if previous > log.base_index and log.term_at(previous) != message.previous_term:
@@ -533,7 +547,8 @@ class Candidate:
         self.votes: dict[str, bool] = {}
         self.count_own_vote()
         term = state.term + is_pre_vote
-        last_index, last_term = state.log.last_index, state.log.last_term
+        last_index = state.log.last_index
+        last_term = state.log.last_term
         request = VoteRequest(state.group_id, term, last_index, last_term, is_pre_vote, is_transfer)
         send = state.send if is_pre_vote else state.send_when_persisted
         for voter in state.configuration.electorate:
@@ -584,11 +599,13 @@ class SnapshotReceiver:
             return  # the piece is answered when it is written, or sent again
         source = (sender, message.term, message.point)
         if source != self._source:
-            self._source, self._next = source, 0
+            self._source = source
+            self._next = 0
         if message.number != self._next:
             self._answer()
             return
-        effects, point = self.state.effects, message.point
+        effects = self.state.effects
+        point = message.point
         self._token = disk.next_token()
         effects.append(StorePiece(self._token, point, message.number, message.data))
         if message.is_last:
@@ -613,7 +630,9 @@ class SnapshotReceiver:
     def forget(self) -> None:
         """Reset the transfer: the snapshot is installed, or a write has failed and it must be sent again."""
         self.is_installing = False
-        self._source, self._next, self._token = None, 0, 0
+        self._source = None
+        self._next = 0
+        self._token = 0
 
     def _answer(self) -> None:
         state = self.state
