@@ -403,7 +403,7 @@ class Recipients:
             self._update_members([one])
         askers = [asker for asker in self._askers if asker.closed is None]
         for asker in askers:
-            asker.tell(MembersReport([one], is_last=False))
+            asker.send_control(MembersReport([one], is_last=False))
         taken = [self._links.link_to_node(asker.origin.node_id).flush_control_messages() for asker in askers]
         with suppress(TimeoutError):
             async with asyncio.timeout(self._runtime.with_min_wait(GROUP_TIMEOUT_S)):
