@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 
 import zmq
 
+from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError
 from zmesh.patterns.lazy_pirate import AsyncLazyPirateClient, LazyPirateClient, LazyPirateMachine
 from zmesh.patterns.machine import (
@@ -92,6 +93,7 @@ class _BinaryStarServer(Handle[BinaryStarRequest]):
         return self._machine.state is BinaryStarState.ACTIVE
 
 
+@exported_from("zmesh.patterns")
 class BinaryStarServer(_BinaryStarServer, StoppableHandle[BinaryStarRequest]):
     """One of the two servers. It listens for clients at ``clients``, and for the other server at ``own``.
 
@@ -114,6 +116,7 @@ class BinaryStarServer(_BinaryStarServer, StoppableHandle[BinaryStarRequest]):
                 self._driver.act(self._machine.reply, request, frames)
 
 
+@exported_from("zmesh.patterns")
 class AsyncBinaryStarServer(_BinaryStarServer, AsyncHandle[BinaryStarRequest]):
     """``BinaryStarServer`` for asyncio. It sends heartbeats as long as the event loop runs."""
 
@@ -151,10 +154,12 @@ class _BinaryStarClient(Handle[list[bytes]]):
         self._drive(self._machine, configs, context)
 
 
+@exported_from("zmesh.patterns")
 class BinaryStarClient(_BinaryStarClient, LazyPirateClient):
     """A Lazy Pirate that asks whichever of the two servers is active. In ``endpoints`` the primary comes first."""
 
 
+@exported_from("zmesh.patterns")
 class AsyncBinaryStarClient(_BinaryStarClient, AsyncLazyPirateClient):
     """``BinaryStarClient`` for asyncio. Tasks that share it take turns."""
 

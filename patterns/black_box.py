@@ -12,6 +12,7 @@ from typing import Final
 
 import zmq
 
+from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError
 from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,
@@ -64,6 +65,7 @@ class _BlackBoxReader(NamedListener):
         return dict(self._machine.dropped)
 
 
+@exported_from("zmesh.patterns")
 class BlackBoxReader(_BlackBoxReader, BlockingService[None]):
     """Subscribes to the ``publishers``, one or several, and listens at an endpoint for each of the ``workers``.
 
@@ -72,6 +74,7 @@ class BlackBoxReader(_BlackBoxReader, BlockingService[None]):
     """
 
 
+@exported_from("zmesh.patterns")
 class AsyncBlackBoxReader(_BlackBoxReader, AsyncHandle[None]):
     """``BlackBoxReader`` for asyncio: it works for as long as its ``async with`` block lasts."""
 

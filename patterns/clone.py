@@ -29,6 +29,7 @@ from typing import Any, Final, NamedTuple
 import zmq
 
 from zmesh.base.backoff import Backoff
+from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, RequestTimeout, UsageError
 from zmesh.patterns.binary_star import OWN_STATUS, PEER_STATUS, BinaryStarMachine, BinaryStarState, status_sockets
 from zmesh.patterns.machine import (
@@ -67,6 +68,7 @@ UPDATES: Final = "updates"
 CHANGES: Final = "changes"
 
 
+@exported_from("zmesh.patterns")
 class Changed(NamedTuple):
     """A key that has changed, with its present value; None if the key was deleted."""
 
@@ -103,6 +105,7 @@ class _CloneClient(Handle[bool]):
         return Update(key, 0, uuid.uuid4().bytes, encode_lifetime(lifetime_s), value)
 
 
+@exported_from("zmesh.patterns")
 class CloneClient(_CloneClient, StoppableHandle[bool]):
     """A copy of the map, or of the keys that begin with ``subtree``, from the first of ``servers`` that answers.
 
@@ -151,6 +154,7 @@ class CloneClient(_CloneClient, StoppableHandle[bool]):
         self._driver.catch_up()
 
 
+@exported_from("zmesh.patterns")
 class AsyncCloneClient(_CloneClient, AsyncHandle[bool]):
     """``CloneClient`` for asyncio. The copy is kept up to date whenever the event loop runs."""
 
@@ -215,6 +219,7 @@ class _CloneServer(Handle[Any]):
         self._drive(ClonePairMachine(server, star, client), configs, context)
 
 
+@exported_from("zmesh.patterns")
 class CloneServer(_CloneServer, BlockingService[Any]):
     """Keeps the map in memory, and listens at ``endpoint`` and on the next two ports. ``run`` serves.
 
@@ -223,6 +228,7 @@ class CloneServer(_CloneServer, BlockingService[Any]):
     """
 
 
+@exported_from("zmesh.patterns")
 class AsyncCloneServer(_CloneServer, AsyncHandle[Any]):
     """``CloneServer`` for asyncio: it serves for as long as its ``async with`` block lasts."""
 

@@ -11,6 +11,7 @@ from typing import Final
 
 import zmq
 
+from zmesh.base.public import exported_from
 from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,
     AsyncHandle,
@@ -54,6 +55,7 @@ class _EspressoProxy(NamedListener):
         self._drive(EspressoMachine(), configs, context)
 
 
+@exported_from("zmesh.patterns")
 class EspressoProxy(_EspressoProxy, BlockingService[None]):
     """Connects to the ``publishers``, one or several, and listens at the endpoints ``subscribers`` and ``tap``.
 
@@ -61,6 +63,7 @@ class EspressoProxy(_EspressoProxy, BlockingService[None]):
     """
 
 
+@exported_from("zmesh.patterns")
 class AsyncEspressoProxy(_EspressoProxy, AsyncHandle[None]):
     """``EspressoProxy`` for asyncio: it works for as long as its ``async with`` block lasts."""
 

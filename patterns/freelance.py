@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 import zmq
 
+from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, RequestTimeout
 from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,
@@ -74,6 +75,7 @@ class _FreelanceClient(Handle[list[bytes]]):
         self._drive(self._machine, configs, context)
 
 
+@exported_from("zmesh.patterns")
 class FreelanceClient(_FreelanceClient, BlockingHandle[list[bytes]]):
     """Asks the first of ``endpoints`` whose server answers pings, and the next one when no answer comes.
 
@@ -89,6 +91,7 @@ class FreelanceClient(_FreelanceClient, BlockingHandle[list[bytes]]):
         return self._driver.ask(self._machine.request, frames)
 
 
+@exported_from("zmesh.patterns")
 class AsyncFreelanceClient(_FreelanceClient, AsyncHandle[list[bytes]]):
     """``FreelanceClient`` for asyncio. Any number of tasks can ask at the same time."""
 
@@ -133,6 +136,7 @@ class _FreelanceServer(Listener[FreelanceRequest]):
         self._drive(self._machine, {CLIENTS: config}, context)
 
 
+@exported_from("zmesh.patterns")
 class FreelanceServer(_FreelanceServer, StoppableHandle[FreelanceRequest]):
     """One of several servers that do the same. While ``handle`` runs it answers no pings: see ``silence_s``.
 
@@ -148,6 +152,7 @@ class FreelanceServer(_FreelanceServer, StoppableHandle[FreelanceRequest]):
             self._driver.act(self._machine.reply, request, frames)
 
 
+@exported_from("zmesh.patterns")
 class AsyncFreelanceServer(_FreelanceServer, AsyncHandle[FreelanceRequest]):
     """``FreelanceServer`` for asyncio. It answers pings as long as the event loop runs."""
 

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 
 import zmq
 
+from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, UsageError
 from zmesh.messaging.protocol.topics import Deliver as DeliverInOrder
 from zmesh.messaging.protocol.topics import Lost, ReportPosition, SubscriberEffect, TopicSubscriber
@@ -56,6 +57,7 @@ SUBSCRIBERS: Final = "subscribers"
 PUBLISHER: Final = "publisher"
 
 
+@exported_from("zmesh.patterns")
 class Published(NamedTuple):
     """A message."""
 
@@ -68,6 +70,7 @@ class Published(NamedTuple):
         return sum(map(len, self.frames))
 
 
+@exported_from("zmesh.patterns")
 class Missed(NamedTuple):
     """So many messages of a topic are lost; None if the publisher has restarted, and nobody knows how many."""
 
@@ -96,6 +99,7 @@ class _NumberedPublisher(Listener[None]):
         self._drive(self._machine, {SUBSCRIBERS: publisher_socket(endpoint, max_frame_bytes, options)}, context)
 
 
+@exported_from("zmesh.patterns")
 class NumberedPublisher(_NumberedPublisher, BlockingService[None]):
     """Publishes, and sends again what subscribers have missed, from the last ``kept_bytes`` of messages.
 
@@ -110,6 +114,7 @@ class NumberedPublisher(_NumberedPublisher, BlockingService[None]):
         self._driver.catch_up()
 
 
+@exported_from("zmesh.patterns")
 class AsyncNumberedPublisher(_NumberedPublisher, AsyncHandle[None]):
     """``NumberedPublisher`` for asyncio. It answers subscribers whenever the event loop runs."""
 
@@ -146,6 +151,7 @@ class _NumberedSubscriber(Handle[Published | Missed]):
         self._drive(self._machine, {PUBLISHER: config}, context)
 
 
+@exported_from("zmesh.patterns")
 class NumberedSubscriber(_NumberedSubscriber, StoppableHandle[Published | Missed]):
     """Receives the topics that begin with one of ``prefixes``: each message once and in order, or how many are lost.
 
@@ -167,6 +173,7 @@ class NumberedSubscriber(_NumberedSubscriber, StoppableHandle[Published | Missed
             yield item
 
 
+@exported_from("zmesh.patterns")
 class AsyncNumberedSubscriber(_NumberedSubscriber, AsyncHandle[Published | Missed]):
     """``NumberedSubscriber`` for asyncio: ``async for message in subscriber``."""
 

@@ -21,6 +21,7 @@ import zmq
 import zmq.auth
 from zmq.utils import z85
 
+from zmesh.base.public import exported_from
 from zmesh.errors import AddressInUse, KeystoreError, UsageError
 from zmesh.patterns.machine import (
     BlockingDriver,
@@ -48,6 +49,7 @@ ZAP: Final = "zap"  # the name of the socket on which ZeroMQ asks who may connec
 ZAP_ENDPOINT: Final = "inproc://zeromq.zap.01"  # where ZeroMQ looks for it
 
 
+@exported_from("zmesh.patterns")
 @dataclass(frozen=True, slots=True)
 class Certificate:
     """A CURVE key pair, each key 40 characters of Z85. Anybody may know ``public``; nobody else may know ``secret``."""
@@ -153,6 +155,7 @@ def _write(file: Path, text: str, mode: int) -> None:
         written.write(text)
 
 
+@exported_from("zmesh.patterns")
 class RefusedConnection(NamedTuple):
     """From which address somebody tried to connect, and with which public key; the key is empty without CURVE."""
 
@@ -160,6 +163,7 @@ class RefusedConnection(NamedTuple):
     public: bytes  # the key that it has shown
 
 
+@exported_from("zmesh.patterns")
 class Visitor(NamedTuple):
     """Somebody who wants to connect. What is unknown is empty."""
 
@@ -173,6 +177,7 @@ class Visitor(NamedTuple):
 Decide = Callable[[Visitor], str | None]
 
 
+@exported_from("zmesh.patterns")
 class IronhouseDoor:
     """Decides who may connect to the sockets of ``context``.
 

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import zmq
 
+from zmesh.base.public import exported_from
 from zmesh.patterns.gap_detection import (
     HEARTBEAT,
     HEARTBEAT_S,
@@ -69,6 +70,7 @@ class _LastValueCache(Listener[None]):
         self._drive(LastValueMachine(publisher, max_topics=max_topics), configs, context)
 
 
+@exported_from("zmesh.patterns")
 class LastValueCache(_LastValueCache, BlockingService[None]):
     """Subscribes to the plain PUB sockets at ``sources``, and publishes at ``endpoint``. ``run`` serves.
 
@@ -76,6 +78,7 @@ class LastValueCache(_LastValueCache, BlockingService[None]):
     """
 
 
+@exported_from("zmesh.patterns")
 class AsyncLastValueCache(_LastValueCache, AsyncHandle[None]):
     """``LastValueCache`` for asyncio: it serves for as long as its ``async with`` block lasts."""
 

@@ -12,6 +12,7 @@ from typing import Final
 
 import zmq
 
+from zmesh.base.public import exported_from
 from zmesh.errors import RequestTimeout, UsageError
 from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,
@@ -59,6 +60,7 @@ class _LazyPirateClient(Handle[list[bytes]]):
         self._drive(self._machine, {SERVER: config}, context)
 
 
+@exported_from("zmesh.patterns")
 class LazyPirateClient(_LazyPirateClient, BlockingHandle[list[bytes]]):
     """Asks a server that may crash, hang or restart. Use it in a ``with`` block, which closes it.
 
@@ -75,6 +77,7 @@ class LazyPirateClient(_LazyPirateClient, BlockingHandle[list[bytes]]):
         return self._driver.ask(self._machine.request, frames)
 
 
+@exported_from("zmesh.patterns")
 class AsyncLazyPirateClient(_LazyPirateClient, AsyncHandle[list[bytes]]):
     """``LazyPirateClient`` for asyncio: ``async with`` opens and closes it. Tasks that share it take turns."""
 

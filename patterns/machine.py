@@ -36,6 +36,7 @@ import zmq
 
 from zmesh.base.process.open_files import raise_file_limit
 from zmesh.base.process.threads import in_thread
+from zmesh.base.public import exported_from
 from zmesh.errors import (
     AddressInUse,
     ConfigurationError,
@@ -162,6 +163,7 @@ class StateTable(Generic[State, Event]):
 # -- settings that several patterns have -------------------------------------------------------------------------------
 
 
+@exported_from("zmesh.patterns")
 @dataclass(frozen=True, slots=True)
 class Pulse:
     """When heartbeats are sent, and when their absence means that the peer is dead. Give both sides the same values."""

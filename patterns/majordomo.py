@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import zmq
 
+from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, UsageError
 from zmesh.patterns.lazy_pirate import ONE_AT_A_TIME, SERVER, TIMEOUT_S, TRIES, LazyPirateMachine
 from zmesh.patterns.machine import (
@@ -72,10 +73,12 @@ class _MajordomoBroker(QueueHandle):
         self._drive(self._machine, {WORKERS: config}, context)
 
 
+@exported_from("zmesh.patterns")
 class MajordomoBroker(_MajordomoBroker, BlockingService[None]):
     """Listens at one endpoint for clients and workers of both versions. ``run`` serves them."""
 
 
+@exported_from("zmesh.patterns")
 class AsyncMajordomoBroker(_MajordomoBroker, AsyncHandle[None]):
     """``MajordomoBroker`` for asyncio: it serves for as long as its ``async with`` block lasts."""
 
@@ -97,10 +100,12 @@ class _MajordomoWorker(WorkerHandle):
         super().__init__(machine, endpoint, max_frame_bytes, options, context)
 
 
+@exported_from("zmesh.patterns")
 class MajordomoWorker(_MajordomoWorker, BlockingWorkerHandle):
     """Offers ``service`` at a broker: ``worker.serve(handle)``. With ``version=2`` it has ``send_part`` too."""
 
 
+@exported_from("zmesh.patterns")
 class AsyncMajordomoWorker(_MajordomoWorker, AsyncWorkerHandle):
     """``MajordomoWorker`` for asyncio: ``await worker.serve(handle)``, with a coroutine function."""
 
@@ -124,6 +129,7 @@ class _MajordomoClient(Handle[list[bytes]]):
         self._drive(self._machine, {SERVER: config}, context)
 
 
+@exported_from("zmesh.patterns")
 class MajordomoClient(_MajordomoClient, BlockingHandle[list[bytes]]):
     """Asks a broker for services. ``timeout_s`` is for each of ``tries``, and between two parts of an answer."""
 
@@ -156,6 +162,7 @@ class MajordomoClient(_MajordomoClient, BlockingHandle[list[bytes]]):
             self._is_asking = False
 
 
+@exported_from("zmesh.patterns")
 class AsyncMajordomoClient(_MajordomoClient, AsyncHandle[list[bytes]]):
     """``MajordomoClient`` for asyncio. Tasks that share it take turns."""
 

@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 import zmq
 
 from zmesh.base.backoff import Backoff
+from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,
@@ -57,6 +58,7 @@ QUEUE: Final = "queue"
 # -- the queue, as its users see it ------------------------------------------------------------------------------------
 
 
+@exported_from("zmesh.patterns")
 @dataclass(frozen=True, slots=True)
 class Limits:
     """What a queue tolerates before it drops a request or gives up a worker."""
@@ -71,6 +73,7 @@ class Limits:
         check_counts(waiting=self.waiting, tries=self.tries)
 
 
+@exported_from("zmesh.patterns")
 class QueueStatistics(NamedTuple):
     """How many workers and requests a queue has now, and what it has counted since its start."""
 
@@ -123,10 +126,12 @@ class _ParanoidPirateQueue(QueueHandle):
         self._drive(self._machine, configs, context)
 
 
+@exported_from("zmesh.patterns")
 class ParanoidPirateQueue(_ParanoidPirateQueue, BlockingService[None]):
     """Listens at one endpoint for clients and at another for workers. ``run`` serves them."""
 
 
+@exported_from("zmesh.patterns")
 class AsyncParanoidPirateQueue(_ParanoidPirateQueue, AsyncHandle[None]):
     """``ParanoidPirateQueue`` for asyncio: it serves for as long as its ``async with`` block lasts."""
 
@@ -209,10 +214,12 @@ class _ParanoidPirateWorker(WorkerHandle):
         super().__init__(machine, endpoint, max_frame_bytes, options, context)
 
 
+@exported_from("zmesh.patterns")
 class ParanoidPirateWorker(_ParanoidPirateWorker, BlockingWorkerHandle):
     """Takes requests from the queue at ``endpoint``: ``worker.serve(handle)``."""
 
 
+@exported_from("zmesh.patterns")
 class AsyncParanoidPirateWorker(_ParanoidPirateWorker, AsyncWorkerHandle):
     """``ParanoidPirateWorker`` for asyncio: ``await worker.serve(handle)``, with a coroutine function."""
 

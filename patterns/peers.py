@@ -20,6 +20,7 @@ import zmq
 import zmq.asyncio
 from zmq.utils.monitor import recv_monitor_message
 
+from zmesh.base.public import exported_from
 from zmesh.errors import RequestTimeout, UsageError
 from zmesh.patterns.machine import Socket, check_counts, check_times, topics_of
 
@@ -130,6 +131,7 @@ class _ConnectedPeers(_Watch):
             self._connected -= 1
 
 
+@exported_from("zmesh.patterns")
 class ConnectedPeers(_ConnectedPeers):
     """Counts the peers of a socket, of any kind but over ``inproc``. Make it before the socket binds or connects."""
 
@@ -144,6 +146,7 @@ class ConnectedPeers(_ConnectedPeers):
         self.close()
 
 
+@exported_from("zmesh.patterns")
 class AsyncConnectedPeers(_ConnectedPeers):
     """``ConnectedPeers`` for asyncio, for sockets of ``zmq.asyncio`` and others."""
 
@@ -187,6 +190,7 @@ class _Subscriptions(_Watch):
             self._prefixes[frames[0][1:]] += 1 if frames[0][:1] == b"\1" else -1
 
 
+@exported_from("zmesh.patterns")
 class Subscriptions(_Subscriptions):
     """Counts the subscriptions at an XPUB socket. Make it before the socket binds or connects, and do not read it."""
 
@@ -196,6 +200,7 @@ class Subscriptions(_Subscriptions):
         self._wait(lambda: self._counted(topic), count, timeout_s, f"subscribers of {topic!r} are there")
 
 
+@exported_from("zmesh.patterns")
 class AsyncSubscriptions(_Subscriptions):
     """``Subscriptions`` for asyncio, for sockets of ``zmq.asyncio`` and others."""
 

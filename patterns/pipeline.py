@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 import zmq
 
+from zmesh.base.public import exported_from
 from zmesh.errors import PeerLost, UsageError
 from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,
@@ -100,6 +101,7 @@ class _Pipeline(Listener[TaskDone]):
             self._driver.act(self._machine.drop_waiting)
 
 
+@exported_from("zmesh.patterns")
 class Pipeline(_Pipeline, StoppableHandle[TaskDone]):
     """Listens at ``endpoint`` for ``ParanoidPirateWorker``s, and gives them tasks, one at a time each.
 
@@ -122,6 +124,7 @@ class Pipeline(_Pipeline, StoppableHandle[TaskDone]):
             self._end()
 
 
+@exported_from("zmesh.patterns")
 class AsyncPipeline(_Pipeline, AsyncHandle[TaskDone]):
     """``Pipeline`` for asyncio: ``async for task, answer in pipeline.results(tasks)``."""
 

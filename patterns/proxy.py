@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 import zmq
 
+from zmesh.base.public import exported_from
 from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,
     AsyncHandle,
@@ -40,6 +41,7 @@ WAITING_S: Final = 30.0
 # -- publications ------------------------------------------------------------------------------------------------------
 
 
+@exported_from("zmesh.patterns")
 class PublicationCounters(NamedTuple):
     """What has passed since the start."""
 
@@ -69,10 +71,12 @@ class _PublicationProxy(NamedListener):
         return PublicationCounters(self._machine.published, self._machine.subscriptions)
 
 
+@exported_from("zmesh.patterns")
 class PublicationProxy(_PublicationProxy, BlockingService[None]):
     """Listens at one endpoint for PUB sockets and at another for SUB sockets. ``run`` serves them."""
 
 
+@exported_from("zmesh.patterns")
 class AsyncPublicationProxy(_PublicationProxy, AsyncHandle[None]):
     """``PublicationProxy`` for asyncio: it works for as long as its ``async with`` block lasts."""
 
@@ -95,6 +99,7 @@ class PublicationProxyMachine(PatternMachine[None]):
 # -- requests ----------------------------------------------------------------------------------------------------------
 
 
+@exported_from("zmesh.patterns")
 class RequestCounters(NamedTuple):
     """How many requests wait now, and what has passed since the start."""
 
@@ -128,6 +133,7 @@ class _RequestProxy(NamedListener):
         return self._machine.statistics()
 
 
+@exported_from("zmesh.patterns")
 class RequestProxy(_RequestProxy, BlockingService[None]):
     """Listens at one endpoint for REQ sockets and at another for REP sockets, which get requests in turn.
 
@@ -135,6 +141,7 @@ class RequestProxy(_RequestProxy, BlockingService[None]):
     """
 
 
+@exported_from("zmesh.patterns")
 class AsyncRequestProxy(_RequestProxy, AsyncHandle[None]):
     """``RequestProxy`` for asyncio: it works for as long as its ``async with`` block lasts."""
 

@@ -16,6 +16,7 @@ from typing import Self
 import zmq
 
 from zmesh.base.process.threads import new_runner
+from zmesh.base.public import exported_from
 from zmesh.errors import RequestTimeout, UsageError
 from zmesh.patterns.lazy_pirate import SERVER, TIMEOUT_S, TRIES
 from zmesh.patterns.machine import (
@@ -37,6 +38,7 @@ from zmesh.patterns.machine import (
 )
 
 
+@exported_from("zmesh.patterns")
 class AsyncSharedClient(AsyncHandle[list[bytes]]):
     """Asks a server that may crash, hang or restart. Any number of tasks can ask at the same time.
 
@@ -67,6 +69,7 @@ class AsyncSharedClient(AsyncHandle[list[bytes]]):
         return await self._driver.ask(self._machine.request, frames)
 
 
+@exported_from("zmesh.patterns")
 class SharedClient:
     """``AsyncSharedClient`` for programs without an event loop. Any thread may call it, and also close it."""
 

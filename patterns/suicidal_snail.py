@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 import zmq
 
+from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,
@@ -44,6 +45,7 @@ MAX_WAITING: Final = 100_000
 FEED: Final = "feed"  # the name of the socket on either side
 
 
+@exported_from("zmesh.patterns")
 class TooSlow(UsageError):
     """The subscriber does not keep up: do less for each message, or subscribe to fewer topics."""
 
@@ -74,10 +76,12 @@ class _SnailPublisher(Listener[None]):
         self._driver.act(self._machine.publish, topic, frames)
 
 
+@exported_from("zmesh.patterns")
 class SnailPublisher(_SnailPublisher, BlockingHandle[None]):
     """Listens at ``endpoint``. It queues up to ``waiting`` messages for each subscriber, and drops any more."""
 
 
+@exported_from("zmesh.patterns")
 class AsyncSnailPublisher(_SnailPublisher, AsyncHandle[None]):
     """``SnailPublisher`` for asyncio: ``async with`` opens and closes it."""
 
@@ -107,6 +111,7 @@ class _SnailSubscriber(Handle[TimedMessage]):
         self._drive(self._machine, {FEED: config}, context)
 
 
+@exported_from("zmesh.patterns")
 class SnailSubscriber(_SnailSubscriber, BlockingHandle[TimedMessage]):
     """Subscribes to the publishers at ``endpoint``, one or several. ``topics`` are prefixes; ``b""`` is all topics."""
 
@@ -120,6 +125,7 @@ class SnailSubscriber(_SnailSubscriber, BlockingHandle[TimedMessage]):
         return message.frames
 
 
+@exported_from("zmesh.patterns")
 class AsyncSnailSubscriber(_SnailSubscriber, AsyncHandle[TimedMessage]):
     """``SnailSubscriber`` for asyncio: ``async with`` opens and closes it."""
 

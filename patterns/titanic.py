@@ -28,6 +28,7 @@ import zmq
 
 from zmesh.base.process.portability import SQLITE_FULL_SYNC
 from zmesh.base.process.threads import in_thread
+from zmesh.base.public import exported_from
 from zmesh.errors import JournalError, PeerError, RequestTimeout
 from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,
@@ -92,6 +93,7 @@ class DiskJob(NamedTuple):
     socket: str = ""
 
 
+@exported_from("zmesh.patterns")
 class TitanicClient(MajordomoClient):
     """A Majordomo client that can also leave requests with a Titanic server, and fetch their answers later."""
 
@@ -120,6 +122,7 @@ class TitanicClient(MajordomoClient):
         _read_answer(JobKind.DELETE, self.request("titanic.close", _encode_id(request_id)))
 
 
+@exported_from("zmesh.patterns")
 class AsyncTitanicClient(AsyncMajordomoClient):
     """``TitanicClient`` for asyncio."""
 
@@ -195,6 +198,7 @@ class _TitanicServer(Handle[DiskJob]):
         self._drive(self._machine, dict.fromkeys(self._machine.sockets, config), context)
 
 
+@exported_from("zmesh.patterns")
 class TitanicServer(_TitanicServer, StoppableHandle[DiskJob]):
     """Keeps requests in the file ``path``, and sends them to the services of the Majordomo broker at ``endpoint``.
 
@@ -225,6 +229,7 @@ class TitanicServer(_TitanicServer, StoppableHandle[DiskJob]):
             raise
 
 
+@exported_from("zmesh.patterns")
 class AsyncTitanicServer(_TitanicServer, AsyncHandle[DiskJob]):
     """``TitanicServer`` for asyncio. It works for as long as its ``async with`` block lasts."""
 

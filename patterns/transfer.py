@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 import zmq
 
 from zmesh.base.process.tasks import is_cancelled
+from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, ProtocolViolation, Refused, RequestTimeout, UsageError
 from zmesh.messaging.protocol.streams import StreamCredit, StreamSink, StreamSource
 from zmesh.patterns.machine import (
@@ -57,6 +58,7 @@ SERVER: Final = "server"
 CLIENTS: Final = "clients"
 
 
+@exported_from("zmesh.patterns")
 class Window(NamedTuple):
     """How much a client can hold that its user has not taken yet."""
 
@@ -87,6 +89,7 @@ class _TransferClient(Handle[Chunk]):
         self._drive(self._machine, {SERVER: config}, context)
 
 
+@exported_from("zmesh.patterns")
 class TransferClient(_TransferClient, BlockingHandle[Chunk]):
     """Fetches from the server at ``endpoint``. ``window`` limits what is under way and waiting here."""
 
@@ -110,6 +113,7 @@ class TransferClient(_TransferClient, BlockingHandle[Chunk]):
                 self._driver.act(self._machine.cancel, 0)
 
 
+@exported_from("zmesh.patterns")
 class AsyncTransferClient(_TransferClient, AsyncHandle[Chunk]):
     """``TransferClient`` for asyncio: ``async with`` opens and closes it."""
 
@@ -182,6 +186,7 @@ class _TransferServer(Listener[ChunkRequest]):
             raise
 
 
+@exported_from("zmesh.patterns")
 class TransferServer(_TransferServer, StoppableHandle[ChunkRequest]):
     """Listens at ``endpoint``. For each client it holds no more in memory than the client has room for."""
 
@@ -197,6 +202,7 @@ class TransferServer(_TransferServer, StoppableHandle[ChunkRequest]):
                     self._reply(request, read(request.name, request.number))
 
 
+@exported_from("zmesh.patterns")
 class AsyncTransferServer(_TransferServer, AsyncHandle[ChunkRequest]):
     """``TransferServer`` for asyncio: ``async with`` opens and closes it."""
 

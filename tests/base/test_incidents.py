@@ -106,8 +106,8 @@ def test_a_program_reports_kinds_of_its_own_and_they_get_the_time():
 def test_a_pickle_that_names_the_former_module_opens():
     incident = Incident(kind="blocked", reason="r", source="s", count=2, at_ms=3)
     data = pickle.dumps(incident, 0)
-    assert b"zmesh.base.incidents\n" in data
-    assert pickle.loads(data.replace(b"zmesh.base.incidents\n", b"zmesh.node\n")) == incident  # noqa: S301 (made here)
+    assert b"zmesh\n" in data
+    assert pickle.loads(data.replace(b"zmesh\n", b"zmesh.node\n")) == incident  # noqa: S301 (made here)
 
 
 # -- the list of kinds -------------------------------------------------------------------------------------------------
@@ -120,7 +120,7 @@ def sources():
 
 def violations():
     """The first argument of each ``ProtocolViolation``, except those about checkpoints, which are only logged."""
-    only_logged = ("errors.py", "audit_check.py", "audit_beginning.py")
+    only_logged = ("errors.py", "verify.py", "reset.py")
     texts = (text for path, text in sources().items() if path.name not in only_logged)
     return {ast.literal_eval(word) for text in texts for word in re.findall(r"ProtocolViolation\(\s*([^,)]+)", text)}
 

@@ -46,7 +46,7 @@ def classes_in(annotation) -> Iterator[type]:
             yield from classes_in(each)
     elif origin := typing.get_origin(annotation):
         yield from classes_in([origin, typing.get_args(annotation)])
-    elif isinstance(annotation, type) and annotation.__module__.startswith("zmesh."):
+    elif isinstance(annotation, type) and annotation.__module__.partition(".")[0] == "zmesh":
         yield annotation
 
 
@@ -76,7 +76,7 @@ def handed_out(offered) -> Iterator[tuple[str, object]]:
         if isinstance(member, property | functools.cached_property):
             member = getattr(member, "fget", None) or member.func
         member = getattr(member, "__func__", member)
-        is_ours = inspect.isfunction(member) and member.__module__.startswith("zmesh.")
+        is_ours = inspect.isfunction(member) and member.__module__.partition(".")[0] == "zmesh"
         yield f"{offered.__name__}.{name}", handed_out_by(member) if is_ours else fields.get(name)
 
 
@@ -130,7 +130,7 @@ def test_no_example_and_no_page_uses_a_private_module():
     ("line", "private"),
     [
         ("from zmesh.state.state import State", ["zmesh.state.state", "zmesh.state.state.State"]),
-        ("from zmesh import (\n  Agent as Actor,\n  config,\n)", ["zmesh.base.config"]),
+        ("from zmesh import (\n  Agent as Actor,\n  base,\n)", ["zmesh.base"]),
         ("import zmesh.gateway.server", ["zmesh.gateway.server"]),
         ("zmesh.base.model.now_ms()", ["zmesh.base.model.now_ms"]),
         ("from zmesh.gateway.metrics import MeshCollector; zmesh.Agent.send; import zmesh.security", []),

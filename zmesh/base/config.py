@@ -22,6 +22,7 @@ from urllib.parse import unquote
 
 from msgspec import Struct, structs
 
+from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError
 
 DEFAULT_MESH = "default"
@@ -56,6 +57,7 @@ def _unless_set(value: T) -> T:
     return cast("T", _Default(value))
 
 
+@exported_from("zmesh")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NetworkConfig:
     """The settings of one node. An invalid value raises ``ConfigurationError`` at once.
@@ -232,6 +234,7 @@ class HeartbeatTimings(Struct, frozen=True):
             raise ConfigurationError(f"heartbeats need interval_s < suspect_after_s < accuse_after_s, not {self}")
 
 
+@exported_from("zmesh")
 class Timings(Struct, frozen=True):
     """How patient a node is, in seconds. The defaults are those of the preset ``lan``.
 

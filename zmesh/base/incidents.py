@@ -15,11 +15,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from zmesh.base.model import message_sources
+from zmesh.base.public import exported_from
 
 UNKNOWN: Final = "an unknown address"
 MAX_SOURCES: Final = 1024  # reported for each kind: strangers may use any number of addresses
 
 
+@exported_from("zmesh")
 class IncidentKind(enum.StrEnum):
     """The kinds of incidents that zmesh reports. Compare ``Incident.kind`` to them with ``==``."""
 
@@ -175,6 +177,7 @@ class IncidentKind(enum.StrEnum):
     MALFORMED_CONFIGURATION = "malformed_configuration"  # a list of the strong store's voters cannot be decoded
 
 
+@exported_from("zmesh")
 class Incident(Struct, frozen=True, kw_only=True):
     """A refusal or a fault. It is reported once for each kind and source; the counters have the total."""
 

@@ -27,10 +27,10 @@ def load(name: str) -> ModuleType:
 
 
 def find(name: str, modules: Iterable[str]) -> object:
-    """Load the modules in turn until one defines a class or function of this name, and return that."""
+    """Load the modules in order until one has the public class or function with this name, and return it."""
     for module in modules:
         found = getattr(load(module), name, None)
-        if getattr(found, "__module__", None) == module:
+        if getattr(found, "__module__", None) == "zmesh":
             return found
     raise AttributeError(f"no module of zmesh defines {name!r}")
 

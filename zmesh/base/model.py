@@ -15,6 +15,7 @@ from numbers import Real
 
 import msgspec
 
+from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 
 __all__ = [
@@ -46,6 +47,7 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
+@exported_from("zmesh")
 class NodeStatus(enum.Enum):
     """The state of a node or an agent. Only ACTIVE agents get messages that are sent to a capability."""
 
@@ -55,6 +57,7 @@ class NodeStatus(enum.Enum):
     MAINTENANCE = "maintenance"  # alive, but not chosen for new work
 
 
+@exported_from("zmesh")
 class MessageType(enum.IntEnum):
     """The purpose of a message. The numbers are on the wire."""
 
@@ -66,6 +69,7 @@ class MessageType(enum.IntEnum):
     BROADCAST = 5  # a published or broadcast message
 
 
+@exported_from("zmesh")
 class MessagePriority(enum.IntEnum):
     """Messages of a higher priority overtake those of a lower one. The numbers are on the wire."""
 
@@ -75,6 +79,7 @@ class MessagePriority(enum.IntEnum):
     CRITICAL = 3  # the same, before HIGH
 
 
+@exported_from("zmesh")
 class MessageState(enum.StrEnum):
     """The delivery state of a message."""
 
@@ -85,6 +90,7 @@ class MessageState(enum.StrEnum):
     FAILED = "failed"  # it will never be handled, or was lost with its receiver's node
 
 
+@exported_from("zmesh")
 class Overflow(enum.Enum):
     """What happens when an agent's mailbox is full."""
 
@@ -94,6 +100,7 @@ class Overflow(enum.Enum):
     FAIL = "fail"  # the same, and the receipt of the dropped message fails
 
 
+@exported_from("zmesh")
 class ConsistencyLevel(enum.Enum):
     """The consistency of a key in the shared state."""
 
@@ -103,6 +110,7 @@ class ConsistencyLevel(enum.Enum):
     STRONG = "strong"  # all reads and writes have one order; needs most voters
 
 
+@exported_from("zmesh")
 class Choice(enum.StrEnum):  # strings, because C code hashes them: a Capability is often created for one send
     """How to choose one of the agents with a capability; docs/design/05-routing.md compares the strategies."""
 
@@ -116,6 +124,7 @@ class Choice(enum.StrEnum):  # strings, because C code hashes them: a Capability
     NEAREST = "nearest"  # agents on this node; if there are none, on this machine, then in this zone, then anywhere
 
 
+@exported_from("zmesh")
 class Capability(msgspec.Struct, frozen=True, cache_hash=True):
     """A destination chosen by what an agent can do, not by its id: ``Capability("summarize")``.
 
@@ -143,6 +152,7 @@ def destination(word: str) -> int | Capability:
     return int(word)
 
 
+@exported_from("zmesh")
 class AgentNode(msgspec.Struct, kw_only=True):
     """One agent, as listed in the registry."""
 
@@ -158,6 +168,7 @@ class AgentNode(msgspec.Struct, kw_only=True):
     weight: int = 1  # its share of the messages sent with ``Choice.WEIGHTED``
 
 
+@exported_from("zmesh")
 class NodeInfo(msgspec.Struct, kw_only=True, frozen=True):
     """One node, as listed in the registry.
 
@@ -186,6 +197,7 @@ class NodeInfo(msgspec.Struct, kw_only=True, frozen=True):
     relay: str = ""  # the one of them through which this node reaches it, which may be this node; "" for a direct way
 
 
+@exported_from("zmesh")
 class MissingNode(msgspec.Struct, kw_only=True, frozen=True):
     """A node that this one cannot reach, because the network between them is cut."""
 
@@ -193,6 +205,7 @@ class MissingNode(msgspec.Struct, kw_only=True, frozen=True):
     since_ms: int  # the time of its last sign of life, in ms since the epoch
 
 
+@exported_from("zmesh")
 class MeshStatus(msgspec.Struct, kw_only=True, frozen=True):
     """Whether this node can reach the rest of the mesh. Nodes that left or stopped are not missing."""
 
@@ -226,6 +239,7 @@ def _new_message_id() -> str:
     return message_sources.get()[1]()
 
 
+@exported_from("zmesh")
 class AgentMessage(msgspec.Struct, gc=False):
     """A message between agents.
 
@@ -303,6 +317,7 @@ class AgentMessage(msgspec.Struct, gc=False):
         raise UsageError(f"{self!r:.200} is not a request, so it has no requester to report progress to")
 
 
+@exported_from("zmesh")
 class MissedMessages(msgspec.Struct, frozen=True):
     """``count`` consecutive messages that an agent will never get (``Agent.on_missed``)."""
 
@@ -313,6 +328,7 @@ class MissedMessages(msgspec.Struct, frozen=True):
     was_forbidden: bool = False  # a policy forbade the group meanwhile; otherwise the agent was too slow, or cut off
 
 
+@exported_from("zmesh")
 class DistributedState(msgspec.Struct, kw_only=True):
     """One value of the shared state, with the version vector that orders it against concurrent writes."""
 

@@ -11,6 +11,8 @@ from typing import Annotated, Final, Protocol, TypedDict, Unpack
 from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
+from zmesh.base.public import exported_from
+
 MAX_HOSTS: Final = 16
 MAX_RELAYS: Final = 4  # of one node
 MAX_AGENTS: Final = 10_000
@@ -67,6 +69,7 @@ class VoterPreference(enum.IntEnum):
     NO_VOTE = 5  # it says so
 
 
+@exported_from("zmesh.security")
 class AuthorityPart(enum.IntEnum):
     """Whether a node can certify others. This needs no proof: what the node signs proves itself."""
 

@@ -10,6 +10,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from zmesh.base.incidents import Incident
+from zmesh.base.public import exported_from
 
 
 class Counters(msgspec.Struct):
@@ -94,6 +95,7 @@ DURATION_BOUNDS_S: Final = (
 CLASSES: Final = 1 + len(DURATION_BOUNDS_S)
 
 
+@exported_from("zmesh")
 class Durations(msgspec.Struct, frozen=True):
     """The durations of something since the node joined, as a histogram."""
 
@@ -145,6 +147,7 @@ class DurationCounter:
         return Durations(tuple(self._counts), self._total_s)
 
 
+@exported_from("zmesh")
 class Statistics(Counters, frozen=True):  # type: ignore[misc]  # a dataclass could not, a Struct can
     """A frozen snapshot: a node's counters since it joined, and its present work."""
 
@@ -181,6 +184,7 @@ FAULTY_LOSSES: Final = tuple(
 )
 
 
+@exported_from("zmesh")
 class NodeActivity(Struct, frozen=True, kw_only=True):
     """What a node is doing, as it reports itself."""
 

@@ -15,6 +15,7 @@ from msgspec import Struct
 from zmesh.base.model import MeshStatus, check_timeout
 from zmesh.base.process.loop import LoopThread, finished
 from zmesh.base.process.tasks import Tasks
+from zmesh.base.public import exported_from
 from zmesh.coordinator.crash_backoff import CrashBackoff, Work
 from zmesh.coordinator.keyed.client import IDLE_S, Factory, KeyedAgents
 from zmesh.coordinator.partitions import REVIEW_S, Partitions
@@ -51,6 +52,7 @@ logger = logging.getLogger("zmesh.work")
 HOLDERS_S: Final = 5.0
 
 
+@exported_from("zmesh")
 class Holder(Struct, frozen=True):
     """The present holder of a lock, an election or a singleton."""
 
@@ -93,6 +95,7 @@ COME_OR_GONE: Final = (  # events that can change whether a node counts as dead
 )
 
 
+@exported_from("zmesh")
 class Coordination:
     """``network.coordinator``: locks, elections, singletons and keyed agents for the whole mesh."""
 

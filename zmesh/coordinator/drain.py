@@ -14,6 +14,7 @@ from msgspec.structs import asdict
 
 from zmesh.base.config import nearest
 from zmesh.base.model import check_timeout
+from zmesh.base.public import exported_from
 from zmesh.coordinator.member_events import CONNECTING_S, CONNECTING_STEP_S
 from zmesh.errors import (
     NetworkError,
@@ -41,6 +42,7 @@ logger = logging.getLogger("zmesh.coordinator.coordinator")
 # -- maintenance -------------------------------------------------------------------------------------------------------
 
 
+@exported_from("zmesh")
 class Unfinished(Struct, frozen=True, kw_only=True):
     """The node's unfinished work; false if there is none."""
 

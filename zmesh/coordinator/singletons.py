@@ -28,6 +28,7 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.loop import finished
 from zmesh.base.process.tasks import Tasks, is_cancelled
+from zmesh.base.public import exported_from
 from zmesh.coordinator.crash_backoff import CrashBackoff, Work, patiently
 from zmesh.coordinator.leases import AdaptiveLease
 from zmesh.errors import LockLost, MinorityPartition, NetworkError, Refused, UsageError
@@ -230,6 +231,7 @@ class ContinuousWork:
         await self._attempts.settle(timeout_s)
 
 
+@exported_from("zmesh")
 class Singleton:
     """Work that this node offers, and that one node of the mesh does at a time."""
 

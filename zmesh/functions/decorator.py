@@ -8,6 +8,7 @@ from functools import partial
 from types import MethodType
 from typing import Any, Final, NamedTuple, TypeVar, overload
 
+from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 
 Marked = TypeVar("Marked", bound=Callable[..., object])
@@ -38,6 +39,7 @@ def function(
     durable: bool = False,
     retries: int = 0,
 ) -> Callable[[Marked], Marked]: ...
+@exported_from("zmesh")
 def function(
     marked: Any = None,
     /,

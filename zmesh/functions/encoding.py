@@ -22,6 +22,7 @@ from typing import Any, Final, TypeVar, overload
 
 import msgspec
 
+from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, UsageError
 
 T = TypeVar("T")
@@ -65,6 +66,7 @@ def is_json(payload: Payload) -> bool:
     return not payload or not 0x80 <= payload[0] < 0xE0
 
 
+@exported_from("zmesh")
 def pack(value: object) -> bytes:
     """Encode a value as MessagePack, for a message or a shared value. It may be anything that a function can take.
 
@@ -80,6 +82,7 @@ def pack(value: object) -> bytes:
 def unpack(payload: Payload, kind: type[T]) -> T: ...
 @overload
 def unpack(payload: Payload, kind: object = ...) -> Any: ...
+@exported_from("zmesh")
 def unpack(payload: Payload, kind: object = Any) -> Any:
     """Decode what ``pack`` has made, or JSON, and check that it is of the type ``kind``.
 

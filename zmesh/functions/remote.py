@@ -23,6 +23,7 @@ from weakref import WeakKeyDictionary
 
 from zmesh.base.lazy import load
 from zmesh.base.model import Capability, Choice, MessagePriority
+from zmesh.base.public import exported_from
 from zmesh.errors import (
     HandlerFailed,
     InvalidArguments,
@@ -73,6 +74,7 @@ STREAM_OPTIONS: Final[Names] = (
 _SIGNATURES: Final = WeakKeyDictionary[Callable[..., Any], dict[tuple[bool, str | None], Signature]]()
 
 
+@exported_from("zmesh")
 class CallOptions(TypedDict, total=False):
     """The keyword arguments of ``AgentNetwork.remote``. They apply to each call of the remote."""
 
@@ -323,6 +325,7 @@ class BaseRemote(RemoteFunction):
         return f"{type(self).__name__}({self.name!r})"
 
 
+@exported_from("zmesh")
 class Remote(BaseRemote, Generic[P, R]):
     """A function of the mesh, made by ``AgentNetwork.remote``. Call it as the function itself, and await the result.
 
@@ -366,6 +369,7 @@ class Remote(BaseRemote, Generic[P, R]):
         return self._job(job_id)
 
 
+@exported_from("zmesh")
 class RemoteStream(BaseRemote, Generic[P, R]):
     """A generator of the mesh, made by ``AgentNetwork.remote``. Call it, and read its items with ``async for``."""
 
@@ -381,6 +385,7 @@ class RemoteStream(BaseRemote, Generic[P, R]):
         return await self._all(args, kwargs)
 
 
+@exported_from("zmesh")
 class NamedRemote(Remote[..., Any]):
     """A function that is known by its name alone. Only its worker checks the arguments; results are plain values."""
 
@@ -388,6 +393,7 @@ class NamedRemote(Remote[..., Any]):
         return NamedCall(self, args, kwargs)
 
 
+@exported_from("zmesh")
 class NamedCall(Coroutine[Any, Any, Any]):
     """A call by name. Await its result, or read its items with ``async for``. An awaited stream gives a list."""
 

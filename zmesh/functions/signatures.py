@@ -15,6 +15,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec.structs import asdict
 
+from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, InvalidArguments, UsageError
 from zmesh.functions.encoding import (
     MISSING,
@@ -38,6 +39,7 @@ _STREAMS: Final = (*_ASYNC_STREAMS, collections.abc.Iterator, collections.abc.Ge
 _EMPTY: Final = inspect.Parameter.empty
 
 
+@exported_from("zmesh")
 class FunctionInfo(msgspec.Struct, kw_only=True, frozen=True):
     """A function of the mesh, as it describes itself."""
 

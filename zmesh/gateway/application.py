@@ -40,6 +40,7 @@ from zmesh import (
     UsageError,
     WrongJobState,
 )
+from zmesh.base.public import exported_from
 from zmesh.gateway.a2a import endpoint as a2a
 from zmesh.gateway.http import dashboard as page
 from zmesh.gateway.http import jobs as job_api
@@ -82,6 +83,7 @@ _STATUS: Final[tuple[tuple[type[NetworkError], int], ...]] = (  # the first matc
 )
 
 
+@exported_from("zmesh.gateway")
 def app(network: AgentNetwork, *, origins: Sequence[str] = (), limits: Limits | None = None) -> Starlette:
     """Create the gateway of a network, to be served by uvicorn or mounted into your own application.
 

@@ -11,6 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh import NetworkError
+from zmesh.base.public import exported_from
 
 MIB: Final = 1024 * 1024
 BUSY_S: Final = 1  # when to retry if it is unknown when there will be room
@@ -25,6 +26,7 @@ class TooMuch(NetworkError):
         self.retry_s = retry_s
 
 
+@exported_from("zmesh.gateway")
 class Limits(Struct, frozen=True, kw_only=True):
     """The limits of a gateway's load. A single body has at most ``NetworkConfig.max_message_bytes``."""
 

@@ -24,6 +24,7 @@ from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES, 
 from zmesh.base.model import AgentMessage, Capability, MessagePriority, MessageType, MissedMessages, Overflow
 from zmesh.base.process.forks import senders
 from zmesh.base.process.loop import LoopThread
+from zmesh.base.public import exported_from
 from zmesh.base.records import AgentRecord
 from zmesh.errors import AgentExists, MessageFailed, NetworkError, NotJoined, PeerLost, UnknownAgent, UsageError
 from zmesh.messaging.durable.recipients import Recipients
@@ -82,6 +83,7 @@ NEWCOMER_S: Final = 5.0  # for the record of a new agent: it takes up to 1 s, in
 SYSTEM_AGENT: Final = 0  # the sender of messages from the network itself
 
 
+@exported_from("zmesh")
 class Agent:
     """An addressable actor on this node, made by ``AgentNetwork.register_agent``.
 

@@ -12,6 +12,7 @@ import msgspec
 
 from zmesh.base.limits import MESSAGE_ID_BYTES
 from zmesh.base.model import MessageState, NodeStatus
+from zmesh.base.public import exported_from
 from zmesh.errors import NetworkError, UsageError
 from zmesh.messaging.durable.service import report_from_journal
 from zmesh.messaging.links.data_plane import DataPlane
@@ -47,6 +48,7 @@ _ADVICE: Final[dict[str, str]] = {
 _RANKS: Final = (MessageState.HANDLED, MessageState.FAILED, MessageState.DELIVERED)
 
 
+@exported_from("zmesh")
 class NodeAccount(msgspec.Struct, frozen=True, kw_only=True):
     """One node's account of a message. ``state`` is a value of ``MessageState``, or "unknown"."""
 
@@ -58,6 +60,7 @@ class NodeAccount(msgspec.Struct, frozen=True, kw_only=True):
     trace_id: str = ""  # of the message's OpenTelemetry trace, if the node has recorded it
 
 
+@exported_from("zmesh")
 class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     """What became of a message, by the accounts of the nodes. ``advice`` says what to do, if anything."""
 
@@ -122,6 +125,7 @@ async def _asked(plane: DataPlane, rpc: NodeRpc, node_id: str, message_id: str) 
         return NodeAccount(node_id=node_id, state=UNKNOWN, detail=f"could not be asked: {error}")
 
 
+@exported_from("zmesh")
 def why_in_journal(path: Path, node_id: str, message_id: str) -> NodeAccount | None:
     """The account of a durable message in the journal of a stopped node; None if it has none. Blocks on the disk.
 

@@ -26,6 +26,7 @@ from typing import Final, TypeVar
 
 from zmesh.base.limits import MAX_TTL_MS
 from zmesh.base.model import AgentMessage
+from zmesh.base.public import exported_from
 from zmesh.base.statistics import Counters, DurationCounter
 from zmesh.errors import (
     HandlerFailed,
@@ -353,6 +354,7 @@ def ttl_of(timeout_s: float) -> tuple[int, float, float]:
     return ttl_ms, (ttl_ms - step) / 1000, ttl_ms / 1000
 
 
+@exported_from("zmesh")
 @contextmanager
 def without_deadline() -> Generator[None]:
     """Lift the deadline that a handler has from its requester, for work that must be finished in any case.

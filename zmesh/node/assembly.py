@@ -20,6 +20,7 @@ from zmesh.base.process.loop import LoopThread, do_all
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread
 from zmesh.base.process.timers import idle_interval_s
+from zmesh.base.public import exported_from
 from zmesh.base.records import AgentRecord, AuthorityPart, RecordChanges, StrongPart, VoterPreference
 from zmesh.base.statistics import Statistics
 from zmesh.coordinator.drain import Drainer, flush_links
@@ -65,6 +66,7 @@ if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
 logger = logging.getLogger("zmesh")
 
 
+@exported_from("zmesh")
 class NetworkInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The result of ``AgentNetwork.info``. ``addresses`` are those that other machines can connect to, best first."""
 
@@ -82,6 +84,7 @@ class NetworkInfo(msgspec.Struct, frozen=True, kw_only=True):
     relays: tuple[str, ...] = ()  # the members that forward to this node, because some nodes cannot dial it
 
 
+@exported_from("zmesh")
 class AuthorityMember(msgspec.Struct, frozen=True, kw_only=True):
     """A node that can admit machines, renew their certificates, and remove them from the mesh."""
 

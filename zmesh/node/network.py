@@ -40,6 +40,7 @@ from zmesh.base.lazy import load
 from zmesh.base.model import AgentMessage, Capability, DistributedState, Overflow, message_sources
 from zmesh.base.process.loop import finished
 from zmesh.base.process.startup_watchdog import starting
+from zmesh.base.public import exported_from
 from zmesh.base.statistics import NodeActivity, Statistics
 from zmesh.coordinator.drain import Unfinished
 from zmesh.errors import ConfigurationError, NotJoined, UsageError
@@ -89,6 +90,7 @@ R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 
 
+@exported_from("zmesh")
 class Context(CallContext):
     """The call or job that a function runs for. zmesh fills a first parameter of this type, unseen by callers."""
 
@@ -128,6 +130,7 @@ def _explaining_lack() -> Iterator[None]:
         ) from error
 
 
+@exported_from("zmesh")
 class AgentNetwork:
     """One node of a mesh.
 

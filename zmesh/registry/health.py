@@ -19,6 +19,7 @@ from msgspec import Struct
 
 from zmesh.base.model import is_number
 from zmesh.base.process.tasks import Tasks
+from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError
 
 logger = logging.getLogger("zmesh.registry.health")
@@ -29,6 +30,7 @@ STOP_PATIENCE_S: Final = 1.0  # a check that ignores its cancellation must not k
 Check = Callable[[], "Awaitable[bool | None] | bool | None"]
 
 
+@exported_from("zmesh")
 class HealthCheck(Struct, frozen=True):
     """A function that says whether an agent is healthy, and how often it is called. Raises ``ConfigurationError``.
 

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from zmesh.base.model import AgentNode, NodeInfo, NodeStatus, check_timeout
 from zmesh.base.process.loop import LoopThread
+from zmesh.base.public import exported_from
 from zmesh.base.records import AgentRecord, MemberEvent, MemberEventKind, NodeRecord, VoterPreference
 from zmesh.errors import NotJoined, RequestTimeout
 from zmesh.registry.agent_index import AgentIndex
@@ -27,6 +28,7 @@ CLOCKS_APART_MS: Final = 60_000  # clocks of members that differ by more are set
 MET_NOBODY: Final = "no other node of the mesh has been found"
 
 
+@exported_from("zmesh")
 class RegistryEventKind(enum.Enum):
     """The kind of a ``RegistryEvent``."""
 
@@ -54,6 +56,7 @@ LIVENESS_AFTER: Final = {  # a CHANGED event does not affect it
 KIND_OF: Final = {kind: RegistryEventKind[f"NODE_{kind.name}"] for kind in MemberEventKind}
 
 
+@exported_from("zmesh")
 class RegistryEvent(msgspec.Struct, frozen=True, kw_only=True):
     """One change. ``node`` is the node right after it.
 

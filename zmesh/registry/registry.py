@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 
 from zmesh.base.model import AgentNode, NodeInfo, NodeStatus, check_timeout
+from zmesh.base.public import exported_from
 from zmesh.base.records import AgentRecord, NodeRecord
 from zmesh.errors import PeerLost, UnknownAgent, UsageError
 from zmesh.registry.member_table import MemberTable, RegistryEvent, RegistryEventKind, agent_status
@@ -29,6 +30,7 @@ WHY_IDLE: Final = {  # why a node is given no work by capability
 }
 
 
+@exported_from("zmesh")
 class Registry:
     """The nodes and agents of the mesh, as this node knows them: ``AgentNetwork.registry``.
 
@@ -265,6 +267,7 @@ class Registry:
         self.table.close()
 
 
+@exported_from("zmesh")
 class RegistryView:
     """Nodes and agents as of the last event of ``Registry.watch``.
 

@@ -43,6 +43,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from zmesh.base.config import ASIDE, JOINED_LAST, parse_peer_address
+from zmesh.base.public import exported_from
 from zmesh.base.records import AuthorityPart
 from zmesh.base.sqlite.reserve import HEADROOM_BYTES, keep_shared_reserve, spare_bytes
 from zmesh.errors import ConfigurationError, KeystoreError, UsageError
@@ -128,6 +129,7 @@ GATEWAY = "gateway.json"
 JOURNAL = "messages.sqlite"
 
 
+@exported_from("zmesh.security")
 class Keystore:
     """The keys of one mesh in one home directory. Its methods block on the disk.
 
@@ -594,6 +596,7 @@ class Keystore:
             raise KeystoreError(f"{self._directory} holds files, but no mesh: move it away, and try again")
 
 
+@exported_from("zmesh.security")
 class RunningNode(Struct, frozen=True):
     """A node of this home directory that is running now."""
 
@@ -604,6 +607,7 @@ class RunningNode(Struct, frozen=True):
     no_way: str = ""  # cause and remedy, while its connections with a peer work in only one direction
 
 
+@exported_from("zmesh.security")
 class StateFiles(NamedTuple):
     """The files with a node's shared state. They may not exist."""
 
@@ -616,6 +620,7 @@ class StateFiles(NamedTuple):
         return cls(directory / "state.sqlite", directory / "strong.sqlite")
 
 
+@exported_from("zmesh.security")
 class IdentityLock:
     """Reserves an identity for this process, until it is released or the process ends.
 
@@ -725,6 +730,7 @@ def next_incarnation(now_ms: int, last: int) -> int:
 # -- the nodes of one mesh directory -----------------------------------------------------------------------------------
 
 
+@exported_from("zmesh.security")
 class StoredNode(HoldsSecrets, Struct, frozen=True):
     """A node's keys and certificate chain, as they are stored."""
 
@@ -853,6 +859,7 @@ class NodeStore:
 # -- names and certificates for the nodes of this machine --------------------------------------------------------------
 
 
+@exported_from("zmesh.security")
 def default_node_name() -> str:
     """This machine's host name without its domain, changed into a legal node name."""
     name = re.sub(r"[^A-Za-z0-9._-]", "-", socket.gethostname().partition(".")[0]).lstrip("._-")

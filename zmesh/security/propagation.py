@@ -7,10 +7,13 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
+from zmesh.base.public import exported_from
+
 Cause = Literal["off", "silent", "not_stored", "earlier_version", "refused", "not_asked"]
 MAX_NAMED: Final = 10  # machines in one sentence
 
 
+@exported_from("zmesh.security")
 class Unreached(Struct, frozen=True):
     """A node or a machine that was not reached, or did not do its part."""
 
@@ -19,6 +22,7 @@ class Unreached(Struct, frozen=True):
     detail: str  # for people: what that means, and what to do
 
 
+@exported_from("zmesh.security")
 class Reach(Struct, frozen=True):
     """Where an act on the mesh has taken effect."""
 
@@ -43,6 +47,7 @@ class Reach(Struct, frozen=True):
         return "; ".join(f"{some_of(found)} ({detail})" for detail, found in names.items())
 
 
+@exported_from("zmesh.security")
 def some_of(names: list[str] | tuple[str, ...]) -> str:
     """The first names, and the number of the others."""
     more = f" and {len(names) - MAX_NAMED:,} more" if len(names) > MAX_NAMED else ""

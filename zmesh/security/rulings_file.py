@@ -17,6 +17,7 @@ from typing import Final
 
 import msgspec
 
+from zmesh.base.public import exported_from
 from zmesh.errors import KeystoreError, ProtocolViolation
 from zmesh.security.crypto.certificates import decode_chain, encode_chain, is_genuine, prove
 from zmesh.security.crypto.keys import FileLock, StoredRecord, explained, is_there, load, save
@@ -124,6 +125,7 @@ class MembersFile(StoredRecord):
     certificates: dict[str, bytes] = msgspec.field(default_factory=dict)
 
 
+@exported_from("zmesh.security")
 class Rulings:
     """All rulings that this machine knows, and the newest policy. Thread-safe.
 

@@ -18,6 +18,7 @@ from typing import Final
 
 import msgspec
 
+from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.security.ca.authority import check_roles
 from zmesh.security.crypto.keys import FileLock, HoldsSecrets, StoredRecord, explained, load, save
@@ -33,6 +34,7 @@ FRESH_S: Final = 0.002  # a look at the file holds for so long, and so a change 
 NAME_FORM: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 
+@exported_from("zmesh.security")
 class Token(HoldsSecrets, msgspec.Struct, frozen=True, array_like=True):
     """A token as it is stored, without its text."""
 
@@ -72,6 +74,7 @@ def limits_of(may: Sequence[str]) -> Policy:
 _remembered_limits: Final = lru_cache(maxsize=1000)(limits_of)  # each request of a token needs them
 
 
+@exported_from("zmesh.security")
 class Tokens:
     """The tokens of one mesh on this machine. Every method raises ``KeystoreError`` if the file cannot be used."""
 

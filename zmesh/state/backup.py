@@ -17,6 +17,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from zmesh.base.public import exported_from
 from zmesh.base.sqlite.encryption import KEY_VARIABLE, encrypt_file, find_key, is_plain, looks_encrypted
 from zmesh.base.sqlite.files import (
     PAGE_BYTES,
@@ -53,6 +54,7 @@ GROUP_ID_BYTES: Final = 16
 LEAP: Final = 1 << 32  # more revisions and leases than the old group can have issued since the backup
 
 
+@exported_from("zmesh")
 def back_up_state(path: Path | str, copy: Path | str) -> list[JournalLoss]:
     """Copy the shared state of a stopped node, ``HOME/MESH/nodes/NAME/state.sqlite``, to a new file.
 
@@ -62,6 +64,7 @@ def back_up_state(path: Path | str, copy: Path | str) -> list[JournalLoss]:
     return _back_up_file(Path(path), Path(copy), SHARDS_FILE)
 
 
+@exported_from("zmesh")
 def back_up_strong_state(path: Path | str, copy: Path | str) -> list[JournalLoss]:
     """Copy the strong store of a stopped node, ``HOME/MESH/nodes/NAME/strong.sqlite``. Every voter has all keys.
 
@@ -83,6 +86,7 @@ def _back_up_file(path: Path, copy: Path, kind: Schema) -> list[JournalLoss]:
     return losses
 
 
+@exported_from("zmesh")
 def restore_state(copy: Path | str, path: Path | str) -> Path | None:
     """Replace a stopped node's shared state with a copy. Returns the old file's new name, or None if there was none.
 
@@ -92,6 +96,7 @@ def restore_state(copy: Path | str, path: Path | str) -> Path | None:
     return restore(Path(copy), Path(path), SHARDS_FILE)
 
 
+@exported_from("zmesh")
 def restore_strong_state(copy: Path | str, path: Path | str, node_id: str) -> Path | None:
     """Start the strong store anew from a copy. This stopped node is its only voter, until others join.
 

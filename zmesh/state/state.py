@@ -20,6 +20,7 @@ from zmesh.base.model import (
     check_timeout,
     is_agent_id,
 )
+from zmesh.base.public import exported_from
 from zmesh.errors import NetworkError, Refused, UsageError
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import Link
@@ -76,6 +77,7 @@ T = TypeVar("T")
 EVENTUAL = ConsistencyLevel.EVENTUAL
 
 
+@exported_from("zmesh")
 class State:
     """``network.state``: replicated values, versioned bytes and strong keys."""
 

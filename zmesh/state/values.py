@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
 import msgspec
 
 from zmesh.base.model import ConsistencyLevel, DistributedState
+from zmesh.base.public import exported_from
 from zmesh.errors import (
     ConcurrentWrites,
     ConfigurationError,
@@ -107,6 +108,7 @@ class Shared(Generic[V]):
         self._store.wrote(self._use, self.key)
 
 
+@exported_from("zmesh")
 class Counter(Shared[int]):
     """A number that any agent can add to. Concurrent additions all count."""
 
@@ -125,6 +127,7 @@ class Counter(Shared[int]):
         return crdt.total(shard.items(self.key))
 
 
+@exported_from("zmesh")
 class Flag(Shared[bool]):
     """On or off. A flag that is switched on and off concurrently is on."""
 
@@ -140,6 +143,7 @@ class Flag(Shared[bool]):
         return crdt.is_enabled(shard.items(self.key), self._store.wall_ms())
 
 
+@exported_from("zmesh")
 class Register(Shared[Any]):
     """Plain data. The last of several concurrent writes wins, by hybrid logical clocks, which respect causality."""
 
@@ -152,6 +156,7 @@ class Register(Shared[Any]):
         return None if item is None else decode_value(item.value)
 
 
+@exported_from("zmesh")
 class MultiRegister(Shared[list[Any]]):
     """Plain data. Concurrent writes are all kept, until an agent that has seen them writes again."""
 
@@ -264,6 +269,7 @@ class PartsView:
             self._shard = None
 
 
+@exported_from("zmesh")
 class SharedSet(SharedParts[list[Any]]):
     """Elements of plain data, in the same order on all nodes.
 
@@ -296,6 +302,7 @@ class SharedSet(SharedParts[list[Any]]):
         return parts
 
 
+@exported_from("zmesh")
 class SharedMap(SharedParts[dict[str, Any]]):
     """Fields with plain data. Each field is a register. A field that is set and removed concurrently stays."""
 
@@ -404,6 +411,7 @@ MAX_SIBLINGS: Final = 64  # concurrent values of a key; further writes are refus
 Merge = Callable[[Sequence[DistributedState]], bytes]
 
 
+@exported_from("zmesh")
 class Resolution(enum.Enum):
     """How ``get`` resolves concurrent values."""
 
@@ -525,6 +533,7 @@ MANY: Final = 32  # updates of a document, before they are merged into one
 MERGED_BYTES: Final = 256 * 1024
 
 
+@exported_from("zmesh")
 class Document:
     """``async with network.state.document("notes") as doc:`` gives a ``pycrdt.Doc`` that is shared within the block.
 

@@ -16,6 +16,7 @@ from msgspec import Struct
 from msgspec import field as struct_field
 from msgspec.structs import replace
 
+from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 
 __tracebackhide__ = True  # pytest shows the frames of users' tests and programs, and not this module's
@@ -32,6 +33,7 @@ def require(condition: object, what: str) -> None:
 QUANTILES = 1024
 
 
+@exported_from("zmesh.testing")
 @dataclass(frozen=True, slots=True)
 class Delay:
     """A distribution of delays in seconds. ``table`` has the middles of 1024 equally likely intervals, ascending.
@@ -93,6 +95,7 @@ _UNIT_EXPONENTIAL: Final = tuple(-math.log1p(-(i + 0.5) / QUANTILES) for i in ra
 # -- links -------------------------------------------------------------------------------------------------------------
 
 
+@exported_from("zmesh.testing")
 class Conditions(Struct, frozen=True):
     """How a link treats messages in one direction. ``loss``, ``duplicate`` and ``reorder`` are probabilities."""
 
@@ -116,6 +119,7 @@ TROUBLING_LOSS: Final = 0.3  # of all messages: more than protocols must tolerat
 EVERYONE: Final[tuple[str, ...] | None] = None  # for the sources or targets of a ``Rule``
 
 
+@exported_from("zmesh.testing")
 class Rule(Struct, frozen=True):
     """A change of the links from ``sources`` to ``targets`` while it is in force: names of hosts, None for all.
 
@@ -163,6 +167,7 @@ class Rule(Struct, frozen=True):
         )
 
 
+@exported_from("zmesh.testing")
 def between(some: tuple[str, ...], others: tuple[str, ...], *, both_ways: bool = True) -> tuple[Rule, ...]:
     """The rules that lose all messages from ``some`` to ``others``, and with ``both_ways`` those back."""
     require(not set(some) & set(others), "nobody can be on both sides of a cut")
@@ -179,6 +184,7 @@ def _either(first: float, second: float) -> float:
 SECTOR_BYTES: Final = 512  # what a disk writes whole or not at all
 
 
+@exported_from("zmesh.testing")
 class DiskConditions(Struct):
     """How a disk behaves now. Errors are probabilities for each call."""
 
@@ -207,6 +213,7 @@ class _Inode(Struct):
 _Change = dict[str, _Inode | None]  # names that lead to another file from then on, or to none, all at once
 
 
+@exported_from("zmesh.testing")
 class Disk:
     """A simulated disk with files in one directory.
 
@@ -355,6 +362,7 @@ class Disk:
         return kept - kept % SECTOR_BYTES if self._chance.random() < 0.5 else kept
 
 
+@exported_from("zmesh.testing")
 class DiskFile:
     """An open file. Offsets and lengths in bytes."""
 
@@ -418,6 +426,7 @@ def _write(content: bytearray, offset: int, data: bytes) -> None:
 EPOCH_MS = 1_700_000_000_000  # true time 0 on a correct wall clock
 
 
+@exported_from("zmesh.testing")
 class Clock:
     """The clocks of a host: a monotonic one that never goes back, and a wall clock that may be wrong.
 
@@ -477,12 +486,14 @@ class Clock:
 SEED_BYTES = 8
 
 
+@exported_from("zmesh.testing")
 def derive_seed(seed: int, *names: str | int) -> int:
     """A 64-bit seed for the purpose that ``names`` name, the same in every process and on every machine."""
     text = "\0".join([str(seed), *(f"{type(name).__name__}:{name}" for name in names)])
     return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=SEED_BYTES).digest(), "big")
 
 
+@exported_from("zmesh.testing")
 def stream(seed: int, *names: str | int) -> random.Random:
     """A random generator for the purpose that ``names`` name.
 

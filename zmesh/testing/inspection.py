@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from msgspec import Struct
 
 from zmesh.base.incidents import Incident
+from zmesh.base.public import exported_from
 from zmesh.messaging.groups.publisher import Groups
 from zmesh.messaging.links.link import Link
 from zmesh.messaging.outbox import Outbox
@@ -17,6 +18,7 @@ from zmesh.node.network import AgentNetwork
 from zmesh.state.weak.store import WeakStore
 
 
+@exported_from("zmesh.testing")
 class MailboxSnapshot(Struct, frozen=True, kw_only=True):
     """The mailbox of one agent of the node."""
 
@@ -27,6 +29,7 @@ class MailboxSnapshot(Struct, frozen=True, kw_only=True):
     """Handlers that have begun and not returned."""
 
 
+@exported_from("zmesh.testing")
 class QueueSnapshot(Struct, frozen=True, kw_only=True):
     """What the node's agents send to one peer, or to each other."""
 
@@ -45,6 +48,7 @@ class QueueSnapshot(Struct, frozen=True, kw_only=True):
     is_connected: bool  # Whether a connection stands.
 
 
+@exported_from("zmesh.testing")
 class GroupsSnapshot(Struct, frozen=True, kw_only=True):
     """From which peers this node gets broadcasts, and what is published to its groups."""
 
@@ -55,6 +59,7 @@ class GroupsSnapshot(Struct, frozen=True, kw_only=True):
     """Peers that pass broadcasts on to this node, and get them from it. In a small mesh there are none."""
 
 
+@exported_from("zmesh.testing")
 class StateSnapshot(Struct, frozen=True, kw_only=True):
     """Shared state, but for the strong store."""
 
@@ -71,6 +76,7 @@ class StateSnapshot(Struct, frozen=True, kw_only=True):
     """QUORUM reads and writes that wait for other nodes, and what is kept for them."""
 
 
+@exported_from("zmesh.testing")
 class NodeSnapshot(Struct, frozen=True, kw_only=True):
     """One moment of a node. Everything but ``incidents`` is empty while the network is not joined."""
 
@@ -110,6 +116,7 @@ class NodeSnapshot(Struct, frozen=True, kw_only=True):
         return [incident for incident in self.incidents if incident.kind == kind]
 
 
+@exported_from("zmesh.testing")
 def inspect_node(network: AgentNetwork) -> NodeSnapshot:
     """What the node of this network holds now. Call it on the thread of the network's event loop."""
     incidents = tuple(network.past_incidents())

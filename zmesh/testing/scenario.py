@@ -20,6 +20,7 @@ import msgspec
 from msgspec import Struct
 
 from zmesh.base.process.memory import rare_collections
+from zmesh.base.public import exported_from
 from zmesh.testing.conditions import EVERYONE, Conditions, Delay, Rule, between, stream
 from zmesh.testing.world import Host, LivenessFailure, SimulationFailure, World, WorldStatistics
 
@@ -29,6 +30,7 @@ Begin = Callable[[World, "Fault"], End | None]
 PLAIN_DELAY_S: Final = (0.0002, 0.002)
 
 
+@exported_from("zmesh.testing")
 class Fault(Struct, frozen=True):
     """One thing that goes wrong. ``for_s`` is 0 for faults that happen at once; ``amount`` depends on the kind."""
 
@@ -39,6 +41,7 @@ class Fault(Struct, frozen=True):
     amount: float = 0.0  # seconds, a share or bytes
 
 
+@exported_from("zmesh.testing")
 class Scenario(Struct, frozen=True):
     """One run: its network, its clocks and its faults. The seed also decides everything that chance does in it."""
 
@@ -62,6 +65,7 @@ class Scenario(Struct, frozen=True):
         return Conditions(delay, self.loss, self.duplicate, self.reorder, reorder_s=10 * self.delay_s[1])
 
 
+@exported_from("zmesh.testing")
 class Draw(Struct, frozen=True):
     """Allows a kind of fault, with ranges for its duration and its amount.
 
@@ -84,6 +88,7 @@ LASTING_FAULTS: Final = (
 )
 
 
+@exported_from("zmesh.testing")
 class Settings(Struct, frozen=True):
     """What a subject must endure: how many nodes, for how long, and which faults."""
 
@@ -100,6 +105,7 @@ class Settings(Struct, frozen=True):
     max_drift: float = 0.001  # of all clocks, as a share
 
 
+@exported_from("zmesh.testing")
 class Subject:
     """What is tested. Subclass it, and give it ``settings``. ``kinds`` may add kinds of faults of its own."""
 
@@ -132,6 +138,7 @@ FRAMES_SHOWN: Final = 4
 COLLECT_AFTER: Final = 50_000  # a simulation makes many objects and few cycles: this saves a tenth of the time
 
 
+@exported_from("zmesh.testing")
 @dataclass(frozen=True, slots=True)
 class Outcome:
     """The result of one run. ``digest`` is a fingerprint of all that happened, up to the failure if there was one."""
@@ -157,6 +164,7 @@ class Outcome:
         return re.sub(r"\d[\d.]*|\bn#", "#", f"{kind.partition(',')[0]}: {what}") if self.failure else ""
 
 
+@exported_from("zmesh.testing")
 def run_trial(scenario: Scenario, subject_class: type[Subject], *, full_trace: bool = False) -> Outcome:
     """Run a scenario. Failures, exceptions of the subject included, are in the outcome and not raised."""
     with rare_collections(COLLECT_AFTER):
@@ -208,11 +216,13 @@ CHANCE_OF_A_KIND: Final = 0.5
 QUIET_S: Final = 3.0  # at the start: everybody gets to know everybody
 
 
+@exported_from("zmesh.testing")
 def names_of(nodes: int) -> list[str]:
     """The names of a scenario's hosts."""
     return [f"n{number}" for number in range(nodes)]
 
 
+@exported_from("zmesh.testing")
 def draw_scenario(settings: Settings, seed: int) -> Scenario:
     """The scenario of a seed: the same one in every process."""
     chance = stream(seed, "scenario", settings.subject)

@@ -11,6 +11,7 @@ from typing import Any, Self, TypeVar
 
 from zmesh.base.config import PLAIN_SETTINGS, NetworkConfig
 from zmesh.base.model import message_sources
+from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.node.network import AgentNetwork
 from zmesh.testing.conditions import EVERYONE, LAN, Conditions, Rule, between
@@ -30,6 +31,7 @@ T = TypeVar("T")
 Main = Callable[["Place"], Coroutine[Any, Any, None]]
 
 
+@exported_from("zmesh.testing")
 class Place:
     """What a program written with asyncio has of its host. Iterate over it for ``(sender, message)``."""
 
@@ -85,6 +87,7 @@ class Place:
         return self._host.process is not None and self._host.run == self._run
 
 
+@exported_from("zmesh.testing")
 class CoroutineProcess(Process):
     """Runs ``main(place)`` on a loop of its own, by the clock of its host. An unhandled exception fails the simulation.
 
@@ -164,11 +167,13 @@ class CoroutineProcess(Process):
         raise SafetyViolation(told, at=self.host.world.now, host=self.host.name) from error
 
 
+@exported_from("zmesh.testing")
 def program(main: Main) -> Callable[[Host], CoroutineProcess]:
     """Make a program for ``World.add`` from a coroutine function."""
     return lambda host: CoroutineProcess(host, main)
 
 
+@exported_from("zmesh.testing")
 def direct(world: World, scenario: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that directs the scenario. While it sleeps, simulated time passes."""
     failures: list[BaseException] = []
@@ -210,6 +215,7 @@ def _place_of(task: asyncio.Task[Any]) -> str:
 POLL_S = 0.05
 
 
+@exported_from("zmesh.testing")
 class Simulation:
     """One simulated world for tests: start programs, let things go wrong, wait for what must hold.
 

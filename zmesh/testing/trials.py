@@ -24,6 +24,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from zmesh.base.public import exported_from
 from zmesh.base.version import __version__
 from zmesh.errors import UsageError
 from zmesh.testing.conditions import require
@@ -42,6 +43,7 @@ from zmesh.testing.scenario import (
 )
 
 
+@exported_from("zmesh.testing")
 def assert_holds(subject_class: type[Subject], seed: int | Scenario) -> Outcome:
     """For tests: run the scenario of a seed, or a given one. Raises ``AssertionError`` with a report if it fails."""
     scenario = seed if isinstance(seed, Scenario) else draw_scenario(subject_class.settings, seed)
@@ -325,6 +327,7 @@ MAX_TRIALS: Final = 1000  # a trial takes a fraction of a second, and few scenar
 SLACK_S: Final = 2.0  # after the failure, since the next simplification may delay it a little
 
 
+@exported_from("zmesh.testing")
 class Shrunk(Struct, frozen=True):
     """The outcome of the smallest failing scenario found, and how many trials that took."""
 
@@ -332,6 +335,7 @@ class Shrunk(Struct, frozen=True):
     trials: int  # how many were run
 
 
+@exported_from("zmesh.testing")
 def shrink(outcome: Outcome, run: Callable[[Scenario], Outcome], *, max_trials: int = MAX_TRIALS) -> Shrunk:
     """Look for a smaller scenario that fails in the same way. ``run`` runs one."""
     require(outcome.is_failure, "a trial that did not fail cannot be shrunk")

@@ -19,6 +19,7 @@ from typing import Any, Final, Protocol
 
 from msgspec import Struct
 
+from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.security.keystore import next_incarnation
 from zmesh.testing.conditions import LAN, QUANTILES, Clock, Conditions, Disk, Rule, Trace, require
@@ -27,6 +28,7 @@ from zmesh.testing.conditions import stream as random_stream
 __tracebackhide__ = True  # pytest shows the frames of users' tests and programs, and not this module's
 
 
+@exported_from("zmesh.testing")
 class SimulationFailure(AssertionError):
     """A property does not hold. ``at`` is simulated time in seconds."""
 
@@ -40,18 +42,21 @@ class SimulationFailure(AssertionError):
         super().__init__(f"{self.kind}, {at:.6f} s{where}: {what}")
 
 
+@exported_from("zmesh.testing")
 class SafetyViolation(SimulationFailure):
     """Something happened that must never happen."""
 
     kind = "safety violation"  # in words
 
 
+@exported_from("zmesh.testing")
 class LivenessFailure(SimulationFailure):
     """All faults were healed, and what must happen then did not, within its bound."""
 
     kind = "liveness failure"  # in words
 
 
+@exported_from("zmesh.testing")
 class Checker:
     """Watches what must never happen, and calls ``world.fail`` when it does. Override the methods that you need.
 
@@ -68,6 +73,7 @@ class Checker:
         """An event has happened."""
 
 
+@exported_from("zmesh.testing")
 class WorldStatistics(Struct, frozen=True):
     """Counters of a simulation."""
 
@@ -87,6 +93,7 @@ BATCH: Final = 4096  # events between two foldings of the trace
 Event = tuple[float, int, Callable[[Any, Any, Any], None], Any, Any, Any]
 
 
+@exported_from("zmesh.testing")
 class World:
     """Hosts on a network, under a virtual clock."""
 
@@ -284,6 +291,7 @@ SPIN_LIMIT: Final = 10_000  # timeouts at one instant: a machine whose deadline 
 Waiting = tuple[Callable[..., None], Any, Any]
 
 
+@exported_from("zmesh.testing")
 class Host:
     """A simulated computer with one program on it.
 
@@ -566,6 +574,7 @@ class Host:
 # -- programs on hosts -------------------------------------------------------------------------------------------------
 
 
+@exported_from("zmesh.testing")
 class Process:
     """One run of a program, from its start to its end. Subclass it to simulate a protocol.
 
@@ -599,6 +608,7 @@ class Process:
         """Called when the world is closed, for processes that were put into its ``graveyard``."""
 
 
+@exported_from("zmesh.testing")
 class Machine(Protocol):
     """A protocol without I/O: it takes inputs with the time, and returns effects in the order to carry them out."""
 
@@ -612,6 +622,7 @@ class Machine(Protocol):
         """When ``handle_timeout`` is due."""
 
 
+@exported_from("zmesh.testing")
 class MachineProcess(Process):
     """Runs a ``Machine``. A subclass says in ``perform`` how each effect is carried out."""
 
@@ -1019,6 +1030,7 @@ RETRANSMIT_S: Final = 0.2  # TCP's least timeout on Linux
 RECONNECT_S: Final = 0.1  # ZeroMQ's default interval
 
 
+@exported_from("zmesh.testing")
 class Stream:
     """A connection in one direction, from a process to whoever is at an address, as TCP or a ZeroMQ pipe has it.
 

@@ -61,5 +61,9 @@ def test_no_part_of_a_node_relies_on_a_pool():
     files = [
         path for path in (*root.rglob("*.py"), *root.glob("patterns/*.py")) if path != root / "base/process/threads.py"
     ]
-    found = [path for path in files if path.parent.name not in programs and pools.search(path.read_text("utf-8"))]
+    found = [
+        path
+        for path in files
+        if path.relative_to(root).parts[0] not in programs and pools.search(path.read_text("utf-8"))
+    ]
     assert not found, "use zmesh.base.process.threads: Python closes pools before atexit functions run"

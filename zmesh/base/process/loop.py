@@ -16,6 +16,7 @@ from typing import Any, ClassVar, Final, TypeVar
 from zmesh.base.process.forks import handled_signals
 from zmesh.base.process.startup_watchdog import is_limited, lift_limit, limit_start, starting
 from zmesh.base.process.threads import new_runner
+from zmesh.base.public import exported_from
 from zmesh.errors import InternalError, NetworkError, UsageError
 
 __all__ = ["LoopThread", "event_loop_name", "finished", "run", "wait_for_callback"]
@@ -33,6 +34,7 @@ def loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
     return uvloop.new_event_loop
 
 
+@exported_from("zmesh")
 def run(main: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine like ``asyncio.run``, on uvloop if it is installed.
 
@@ -178,6 +180,7 @@ class _Termination:
         task.cancel()
 
 
+@exported_from("zmesh")
 def event_loop_name() -> str:
     """The event loop that ``run`` uses: ``"uvloop"`` or ``"asyncio"``."""
     return "asyncio" if loop_factory() is None else "uvloop"

@@ -22,6 +22,7 @@ PORTABLE: Final = (
     "base.process.portability",
     "base.process.tasks",
     "base.process.threads",
+    "base.public",
     "errors",
     "messaging",
     "messaging.protocol",

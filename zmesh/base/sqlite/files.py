@@ -19,6 +19,7 @@ from zlib import crc32
 from msgspec import Struct
 
 from zmesh.base.process.portability import SQLITE_FULL_SYNC, full_sync
+from zmesh.base.public import exported_from
 from zmesh.base.sqlite.encryption import check_mark, connect_encrypted, encrypt_file, find_key, is_plain
 from zmesh.base.sqlite.reserve import LEAST_BYTES, reserve_of
 from zmesh.errors import JournalError
@@ -349,6 +350,7 @@ Cause = Literal[
 ]
 
 
+@exported_from("zmesh")
 class JournalLoss(Struct, frozen=True):
     """Data that was damaged or had to be deleted. Losses are counted by cause. ``detail`` is for the user."""
 

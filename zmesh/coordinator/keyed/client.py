@@ -23,6 +23,7 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import AgentMessage
 from zmesh.base.process.loop import finished
 from zmesh.base.process.tasks import Tasks
+from zmesh.base.public import exported_from
 from zmesh.coordinator.keyed.host import KeyedHost
 from zmesh.coordinator.keyed.runner import CUT_OFF, NOT_HERE, Factory, KeyedAgent, KeyedRunner
 from zmesh.coordinator.keyed.table import SLOTS, HostEntry, Slot, SlotTable, slot_of
@@ -69,6 +70,7 @@ def _encoded(key: object) -> bytes:
     return data
 
 
+@exported_from("zmesh")
 class KeyedAgents:
     """Agents with a key each: ``await accounts.request("alice", b"pay 5")``. ``Coordination.keyed`` returns them."""
 

@@ -23,6 +23,7 @@ import msgspec
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import AgentMessage
 from zmesh.base.process.tasks import Tasks, is_cancelled
+from zmesh.base.public import exported_from
 from zmesh.coordinator.keyed.table import SLOTS, slot_of
 from zmesh.coordinator.keyed.turns import TURN, AgentKey, DeadlockProbe, Turn, TurnAbandoned
 from zmesh.coordinator.singletons import LOOK_S, LeasedWork
@@ -53,6 +54,7 @@ CUT_OFF: Final = "the agent's node was cut off: whether the agent acted on the r
 HUNG: Final = "the handler took too long, and was cancelled: whether the agent acted on the request is unknown"
 
 
+@exported_from("zmesh")
 class KeyedAgent(Protocol):
     """The interface of an agent. Its ``stop``, if it has one, is called once when the agent ends or moves."""
 

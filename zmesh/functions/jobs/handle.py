@@ -10,6 +10,7 @@ from typing import Any, Final, Generic, TypeVar
 from msgspec.structs import replace
 
 from zmesh.base.model import check_timeout
+from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, InvalidArguments, JobCancelled, MinorityPartition, RequestTimeout, UnknownJob
 from zmesh.functions.encoding import Mismatch, as_json, is_json, reader_of, write
 from zmesh.functions.exceptions import Classes, own_error
@@ -23,6 +24,7 @@ R = TypeVar("R")
 LOOK_S: Final = 1.0  # for the first look at a job, at least
 
 
+@exported_from("zmesh")
 class Job(Generic[R]):
     """A job of the mesh, from ``Remote.spawn`` or ``Remote.job``. It goes on without this object and its process.
 

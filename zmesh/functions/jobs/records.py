@@ -8,6 +8,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta, Struct
 
+from zmesh.base.public import exported_from
 from zmesh.errors import MessageTooLarge, UsageError
 from zmesh.state.protocol.kv_store import KIB, VALUE_BYTES, Compare, CompareTarget, Delete, Operation, Put, Relation
 from zmesh.state.strong.access_check import JOBS
@@ -19,6 +20,7 @@ LEAST_WEIGHT = 10
 MOST_WEIGHT = 20
 
 
+@exported_from("zmesh")
 class JobState(enum.StrEnum):
     """How far a job is."""
 
@@ -33,6 +35,7 @@ class JobState(enum.StrEnum):
 ENDED: Final = (JobState.DONE, JobState.FAILED, JobState.CANCELLED)
 
 
+@exported_from("zmesh")
 class JobStatus(Struct, frozen=True, kw_only=True):
     """A job at one moment. Times are in ms since the epoch, by the clock of the node that has noted them."""
 
@@ -65,6 +68,7 @@ class JobStatus(Struct, frozen=True, kw_only=True):
         return self.state in ENDED
 
 
+@exported_from("zmesh")
 class JobStep(Struct, frozen=True):
     """A recorded step of a job."""
 
@@ -75,6 +79,7 @@ class JobStep(Struct, frozen=True):
     ended_ms: int  # when it ended; for a sleep, that may lie ahead
 
 
+@exported_from("zmesh")
 class JobCounts(Struct, frozen=True, kw_only=True):
     """How many jobs of one function are in each state. Ended jobs count while they are kept."""
 

@@ -10,6 +10,7 @@ from itertools import islice
 from math import inf
 from typing import Any, Final
 
+from zmesh.base.public import exported_from
 from zmesh.errors import InvalidArguments, Refused, UnknownJob, UsageError
 from zmesh.functions.catalog import Catalog
 from zmesh.functions.decorator import check_durable_name
@@ -30,6 +31,7 @@ MAX_OWNER_CHARS: Final = 200
 MAX_TAG_CHARS: Final = 4096  # of all tags of a job together
 
 
+@exported_from("zmesh")
 class Jobs:
     """``network.jobs``: the jobs of the mesh by their names, for programs that do not import the functions.
 

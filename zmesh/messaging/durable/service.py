@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple, Self
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.model import AgentMessage, Capability, MessagePriority, MessageState, MessageType, message_sources
 from zmesh.base.process.threads import in_thread
+from zmesh.base.public import exported_from
 from zmesh.base.sqlite.files import JournalLoss, holds_messages
 from zmesh.base.sqlite.journal import Done, Journal, wait_for
 from zmesh.errors import JournalError, NetworkError, NotJoined, UnknownAgent, UsageError
@@ -601,6 +602,7 @@ class PendingBatches:
 _TABLE = "CREATE TABLE IF NOT EXISTS zmesh_handled (message_id TEXT PRIMARY KEY) WITHOUT ROWID"
 
 
+@exported_from("zmesh")
 def once(connection: sqlite3.Connection, message: AgentMessage) -> bool:
     """Whether this durable message is handled for the first time, as far as the database of ``connection`` knows.
 
@@ -637,6 +639,7 @@ def _check_types(connection: object, message: object) -> None:
 # -- the journal of a stopped node -------------------------------------------------------------------------------------
 
 
+@exported_from("zmesh")
 class StoredDeadLetters:
     """The dead letters of a stopped node. For a running one see ``AgentNetwork.dead_letters``.
 

@@ -18,6 +18,7 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from zmesh.base.model import MessagePriority, MessageType
+from zmesh.base.public import exported_from
 from zmesh.base.sqlite.files import JOURNAL_ID_BYTES, META_TABLE, JournalLoss, Schema, Unreadable, keep_damaged
 from zmesh.base.sqlite.journal import BulkStatement, Done, Journal, Row, Sink
 from zmesh.errors import JournalError, check
@@ -273,6 +274,7 @@ class InboxEntry(NamedTuple):
     attempts: int
 
 
+@exported_from("zmesh")
 class DeadLetter(NamedTuple):
     """A message that has failed too often. ``letter`` is the number by which to replay or purge it."""
 

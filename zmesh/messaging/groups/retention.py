@@ -7,6 +7,7 @@ from typing import Final, Generic, TypeVar
 
 from msgspec import Struct
 
+from zmesh.base.public import exported_from
 from zmesh.base.wildcards import ONE, REST, WildcardIndex, is_pattern
 from zmesh.errors import ConfigurationError
 from zmesh.messaging.protocol.topics import RetainedStore
@@ -17,6 +18,7 @@ MAX_LIMIT_BYTES: Final = 1 << 30
 MAX_KEYS: Final = 1_000_000
 
 
+@exported_from("zmesh")
 class Retention(Struct, frozen=True, kw_only=True):
     """Keeps the last ``last`` messages of each key, in each group separately. Messages without a key count as one key.
 

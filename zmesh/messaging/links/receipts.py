@@ -20,6 +20,7 @@ import msgspec
 
 from zmesh.base.model import MessageState, is_number
 from zmesh.base.process.loop import LoopThread
+from zmesh.base.public import exported_from
 from zmesh.errors import MessageFailed, MessageRefused, NetworkError, RequestTimeout, UsageError
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.access_check import MessageAccessCheck
@@ -35,6 +36,7 @@ MAX_REFUSED: Final = 10_000  # refused messages of one session; the oldest are f
 MAX_SESSIONS: Final = 1000  # sessions that are over whose last numbers are remembered
 
 
+@exported_from("zmesh")
 class Receipt(msgspec.Struct, frozen=True, gc=False):
     """Tells how far a sent message has come. Every send returns one, which costs nothing until it is used."""
 

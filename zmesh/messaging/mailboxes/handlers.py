@@ -20,6 +20,7 @@ import msgspec
 
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.model import AgentMessage, MessageType
+from zmesh.base.public import exported_from
 from zmesh.errors import ExpectedError, InvalidArguments, MessageTooLarge
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, Route, StreamState, answer_route
 from zmesh.messaging.pending_requests import EXPECTED, INVALID_ARGUMENTS, MAILBOX_FULL, UNKNOWN_AGENT
@@ -43,6 +44,7 @@ ITEM: Final = Kind.ITEM
 OVERDRAWN: Final[contextvars.ContextVar[int | None]] = contextvars.ContextVar("zmesh_overdrawn", default=None)
 
 
+@exported_from("zmesh")
 def resumable(handler: Declared) -> Declared:
     """Declare that a handler can begin a stream at ``message.offset``, because it yields the same items each time.
 

@@ -25,6 +25,7 @@ from zmesh.base.limits import (
     WIRE_VERSION,
 )
 from zmesh.base.model import is_number
+from zmesh.base.public import exported_from
 from zmesh.errors import ProtocolViolation, UsageError
 
 FLAG_PROBE: Final = 1  # asks for an immediate acknowledgement
@@ -1004,6 +1005,7 @@ class Credit(msgspec.Struct, array_like=True, frozen=True):
     size: _Number
 
 
+@exported_from("zmesh")
 class Progress(msgspec.Struct, array_like=True, frozen=True):
     """A handler's progress: as a ``fraction`` from 0 to 1, or None if it is unknown, and in words."""
 

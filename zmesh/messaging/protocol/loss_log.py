@@ -13,6 +13,8 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from zmesh.base.public import exported_from
+
 # The loss ledger: which messages were not delivered or not handled, why and when. It is bounded; its counts are
 # complete.
 #
@@ -26,6 +28,7 @@ MAX_SUPERSEDED_LISTED: Final = 20  # such entries come all the time, and must no
 MAX_DETAIL: Final = 500  # characters; a handler's error may be of any length
 
 
+@exported_from("zmesh")
 class LossCause(enum.StrEnum):
     """Why a message was not delivered, or not handled."""
 
@@ -45,6 +48,7 @@ class LossCause(enum.StrEnum):
     TOO_LARGE = "too_large"  # published, and larger than a node takes: by its settings, or as an earlier version
 
 
+@exported_from("zmesh")
 class Loss(Struct, frozen=True):
     """``count`` lost messages, from ``message_id`` on. Nodes and agents are None if unknown or if there is none.
 

@@ -17,6 +17,7 @@ from typing import Final
 import msgspec
 
 from zmesh.base.model import Capability, Choice
+from zmesh.base.public import exported_from
 from zmesh.errors import NetworkError, UnknownAgent, UsageError
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.link import LinkTable
@@ -39,6 +40,7 @@ KEYED: Final = (Choice.RENDEZVOUS, Choice.STICKY)
 LOAD_AWARE: Final = frozenset((Choice.LEAST_OUTSTANDING, Choice.POWER_OF_TWO, Choice.STICKY))
 
 
+@exported_from("zmesh")
 class RouteInfo(msgspec.Struct, frozen=True):
     """An agent that may be chosen by capability, with its load and circuit breaker as this node knows them."""
 

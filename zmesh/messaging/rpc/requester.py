@@ -17,6 +17,7 @@ from msgspec import Struct
 
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.model import AgentMessage, Capability, MessagePriority, MessageType
+from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, PeerLost, RequestTimeout, UnknownAgent
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.outbox import OpenRequest, Outbox, Route
@@ -34,6 +35,7 @@ MAX_ROUTES: Final = 4096  # that one agent remembers for its requests
 MIN_TIMEOUT_S: Final = 0.001  # of a request whose agent became known, or was chosen, only as its timeout ran out
 
 
+@exported_from("zmesh")
 class RequestOptions(TypedDict, total=False):
     """Keyword arguments of ``Agent.request`` that few requests need."""
 

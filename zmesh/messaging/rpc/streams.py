@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
 from zmesh.base.model import Capability
 from zmesh.base.process.loop import LoopThread
+from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, NetworkError, PeerLost, RequestTimeout, UnknownAgent, UsageError
 from zmesh.messaging.mailboxes.handlers import NOT_RESUMABLE
 from zmesh.messaging.outbox import OpenRequest
@@ -35,6 +36,7 @@ class _Attempt(NamedTuple):
     followed: FollowedRequest
 
 
+@exported_from("zmesh")
 class Stream:
     """The items of an answer, made by ``Agent.stream``. Iterate over it once, from one task.
 

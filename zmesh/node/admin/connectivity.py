@@ -11,6 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh.base.incidents import Incident, IncidentKind
+from zmesh.base.public import exported_from
 from zmesh.base.records import NodeRecord, RelayPart
 from zmesh.errors import KeystoreError
 from zmesh.node.environment import ControlPlaneApi
@@ -19,6 +20,7 @@ from zmesh.security.keystore import RunningNode
 MAX_ASKED: Final = 3  # machines
 
 
+@exported_from("zmesh")
 class DialCheck(Struct, frozen=True, kw_only=True):
     """The result of ``AgentNetwork.check_dialling``."""
 

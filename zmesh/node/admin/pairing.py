@@ -20,6 +20,7 @@ from zmesh.base.config import PORTS_PER_NODE, parse_peer_address
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.loop import outcome
 from zmesh.base.process.threads import in_thread
+from zmesh.base.public import exported_from
 from zmesh.errors import InvitationError, NetworkError
 from zmesh.registry.discovery.addresses import Announcement, is_numeric
 from zmesh.registry.event_stream import EventStream
@@ -114,6 +115,7 @@ class _Connection:
         self._writer.close()
 
 
+@exported_from("zmesh")
 class JoinRequest:
     """A request of another machine to join this mesh. That machine shows a code to its user."""
 
@@ -259,6 +261,7 @@ async def _connect(hosts: Sequence[str], port: int, timeout_s: float = ANSWER_S)
 # -- pairing within a node ---------------------------------------------------------------------------------------------
 
 
+@exported_from("zmesh")
 class NearbyMesh(msgspec.Struct, frozen=True):
     """Another mesh on this network. This node is alone in its own mesh, and can join that one."""
 

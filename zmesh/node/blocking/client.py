@@ -11,6 +11,7 @@ from functools import lru_cache, partial
 from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack, overload
 
 from zmesh.base.config import NetworkConfig
+from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, NotJoined, UsageError
 from zmesh.functions.remote import CallOptions
 from zmesh.functions.service import is_serving_here
@@ -40,6 +41,7 @@ OWN_THREAD: Final = (
 _starting = threading.RLock()  # for the node of any client
 
 
+@exported_from("zmesh")
 def connect(config: NetworkConfig | None = None) -> BlockingClient:
     """A client that calls the functions of the mesh without asyncio: ``zmesh.connect().remote(summarize)(text)``.
 
@@ -50,6 +52,7 @@ def connect(config: NetworkConfig | None = None) -> BlockingClient:
     return BlockingClient(config)
 
 
+@exported_from("zmesh")
 class BlockingClient:
     """What ``connect`` returns. Make one for the whole program: all threads and forked processes can use it.
 

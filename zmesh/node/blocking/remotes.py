@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, ParamSpec, Prot
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.loop import own_lines
+from zmesh.base.public import exported_from
 from zmesh.errors import InternalError, InvalidArguments, NetworkError, NotJoined, UnknownFunction, UsageError
 from zmesh.functions.remote import BaseRemote, CallOptions, NamedRemote, RemoteStream, remote_for
 from zmesh.functions.service import FunctionService
@@ -185,6 +186,7 @@ class BaseBlockingRemote:
         return f"{type(self).__name__}({self.name!r})"
 
 
+@exported_from("zmesh")
 class BlockingRemote(BaseBlockingRemote, Generic[P, R]):
     """A function of the mesh, made by ``BlockingClient.remote``. Call it as the function itself.
 
@@ -225,6 +227,7 @@ class BlockingRemote(BaseBlockingRemote, Generic[P, R]):
         return BlockingJob(self, self._model._job(job_id).id)
 
 
+@exported_from("zmesh")
 class BlockingJob(Generic[R]):
     """A ``Job`` without ``await``. Any thread may use it. Ctrl-C ends the waiting, and not the job."""
 
@@ -270,6 +273,7 @@ class BlockingJob(Generic[R]):
         return f"BlockingJob({self.function!r}, {self.id!r})"
 
 
+@exported_from("zmesh")
 class BlockingRemoteStream(BaseBlockingRemote, Generic[P, R]):
     """A generator of the mesh, made by ``BlockingClient.remote``. Call it, and read its items with ``for``.
 
@@ -297,6 +301,7 @@ class BlockingRemoteStream(BaseBlockingRemote, Generic[P, R]):
         return results
 
 
+@exported_from("zmesh")
 class BlockingNamedRemote(BlockingRemote[..., Any]):
     """A function that is known by its name alone. A call returns a plain value, or a generator if it streams."""
 

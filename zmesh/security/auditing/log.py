@@ -37,6 +37,7 @@ from nacl.secret import SecretBox
 
 from zmesh.base.model import now_ms
 from zmesh.base.process.portability import full_sync
+from zmesh.base.public import exported_from
 from zmesh.base.sqlite.encryption import StorageKey, find_key
 from zmesh.base.sqlite.reserve import with_shared_reserve
 from zmesh.errors import JournalError, KeystoreError
@@ -58,6 +59,7 @@ FORMAT: Final = 1
 LOCK_TIMEOUT_S: Final = 10.0
 
 
+@exported_from("zmesh.security")
 class AuditEvent(enum.StrEnum):
     """The kinds of events in the audit log."""
 
@@ -106,6 +108,7 @@ class AuditEvent(enum.StrEnum):
         return self in (AuditEvent.COUNTERSIGNED, AuditEvent.WITNESSED)
 
 
+@exported_from("zmesh.security")
 class AuditEntry(Struct, frozen=True, omit_defaults=True, kw_only=True):
     """An entry of the audit log. No field contains the payload of a message, or a secret."""
 
@@ -155,6 +158,7 @@ def first_hash(log: str) -> str:
     return hashlib.blake2b(b"zmesh audit log 1\0" + log.encode(), digest_size=HASH_BYTES).hexdigest()
 
 
+@exported_from("zmesh.security")
 def acting_user() -> str:
     """The user who runs this process, in the form of ``AuditEntry.who``."""
     try:
@@ -163,6 +167,7 @@ def acting_user() -> str:
         return f"user {os.getuid()}"
 
 
+@exported_from("zmesh.security")
 class LogEnd(Struct, frozen=True):
     """The last entry of a log, which other nodes countersign."""
 
@@ -178,6 +183,7 @@ class _Tail(Struct):
     inode: int = 0  # a log that has begun anew has a file of the same name
 
 
+@exported_from("zmesh.security")
 class AuditFiles:
     """Appends to the files of a log, and reads them. Blocks on the disk. Several processes may append at once."""
 
@@ -444,6 +450,7 @@ class AuditFiles:
                 write_private(path, b"".join(line + b"\n" for line in box.seal(lines)))
 
 
+@exported_from("zmesh.security")
 class LineBox:
     """Encrypts and decrypts lines, each by itself. Without a key, it leaves them unchanged."""
 
@@ -635,6 +642,7 @@ def record_file_change(path: Path, event: AuditEvent, target: str = "", count: i
         note_at_once(mesh_directory, [act])
 
 
+@exported_from("zmesh.security")
 def note_at_once(mesh_directory: Path, entries: Iterable[AuditEntry]) -> None:
     """Write entries of a command, or about changes of the authority's records. Blocks.
 
@@ -649,6 +657,7 @@ def note_at_once(mesh_directory: Path, entries: Iterable[AuditEntry]) -> None:
 # -- queries -----------------------------------------------------------------------------------------------------------
 
 
+@exported_from("zmesh.security")
 class AuditQuery(Struct, frozen=True):
     """Selects entries of an audit log."""
 
@@ -687,6 +696,7 @@ def _has_word(text: str, word: str) -> bool:
     return word in text and re.search(rf"(?<![^\W_]){re.escape(word)}(?![^\W_])", text) is not None
 
 
+@exported_from("zmesh.security")
 class AuditFindings(Struct, frozen=True):
     """The result of a search in the audit log of one machine."""
 

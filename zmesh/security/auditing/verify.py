@@ -16,6 +16,7 @@ import msgspec
 from msgspec import Struct
 from nacl.signing import SigningKey
 
+from zmesh.base.public import exported_from
 from zmesh.errors import ProtocolViolation, UsageError
 from zmesh.security.auditing.log import (
     FORMAT,
@@ -96,6 +97,7 @@ def read_checkpoint(proof: bytes, mesh_id: str, authority_public: bytes) -> Chec
     return checkpoint
 
 
+@exported_from("zmesh.security")
 class AuditProblem(Struct, frozen=True):
     """The first problem in a log."""
 
@@ -104,6 +106,7 @@ class AuditProblem(Struct, frozen=True):
     text: str  # what is wrong
 
 
+@exported_from("zmesh.security")
 class AuditVerdict(Struct, frozen=True):
     """The result of a check. All entries before the problem are sound."""
 

@@ -14,6 +14,7 @@ from msgspec import Struct
 from msgspec.structs import astuple, replace
 
 from zmesh.base.config import nearest
+from zmesh.base.public import exported_from
 from zmesh.errors import KeystoreError, ProtocolViolation, UsageError
 from zmesh.security.ca.authority import NODE_LIFE_MS, PREFIX, SHARE_LIFE_MS, Authority, check_roles, parse_join_string
 from zmesh.security.ca.inventory import (
@@ -44,10 +45,12 @@ FOUNDING_ONLY: Final = (
 )
 
 
+@exported_from("zmesh.security")
 class UnknownNode(UsageError):
     """No machine of this name is known on this one. Others may know it."""
 
 
+@exported_from("zmesh.security")
 class Outcome(Struct, frozen=True):
     """The result of a decision."""
 
@@ -86,6 +89,7 @@ class _Member(Struct, frozen=True):
         return self.chain.public_keys[1 if "/" in self.verified.name else 0]
 
 
+@exported_from("zmesh.security")
 class Administration:
     """Makes rulings in the name of an authority. Blocks on the disk. Raises ``UsageError`` and ``KeystoreError``."""
 
@@ -444,6 +448,7 @@ class Administration:
         return "", digest  # an unknown key
 
 
+@exported_from("zmesh.security")
 def revocations(rulings: Rulings) -> list[Ruling]:
     """The revocations in force, the oldest first."""
     return [ruling for ruling in rulings.in_force() if ruling.standing is Standing.REVOKED]
@@ -454,6 +459,7 @@ def holders(rulings: Rulings) -> list[Ruling]:
     return [ruling for ruling in rulings.in_force() if ruling.standing is Standing.AUTHORITY]
 
 
+@exported_from("zmesh.security")
 def key_label(ruling: Ruling) -> str:
     """The fingerprint of a ruling's keys, which is shown if they have no name."""
     return show_fingerprint(ruling.subject[:10])

@@ -23,6 +23,7 @@ from nacl.exceptions import CryptoError
 from nacl.public import PrivateKey, PublicKey, SealedBox
 from nacl.signing import SigningKey
 
+from zmesh.base.public import exported_from
 from zmesh.errors import InvitationError, KeystoreError, UsageError
 from zmesh.security.auditing.log import AuditEntry, AuditEvent, acting_user, note_at_once
 from zmesh.security.crypto.certificates import (
@@ -96,6 +97,7 @@ _PROOF_CONTEXT = "zmesh enrol 1"
 _ANOTHER = "ask for a new one with `zmesh invite` on the machine that founded the mesh"
 
 
+@exported_from("zmesh.security")
 class Invitation(HoldsSecrets, Struct, frozen=True, kw_only=True):
     """The content of a join string."""
 
@@ -114,6 +116,7 @@ class Invitation(HoldsSecrets, Struct, frozen=True, kw_only=True):
         return label_of(self.invitation_id)
 
 
+@exported_from("zmesh.security")
 class EnrolRequest(Struct, frozen=True):
     """The request of a joining machine: its name and keys, and the proof that it has the invitation.
 
@@ -127,12 +130,14 @@ class EnrolRequest(Struct, frozen=True):
     proof: bytes  # 32 bytes
 
 
+@exported_from("zmesh.security")
 class EnrolAnswer(Struct, frozen=True):
     """The authority's answer. Only the joiner's CURVE secret key decrypts ``sealed``."""
 
     sealed: bytes  # the certificate and the gate's secret
 
 
+@exported_from("zmesh.security")
 class Enrolment(HoldsSecrets, Struct, frozen=True, kw_only=True):
     """A verified answer and the joiner's keys, for ``Keystore.save_enrolled``."""
 
@@ -177,6 +182,7 @@ def make_join_string(invitation: Invitation) -> str:
     return PREFIX + base64.urlsafe_b64encode(body + _checksum(body)).rstrip(b"=").decode()
 
 
+@exported_from("zmesh.security")
 def parse_join_string(text: str) -> Invitation:
     """Decode a join string. Raises ``InvitationError``, whose text never quotes the string.
 
@@ -197,6 +203,7 @@ def parse_join_string(text: str) -> Invitation:
         raise InvitationError("the join string is damaged or incomplete: copy the whole line again") from None
 
 
+@exported_from("zmesh.security")
 def make_request(invitation: Invitation, name: str, keys: NodeKeys) -> EnrolRequest:
     """The request of a machine that wants to join as ``name``."""
     proof = proof_for(invitation.secret, invitation.invitation_id, name, keys.curve_public, keys.signing_public)
@@ -221,6 +228,7 @@ def seal_answer(certificate: bytes, gate_secret: bytes, curve_public: bytes) -> 
         raise InvitationError("the enrolment request has no proper CURVE key") from None
 
 
+@exported_from("zmesh.security")
 def open_answer(invitation: Invitation, keys: NodeKeys, answer: EnrolAnswer, now_ms: int | None) -> Enrolment:
     """Decrypt an answer and verify it against the keys in the join string. Raises ``InvitationError``.
 
@@ -303,6 +311,7 @@ def _checksum(body: bytes) -> bytes:
 DAY_MS = 86_400_000
 
 
+@exported_from("zmesh.security")
 class IssuedCertificate(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
     """The keys for which a name was last certified. The name belongs to them."""
 
@@ -503,6 +512,7 @@ class Share(HoldsSecrets, Struct, frozen=True):
     certificate: bytes
 
 
+@exported_from("zmesh.security")
 class Authority(HoldsSecrets):
     """Issues certificates and invitations. Each invitation is for a number of machines.
 

@@ -17,6 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from zmesh.base.config import nearest
+from zmesh.base.public import exported_from
 from zmesh.errors import KeystoreError, ProtocolViolation
 from zmesh.security.ca.authority import Authority, AuthorityStore
 from zmesh.security.crypto.certificates import is_genuine, prove
@@ -36,6 +37,7 @@ FOUNDER: Final = "the machine that founded the mesh"  # no ruling names it until
 PAGE_BYTES: Final = 12_000  # with a signature and a certificate, a page is one record
 
 
+@exported_from("zmesh.security")
 class Machine(Struct, frozen=True, kw_only=True):
     """A machine that was admitted to the mesh. Times are in ms since the epoch; 0 and "" mean that it is not known."""
 
@@ -55,6 +57,7 @@ class Machine(Struct, frozen=True, kw_only=True):
     warnings: tuple[str, ...] = ()  # about roles that the policy does not name
 
 
+@exported_from("zmesh.security")
 class InvitationStatus(Struct, frozen=True, kw_only=True):
     """An invitation, without its secret. It is listed until a week after its end."""
 
@@ -70,6 +73,7 @@ class InvitationStatus(Struct, frozen=True, kw_only=True):
     is_open: bool  # a machine can join with it now
 
 
+@exported_from("zmesh.security")
 class InventoryListing(Struct, frozen=True):
     """The result of ``AgentNetwork.inventory``."""
 
@@ -88,6 +92,7 @@ class _SignedPage(Struct, frozen=True, array_like=True):
     certificate: bytes  # of the signer; empty for the founding key
 
 
+@exported_from("zmesh.security")
 class Inventory:
     """The inventory on one machine. Its methods block on the disk, and raise ``KeystoreError``."""
 
@@ -326,6 +331,7 @@ def role_warnings(roles: Iterable[str], named: frozenset[str] | None) -> tuple[s
     )
 
 
+@exported_from("zmesh.security")
 def warnings_about(machines: Iterable[Machine]) -> list[str]:
     """Each warning of these machines once, with the machines that it is about."""
     names: dict[str, list[str]] = {}

@@ -17,6 +17,7 @@ from msgspec import Struct
 from nacl.exceptions import BadSignatureError, CryptoError
 from nacl.signing import SigningKey, VerifyKey
 
+from zmesh.base.public import exported_from
 from zmesh.base.records import Alive, Statement
 from zmesh.security.crypto.keys import (
     HoldsSecrets,
@@ -130,6 +131,7 @@ def _malformed(detail: str) -> CertificateRefused:
     return CertificateRefused(RefusalReason.MALFORMED, f"the certificate cannot be read: {detail}")
 
 
+@exported_from("zmesh.security")
 class Identity(HoldsSecrets, Struct, frozen=True, kw_only=True):
     """A node's name, keys and certificate, and the keys of its mesh, with which it proves its identity.
 
@@ -175,6 +177,7 @@ class Identity(HoldsSecrets, Struct, frozen=True, kw_only=True):
 MAX_REMEMBERED: Final = 8192  # chains of some 500 bytes; all nodes of a process share them
 
 
+@exported_from("zmesh.security")
 class VerifiedCertificate(Struct, frozen=True):
     """A certificate whose signatures are genuine. ``Verifier.verify`` also checks its dates and the revocations."""
 
@@ -215,6 +218,7 @@ def why_revoked(name: str, revoked: str, ruling: Ruling) -> str:
     return f"{what} by `zmesh revoke` ({when}{by})"
 
 
+@exported_from("zmesh.security")
 class Verifier:
     """Checks whether certificate chains belong to this mesh. Has no secret, and is thread-safe.
 
@@ -311,6 +315,7 @@ BROADCAST_CONTEXT: Final = b"zmesh broadcast 1\0"
 MAX_STATEMENTS: Final = 16_384  # of some 200 bytes; all nodes of a process share them
 
 
+@exported_from("zmesh.security")
 class StatementSigner:
     """Signs and checks membership statements. ``now_ms`` is the clock by which certificates expire.
 
@@ -344,6 +349,7 @@ def check_signature(signing_public: bytes, payload: bytes, signature: bytes) -> 
     VerifyKey(signing_public).verify(STATEMENT_CONTEXT + payload, signature)
 
 
+@exported_from("zmesh.security")
 class BroadcastSigner:
     """Signs and checks broadcasts. ``now_ms`` is the clock by which certificates expire."""
 

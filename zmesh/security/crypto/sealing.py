@@ -21,6 +21,7 @@ from nacl.public import PrivateKey, PublicKey, SealedBox
 from nacl.secret import SecretBox
 from nacl.signing import SigningKey
 
+from zmesh.base.public import exported_from
 from zmesh.errors import Refused, UsageError
 from zmesh.security.crypto.certificates import Identity, Verifier, is_genuine, prove
 from zmesh.security.crypto.keys import z85_decode
@@ -33,6 +34,7 @@ SIGNATURE_BYTES: Final = 64
 MAX_READERS: Final = 1000  # some 90 bytes and 75 us each
 
 
+@exported_from("zmesh.security")
 class Unsealed(Struct, frozen=True):
     """Data that was decrypted, and the node that sealed it, as its signature proves."""
 

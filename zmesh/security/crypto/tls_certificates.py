@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct
 
 from zmesh.base.lazy import load
+from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.security.crypto.keys import HoldsSecrets
 
@@ -91,6 +92,7 @@ def is_local(host: str) -> bool:
     return any(address in network for network in LOCAL_NETWORKS)
 
 
+@exported_from("zmesh.security")
 class WebAuthority(HoldsSecrets):
     """The mesh's authority for browsers. Its key is derived from the founding key, so there is nothing to store."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from zmesh.base.public import exported_from
 from zmesh.security.policy.rules import ANYTHING, EVERYONE, Act, Actor, Grant, Party, PatternIndex, Policy, Words
 
 __all__ = ["compare_policies"]
@@ -13,6 +14,7 @@ EVERYTHING: Final = {(act, EVERYONE if act is Act.SEND else ANYTHING) for act in
 NO_POLICY: Final = Policy((), [Grant(EVERYONE, act, target) for act, target in sorted(EVERYTHING)])
 
 
+@exported_from("zmesh.security")
 def compare_policies(old: Policy | None, new: Policy | None) -> list[str]:
     """What changes if ``new`` replaces ``old``, such as ``guests may no longer ask map``. None allows everything.
 

@@ -17,6 +17,7 @@ from typing import Final, Protocol
 from msgspec import Struct
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.public import exported_from
 from zmesh.base.records import AgentRecord
 from zmesh.errors import Refused
 from zmesh.security.crypto.certificates import Verifier, decode_chain
@@ -56,6 +57,7 @@ class Directory(Protocol):
         """The agents of a node, by id."""
 
 
+@exported_from("zmesh.security")
 class Refusal(Struct, frozen=True):
     """A request that the policy forbids. ``what`` is the end of a sentence for ``zmesh policy explain``."""
 
@@ -67,6 +69,7 @@ class Refusal(Struct, frozen=True):
     observed: str = ""
 
 
+@exported_from("zmesh.security")
 class NodePolicy(Struct, frozen=True):
     """The policy on one node."""
 
@@ -77,6 +80,7 @@ class NodePolicy(Struct, frozen=True):
     refusals: tuple[Refusal, ...] = ()
 
 
+@exported_from("zmesh.security")
 class PolicyStatus(Struct, frozen=True):
     """The policy of a mesh, and the nodes where it is in force. Without a policy, everything is allowed."""
 

@@ -24,6 +24,7 @@ from typing import Any, Final, TypeVar
 from msgspec import Struct
 
 from zmesh.base.lazy import load
+from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, UsageError
 from zmesh.security.policy.rules import (
     ANYTHING,
@@ -46,6 +47,7 @@ MAX_POLICY_BYTES: Final = 256 * 1024  # 5,000 lines; each node keeps it, and sen
 MAX_PROBLEMS: Final = 20  # shown at a time
 
 
+@exported_from("zmesh.security")
 class PolicyProblem(Struct, frozen=True):
     """An error in a line of a policy, and what to write instead. Line 0 stands for the whole file."""
 
@@ -53,6 +55,7 @@ class PolicyProblem(Struct, frozen=True):
     text: str  # an explanation
 
 
+@exported_from("zmesh.security")
 class PolicyError(ConfigurationError):
     """A policy has errors. ``problems`` has them, in the order of the lines."""
 
@@ -68,6 +71,7 @@ class PolicyError(ConfigurationError):
         )
 
 
+@exported_from("zmesh.security")
 def read_policy(data: bytes, file: str = "policy.toml", *, is_signed: bool = False) -> Policy:
     """Parse a policy, and check its examples. ``file`` is the file's name in errors. Raises ``PolicyError``.
 

@@ -18,6 +18,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from zmesh.base.public import exported_from
 from zmesh.base.wildcards import ONE, REST
 
 __all__ = ["EVERYONE", "Act", "Actor", "Grant", "Party", "Policy"]
@@ -26,6 +27,7 @@ EVERYONE: Final = "everyone"  # the party of all nodes and agents of the mesh
 ANYTHING: Final = REST
 
 
+@exported_from("zmesh.security")
 class Act(enum.StrEnum):
     """The acts that can be granted. Their texts are used in a policy's sentences: ``planner may send to robots``."""
 
@@ -45,6 +47,7 @@ STATE_ACTS: Final = (Act.READ, Act.WRITE, Act.LOCK)
 NODE_ACTS: Final = (Act.OFFER, Act.ADMINISTER)  # granted to nodes alone, since an agent's capabilities depend on OFFER
 
 
+@exported_from("zmesh.security")
 class Actor(Struct, frozen=True, cache_hash=True):
     """An agent on its node. ``capabilities`` are those that the node may offer, as found by ``Policy.actor``."""
 
@@ -54,6 +57,7 @@ class Actor(Struct, frozen=True, cache_hash=True):
     party: str = ""  # for the policy's own examples: an arbitrary member of this party
 
 
+@exported_from("zmesh.security")
 class Grant(Struct, frozen=True):
     """A right of a party. ``target`` is a name or a pattern; for SEND it is a party."""
 
@@ -66,6 +70,7 @@ class Grant(Struct, frozen=True):
         return f"{self.party} may {self.act}" + (f" {self.target}" if self.act is not Act.ADMINISTER else "")
 
 
+@exported_from("zmesh.security")
 class Party(Struct, frozen=True):
     """A named set of nodes and agents: all that one of its lists names."""
 
@@ -200,6 +205,7 @@ class Grants:
         return (self.all[number] for number in self._index.overlapping(words_of(self._act, target)))
 
 
+@exported_from("zmesh.security")
 class Policy:
     """An immutable table of grants, which caches its decisions."""
 

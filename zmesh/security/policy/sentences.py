@@ -9,6 +9,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from zmesh.base.public import exported_from
 from zmesh.base.wildcards import ONE
 from zmesh.errors import UsageError
 from zmesh.security.policy.rules import (
@@ -40,6 +41,7 @@ KEYS: Final = {  # the keys that follow ``may.`` in the file
 }
 
 
+@exported_from("zmesh.security")
 class PolicySentence(Struct, frozen=True):
     """``WHO may [not] ACT TARGET``: an example in a policy, or a question about it."""
 
@@ -63,6 +65,7 @@ _ACTS: Final = {act.partition(" ")[0]: act for act in Act}
 SENTENCE_FORM: Final = "write 'WHO may ask WHAT' or 'WHO may not publish to GROUP', for example"
 
 
+@exported_from("zmesh.security")
 def parse_sentence(text: str, policy: Policy, line: int = 0) -> PolicySentence:
     """Parse an example or a question, which may leave out ``may``. Raises ``UsageError``."""
     found = _SENTENCE.fullmatch(text.strip())
@@ -79,6 +82,7 @@ def parse_sentence(text: str, policy: Policy, line: int = 0) -> PolicySentence:
     return PolicySentence(found["who"], act, target or ANYTHING, found["no"] is None, line)
 
 
+@exported_from("zmesh.security")
 def is_named(who: str, policy: Policy) -> bool:
     """Whether the policy has a party with this name, or names this node."""
     return who in policy.parties or ("/" not in who and len(policy.parties_of(Actor(who))) > 1)
@@ -96,6 +100,7 @@ def actor_named(who: str, policy: Policy) -> Actor:
     )
 
 
+@exported_from("zmesh.security")
 class PolicyAnswer(Struct, frozen=True):
     """The answer of a policy to a sentence.
 
@@ -108,6 +113,7 @@ class PolicyAnswer(Struct, frozen=True):
     missing: str = ""  # such as ``may.ask = ["map"] in [guests]``
 
 
+@exported_from("zmesh.security")
 def ask_policy(policy: Policy, sentence: PolicySentence, actor: Actor | None = None) -> PolicyAnswer:
     """Check a sentence against a policy. ``actor`` is its subject, if that is known. Raises ``UsageError``."""
     actor = actor_named(sentence.who, policy) if actor is None else actor

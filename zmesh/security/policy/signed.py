@@ -9,6 +9,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct
 
+from zmesh.base.public import exported_from
 from zmesh.errors import ProtocolViolation
 from zmesh.security.crypto.certificates import is_genuine
 from zmesh.security.policy.parser import MAX_POLICY_BYTES
@@ -20,6 +21,7 @@ MAX_BYTES: Final = MAX_POLICY_BYTES + 8192
 MAX_NUMBER: Final = (1 << 63) - 1
 
 
+@exported_from("zmesh.security")
 class PolicyOrder(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """An order of the authority to put a policy in force. The one with the greatest ``number`` counts."""
 

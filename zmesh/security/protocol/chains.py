@@ -15,6 +15,7 @@ from itertools import pairwise
 
 from msgspec import Struct
 
+from zmesh.base.public import exported_from
 from zmesh.errors import Refused
 
 __all__ = [
@@ -36,6 +37,7 @@ SIGNATURE_BYTES = 64
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}(/[A-Za-z0-9][A-Za-z0-9._-]{0,30})?")
 
 
+@exported_from("zmesh.security")
 class RefusalReason(enum.StrEnum):
     """Why a certificate is refused. The values are used in counters and incidents."""
 
@@ -48,6 +50,7 @@ class RefusalReason(enum.StrEnum):
     REVOKED = "revoked"  # the authority has revoked it
 
 
+@exported_from("zmesh.security")
 class CertificateRefused(Refused):
     """A certificate chain breaks a rule. ``reason_code`` is the fixed word, the text is for users."""
 

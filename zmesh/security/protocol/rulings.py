@@ -14,6 +14,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
+from zmesh.base.public import exported_from
 from zmesh.errors import ProtocolViolation
 from zmesh.security.protocol.chains import KEY_BYTES, NAME_PATTERN
 
@@ -25,6 +26,7 @@ DIGEST_MASK: Final = (1 << 64) - 1
 _Time = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
 
 
+@exported_from("zmesh.security")
 class Standing(enum.IntEnum):
     """The rights of a node's keys."""
 
@@ -33,6 +35,7 @@ class Standing(enum.IntEnum):
     AUTHORITY = 2  # to certify and revoke other nodes
 
 
+@exported_from("zmesh.security")
 class Ruling(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The authority's decision about one node's keys. A higher ``number`` replaces lower ones for the same keys."""
 

@@ -18,6 +18,7 @@ from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct
 
+from zmesh.base.public import exported_from
 from zmesh.errors import check
 
 # -- commands: the contents of the log ---------------------------------------------------------------------------------
@@ -145,6 +146,7 @@ Command = Txn | GrantLease | RevokeLease | ExpireLeases | SessionCommand
 # -- results: the store's answers --------------------------------------------------------------------------------------
 
 
+@exported_from("zmesh")
 class KeyValue(Struct, array_like=True, frozen=True, gc=False):
     """A key's state after a transaction. In an event, version 0 means that the key was deleted."""
 

@@ -24,6 +24,7 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.model import check_state_key, check_timeout
 from zmesh.base.process.tasks import Tasks
+from zmesh.base.public import exported_from
 from zmesh.errors import InternalError, LeaseGone, LockLost, MinorityPartition, NetworkError, RequestTimeout, UsageError
 from zmesh.state.protocol.kv_store import (
     Compare,
@@ -201,6 +202,7 @@ class ChangesGone(NetworkError):
         super().__init__("changes from so long ago are no longer stored: read the keys, and watch again")
 
 
+@exported_from("zmesh")
 class StrongMember(msgspec.Struct, frozen=True, kw_only=True):
     """A voter or learner of the strong store, as the leader sees it. Without a leader, only its name is known."""
 
@@ -209,6 +211,7 @@ class StrongMember(msgspec.Struct, frozen=True, kw_only=True):
     silent_s: float = 0.0  # time since the leader last heard from it
 
 
+@exported_from("zmesh")
 class StrongStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The group that holds the strong store, as ``node_id`` sees it: its leader, or another member if there is none.
 
@@ -382,6 +385,7 @@ TIMEOUT_S: Final = 5.0
 MAX_TTL_S: Final = 10 * 365 * 24 * 3600
 
 
+@exported_from("zmesh")
 class Fence(msgspec.Struct, frozen=True):
     """Makes a strong write conditional: it takes effect only while the lock, singleton or keyed agent is still held.
 
@@ -416,6 +420,7 @@ async def change(
     return done
 
 
+@exported_from("zmesh")
 class StrongValue:
     """A strong key. A read sees every write that was acknowledged before, on any node.
 
@@ -506,6 +511,7 @@ class StrongValue:
                 yield change.value if change.version else None
 
 
+@exported_from("zmesh")
 class Transaction:
     """The reads and writes of a function passed to ``state.transact``.
 
@@ -653,6 +659,7 @@ def checked_lock_ttl(ttl_s: object) -> float:
     return ttl_s
 
 
+@exported_from("zmesh")
 class Lock:
     """A lock for the whole mesh: ``async with coordinator.lock("name") as lock:`` waits until it is free.
 
@@ -799,6 +806,7 @@ def lease_of(lock: Lock) -> HeldLease:
     return lock._lease
 
 
+@exported_from("zmesh")
 class ElectedLeader(NamedTuple):
     """The leader of an election: the value that it passed, and its fencing token."""
 
@@ -806,6 +814,7 @@ class ElectedLeader(NamedTuple):
     fencing_token: int  # grows with each leader
 
 
+@exported_from("zmesh")
 class Election:
     """Elects one leader. The first candidate leads until it stops or is cut off, then the next one does."""
 
