@@ -1,4 +1,24 @@
-"""Keys, certificates and invitations: how a node proves that it is a member of a mesh (docs/spec/04-trust.md)."""
+"""Who is a member of a mesh, how a node proves it, and what it may do (docs/spec/04-trust.md).
+
+Every mesh has its own certificate authority. A machine is admitted with an invitation, and gets a certificate that
+binds its keys to its name. Every connection is authenticated with these keys. There is no server to ask: the
+authority's later decisions, such as revocations and policies, are signed *rulings* that every node stores and passes
+on. All of this is kept in a key directory on each machine, which ``Keystore`` opens.
+
+    api.py                 the public names of this package
+    keystore.py            ``Keystore``: the key directory, and the identities of this machine's nodes
+    rulings_file.py        the encoding of rulings, and the file that has them
+    inventory_file.py      the file of known machines and invitations
+    propagation.py         ``Reach``: the machines on which a decision has taken effect
+    tokens.py              tokens for clients of the gateway, which are not nodes
+    encryption_at_rest.py  encrypts the files of a machine
+    backup_file.py         the format of a backup
+    protocol/              the rules of certificates and rulings, without I/O
+    crypto/                keys, signatures, handshakes and sealed data
+    ca/                    the certificate authority: invitations, enrolment, revocation
+    policy/                authorization: who may do what
+    auditing/              the tamper-evident audit log
+"""
 
 from importlib import import_module
 from typing import TYPE_CHECKING
