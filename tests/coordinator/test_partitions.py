@@ -13,11 +13,11 @@ def missing(*events: tuple[float, str], until_s: float = 0.0, are_others_heard: 
     detector, now = PartitionDetector(), 0.0
     for now, what in events:
         if what.startswith("-"):
-            detector.is_known(now, what[1:])
+            detector.remove(now, what[1:])
         else:
             detector.add_silent(now, what, MACHINES[what], int(now * 1000))
-        detector.review(now, lambda: are_others_heard)
-    detector.review(max(now, until_s), lambda: are_others_heard)
+        detector.classify(now, lambda: are_others_heard)
+    detector.classify(max(now, until_s), lambda: are_others_heard)
     return [node.node_id for node in detector.missing()]
 
 
@@ -38,7 +38,7 @@ def test_who_hears_nobody_any_more_may_be_cut_off_itself() -> None:
     detector = PartitionDetector()
     for now, name, are_others_heard in ((1.0, "b", True), (60.0, "c", False)):
         detector.add_silent(now, name, MACHINES[name], 0)
-        detector.review(now, lambda heard=are_others_heard: heard)
+        detector.classify(now, lambda heard=are_others_heard: heard)
     assert [node.node_id for node in detector.missing()] == ["c"]  # b fell silent while c was heard
 
 
@@ -56,7 +56,7 @@ def test_the_return_of_a_node_that_was_not_missing_says_nothing_of_those_that_ar
     detector = PartitionDetector()
     for now, name, are_others_heard in ((1.0, "b", True), (60.0, "c", False)):
         detector.add_silent(now, name, MACHINES[name], 0)
-        detector.review(now, lambda heard=are_others_heard: heard)
-    detector.is_known(61.0, "b")
-    detector.review(62.0 + partitions.STRAGGLER_S, lambda: True)
+        detector.classify(now, lambda heard=are_others_heard: heard)
+    detector.remove(61.0, "b")
+    detector.classify(62.0 + partitions.STRAGGLER_S, lambda: True)
     assert [node.node_id for node in detector.missing()] == ["c"]

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from itertools import groupby
 from pathlib import PurePath
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Protocol
 
 from msgspec import Struct
 
@@ -18,8 +18,9 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.base.public import exported_from
 from zmesh.coordinator.crash_backoff import CrashBackoff, Work
 from zmesh.coordinator.keyed.client import IDLE_S, Factory, KeyedAgents
-from zmesh.coordinator.partitions import REVIEW_S, Partitions
+from zmesh.coordinator.partitions import Partitions
 from zmesh.coordinator.periodic import Periodic, parse_interval
+from zmesh.coordinator.processes import ProcessDirectory
 from zmesh.coordinator.singletons import (
     QUEUE,
     ContinuousWork,
@@ -64,28 +65,27 @@ class Holder(Struct, frozen=True):
     node_id: str = ""  # the node that holds a lock or does the work; "" for a leader, and for locks of earlier versions
 
 
-class ProcessDirectory(NamedTuple):
-    """What work of a higher layer needs to know of others. A process is a node's name and incarnation."""
-
-    store: StrongStore
-    own: Callable[[], str]
-    is_up: Callable[[str], bool]
-    has_ended: Callable[[str], bool]  # so that its leases may be revoked
-    is_unheard: Callable[[str], bool]  # this node has never heard of it, although it is not cut off
-
-
 class Drainable(Protocol):
-    """Work of a higher layer that moves as singletons do: the jobs."""
+    """Work of a higher layer that moves to other nodes when this one is drained, as singletons do: the jobs."""
 
     @property
-    def unfinished(self) -> int: ...
-    def nodes_changed(self) -> None: ...
-    def rest(self) -> None: ...
-    def resume(self) -> None: ...
-    async def leave(self, timeout_s: float) -> None: ...
+    def unfinished(self) -> int:
+        """How much work is still running on this node."""
+
+    def nodes_changed(self) -> None:
+        """Nodes have died, restarted or returned."""
+
+    def drain(self) -> None:
+        """Take no new work, and begin to hand over what is running."""
+
+    def resume(self) -> None:
+        """Take work again."""
+
+    async def leave(self, timeout_s: float) -> None:
+        """Hand everything over, because the node leaves."""
 
 
-COME_OR_GONE: Final = (  # events that can change whether a node counts as dead
+LIVENESS_EVENTS: Final = (  # events that can change whether a node counts as dead
     RegistryEventKind.NODE_SUSPECTED,
     RegistryEventKind.NODE_DIED,
     RegistryEventKind.NODE_LEFT,
@@ -97,7 +97,11 @@ COME_OR_GONE: Final = (  # events that can change whether a node counts as dead
 
 @exported_from("zmesh")
 class Coordination:
-    """``network.coordinator``: locks, elections, singletons and keyed agents for the whole mesh."""
+    """``network.coordinator``: locks, elections, singletons and keyed agents for the whole mesh.
+
+    All of them are leases in the strong store, so they need a majority of its voters. This object keeps the work that
+    this node offers, and hands it over to other nodes when this one is drained or leaves.
+    """
 
     def __init__(
         self,
@@ -110,9 +114,9 @@ class Coordination:
         partitions: Partitions,
     ) -> None:
         """``dead_after_s`` is that of ``Timings``."""
-        self._trust_s = validity_s_of(dead_after_s)
+        self._validity_s = validity_s_of(dead_after_s)
         self._partitions = partitions
-        self._messenger = messenger
+        self._agent_manager = messenger
         self._request_timeout_s = request_timeout_s
         self._store = store
         self._runtime = plane.runtime
@@ -123,10 +127,11 @@ class Coordination:
         self._thread = LoopThread(asyncio.get_running_loop())
         self._singletons: dict[str, Singleton] = {}
         self._keyed: dict[str, KeyedAgents] = {}
-        self._placed: list[Drainable] = []
-        self._processes = ProcessDirectory(store, self._process, self._is_up, self._has_ended, self._is_unheard)
-        self._is_following = self._is_healing = False
-        self._is_resting = self._has_left = False
+        self._drainables: list[Drainable] = []
+        self._processes = ProcessDirectory(plane, registry, partitions, self._nodes_changed)
+        self._is_watching_nodes = False
+        self._is_draining = False
+        self._has_left = False
 
     def lock(self, name: str, *, ttl_s: float = TTL_S, timeout_s: float | None = None) -> Lock:
         """A lock for the whole mesh.
@@ -185,12 +190,12 @@ class Coordination:
         On a node that is cut off, the work pauses, and is cancelled before another node starts it. A node whose event
         loop is blocked keeps its work for ``ttl_s``. Work that raises an exception is started again, on another node if
         one offers it. Work that returns is not started again until its node is gone. Work that keeps ending its
-        process is put off for longer each time.
+        process is delayed for longer each time.
 
-        Returns when this node does the work or waits for its turn. Raises ``UsageError``, ``Refused``, ``NotJoined``.
+        Returns when this node does the work or is queued for it. Raises ``UsageError``, ``Refused``, ``NotJoined``.
         """
-        duty = ContinuousWork(with_term(work), self._store, self._attempts_at(name), self._incidents)
-        return await self._offer(name, duty, ttl_s)
+        singleton_work = ContinuousWork(with_term(work), self._store, self._crash_backoff(name), self._incidents)
+        return await self._offer(name, singleton_work, ttl_s)
 
     async def every(
         self, interval: float | str, function: Work, *, name: str | None = None, ttl_s: float = TTL_S
@@ -212,28 +217,38 @@ class Coordination:
         name = getattr(function, "__name__", "") if name is None else name
         if not name or name == "<lambda>":
             raise UsageError(f"{function!r:.80} has no name of its own: pass name=, the same on all nodes")
-        attempts = self._attempts_at(name)
+        backoff = self._crash_backoff(name)
         wall_ms = self._runtime.wall_ms
-        periodic = Periodic(name, interval_s, work, source, self._store, attempts, wall_ms, self._incidents)
+        periodic = Periodic(name, interval_s, work, source, self._store, backoff, wall_ms, self._incidents)
         offer = await self._offer(name, periodic, ttl_s)
         self._runtime.tasks.spawn(periodic.compare(offer))
         return offer
 
-    def _attempts_at(self, name: str) -> CrashBackoff:
+    def _crash_backoff(self, name: str) -> CrashBackoff:
         wall_ms = self._runtime.wall_ms
-        return CrashBackoff(checked_lock_name(name), self._store, self._process, self._is_up, wall_ms, self._incidents)
+        return CrashBackoff(
+            checked_lock_name(name), self._store, self._processes.own, self._processes.is_up, wall_ms, self._incidents
+        )
 
-    async def _offer(self, name: str, duty: SingletonWork, ttl_s: float) -> Singleton:
+    async def _offer(self, name: str, singleton_work: SingletonWork, ttl_s: float) -> Singleton:
         self._check_joined()
         if checked_lock_name(name) in self._singletons and self._singletons[name].is_offered:
             raise UsageError(f"this node offers the work {name!r} already: stop() that first, or choose another name")
         tasks = self._runtime.tasks
         singleton = Singleton(
-            name, duty, self._store, self._process, ttl_s, self._trust_s, self._has_ended, self._incidents, tasks
+            name,
+            singleton_work,
+            self._store,
+            self._processes.own,
+            ttl_s,
+            self._validity_s,
+            self._processes.has_ended,
+            self._incidents,
+            tasks,
         )
-        self._follow()
+        self._watch_nodes_once()
         self._singletons[name] = singleton
-        if not self._is_resting:
+        if not self._is_draining:
             singleton.begin()
             try:
                 await singleton.known()
@@ -276,23 +291,23 @@ class Coordination:
             name,
             factory,
             self._store,
-            self._process(),
+            self._processes.own(),
             ttl_s,
             idle_s,
             self._request_timeout_s,
-            self._trust_s,
-            self._is_gone,
-            self._has_ended,
+            self._validity_s,
+            self._processes.is_gone,
+            self._processes.has_ended,
             self._runtime,
         )
         if factory is not None:
             self._runtime.access.check(Act.OFFER, name)
         self._keyed[name] = keyed
-        self._follow()
-        agent = self._messenger.register(None, (), keyed.answer, {KEYED: name}, None, 1)
+        self._watch_nodes_once()
+        agent = self._agent_manager.register(None, (), keyed.answer, {KEYED: name}, None, 1)
         self._mailboxes[agent.agent_id].make_multiplexed()
         try:
-            await keyed.begin(agent, is_resting=self._is_resting)
+            await keyed.begin(agent, is_resting=self._is_draining)
         except BaseException:  # the caller gets no object to use them with
             del self._keyed[name]
             await keyed.close()
@@ -300,36 +315,25 @@ class Coordination:
             raise
         return keyed
 
-    def _place(self, work: Drainable) -> bool:
-        """Returns whether the node rests."""
-        self._check_joined()
-        self._placed.append(work)
-        self._follow()
-        return self._is_resting
-
     def _check_joined(self) -> None:
         self._thread.check()
         if self._has_left:
             raise NotJoined("this node has left the mesh: join again, and offer the work then")
 
-    def _process(self) -> str:
-        """This node's name and incarnation."""
-        return f"{self._runtime.node_id} {self._runtime.incarnation}"
-
     def renumbered(self) -> None:
         """Offer keyed agents under the node's new incarnation: with the old one, this process counts as gone."""
         for keyed in self._keyed.values():
-            keyed.rename(self._process())
+            keyed.rename(self._processes.own())
 
-    def _follow(self) -> None:
-        if not self._is_following:
-            self._is_following = True
+    def _watch_nodes_once(self) -> None:
+        if not self._is_watching_nodes:
+            self._is_watching_nodes = True
             self._links.on_disconnected.append(self._nodes_changed)
-            self._runtime.tasks.supervise("nodes that do work", self._follow_nodes)
+            self._runtime.tasks.supervise("nodes that do work", self._watch_nodes)
 
-    async def _follow_nodes(self) -> None:
+    async def _watch_nodes(self) -> None:
         async for event in self._registry.watch():
-            if event.kind in COME_OR_GONE:
+            if event.kind in LIVENESS_EVENTS:
                 self._nodes_changed()
 
     def _nodes_changed(self, _node_id: str = "") -> None:
@@ -337,55 +341,16 @@ class Coordination:
             singleton.nodes_changed()
         for keyed in self._keyed.values():
             keyed.nodes_changed()
-        for work in self._placed:
+        for work in self._drainables:
             work.nodes_changed()
-
-    def _is_gone(self, process: str) -> bool:
-        """Whether a process, given by its node's name and incarnation, counts as dead or has restarted.
-
-        The mesh needs some time to declare a node dead. A node that is suspected, and whose connection to this one has
-        closed, has most likely ended. It does no harm if it has not.
-        """
-        name, _, incarnation = process.partition(" ")
-        current = self._registry.incarnation_of(name)
-        if not current or str(current) != incarnation:
-            return bool(current)
-        link = self._links.get(name)
-        is_cut = link is not None and link.is_seeking and self._registry.table.is_suspected(name)
-        return is_cut or not self._registry.is_alive(name)
-
-    def _is_up(self, process: str) -> bool:
-        """Whether a process is known to be alive. One that this node has never heard of is neither up nor gone."""
-        return bool(self._registry.incarnation_of(process.partition(" ")[0])) and not self._is_gone(process)
-
-    def _is_unheard(self, process: str) -> bool:
-        return not self._registry.incarnation_of(process.partition(" ")[0]) and self._partitions.is_liveness_reliable()
-
-    def _has_ended(self, process: str) -> bool:
-        """Whether this node may revoke the leases of a process. If it cannot tell yet, it looks again when it can."""
-        if not self._is_gone(process):
-            return False
-        name, _, incarnation = process.partition(" ")
-        if self._partitions.is_liveness_reliable() or str(self._registry.incarnation_of(name)) != incarnation:
-            return True
-        if not self._is_healing:
-            self._is_healing = True
-            self._runtime.tasks.spawn(self._review_when_healed())
-        return False
-
-    async def _review_when_healed(self) -> None:
-        while not self._partitions.is_liveness_reliable():  # noqa: ASYNC110  # no event marks the end of the healing
-            await asyncio.sleep(REVIEW_S)
-        self._is_healing = False
-        self._nodes_changed()
 
     # -- maintenance ---------------------------------------------------------------------------------------------------
 
     async def rest(self) -> None:
         """Hand all work over to other nodes. Returns when it has ended on this node."""
-        self._is_resting = True
-        for work in self._placed:
-            work.rest()
+        self._is_draining = True
+        for work in self._drainables:
+            work.drain()
         singletons = self._singletons.values()
         keyed = self._keyed.values()
         await asyncio.gather(*(each.pause() for each in singletons), *(each.rest(is_on=True) for each in keyed))
@@ -395,7 +360,7 @@ class Coordination:
         """The number of running singletons and jobs, and of slots of keyed agents, on this node."""
         singletons = self._singletons.values()
         keyed = self._keyed.values()
-        jobs = sum(each.unfinished for each in self._placed)
+        jobs = sum(each.unfinished for each in self._drainables)
         return jobs + sum(each.is_running for each in singletons) + sum(each.owned for each in keyed)
 
     async def leave(self, timeout_s: float) -> None:
@@ -403,24 +368,39 @@ class Coordination:
         self._has_left = True
         for keyed in self._keyed.values():
             keyed.leave_within(timeout_s)
-        resting = Tasks(self._incidents).spawn(self.rest())  # not one of the node's: nothing waits for work that hangs
+        draining = Tasks(self._incidents).spawn(self.rest())  # not one of the node's: nothing waits for work that hangs
         try:
-            placed = (each.leave(timeout_s) for each in self._placed)
-            await asyncio.gather(asyncio.wait((resting,), timeout=timeout_s), *placed)
-            if not resting.done():
+            leaving = (each.leave(timeout_s) for each in self._drainables)
+            await asyncio.gather(asyncio.wait((draining,), timeout=timeout_s), *leaving)
+            if not draining.done():
                 singletons = [singleton.name for singleton in self._singletons.values() if singleton.is_running]
                 names = ", ".join(singletons + [keyed.name for keyed in self._keyed.values() if keyed.owned])
                 logger.warning("this node leaves although its work has not ended: %s", names)
-                resting.cancel()
+                draining.cancel()
         finally:  # keyed agents are stopped even if the caller no longer waits
             await finished(asyncio.gather(*(keyed.close() for keyed in self._keyed.values())))
 
     def resume(self) -> None:
         """Offer all work again."""
-        self._is_resting = False
-        for work in self._placed:
+        self._is_draining = False
+        for work in self._drainables:
             work.resume()
         for singleton in self._singletons.values():
             singleton.begin()
         for keyed in self._keyed.values():
             self._runtime.tasks.spawn(keyed.rest(is_on=False))
+
+
+# For jobs. These are functions, so that they are no part of the public class.
+
+
+def processes_of(coordination: Coordination) -> ProcessDirectory:
+    return coordination._processes
+
+
+def add_drainable(coordination: Coordination, work: Drainable) -> bool:
+    """Have work drained and resumed with the node. Returns whether the node is drained now. Raises ``NotJoined``."""
+    coordination._check_joined()
+    coordination._drainables.append(work)
+    coordination._watch_nodes_once()
+    return coordination._is_draining

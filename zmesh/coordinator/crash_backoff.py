@@ -1,9 +1,9 @@
-"""Attempts at a singleton or a periodic run, counted in the strong store, so that bad work cannot end node after node.
+"""``CrashBackoff``: delays work that crashes its process, so that it cannot kill one node after another.
 
 A node stores an attempt before it calls the user's function, and deletes it when the function has ended or was
-cancelled: also after a cut, without a lease. So an attempt stays only if its process has ended, or if the function
-has blocked the event loop beyond the lease. The more of them there are, the later the next one begins. Work that ends
-well, or runs for long, has them all deleted.
+cancelled, even if it has lost its lease by then. So an attempt stays only if its process has died, or if the function
+has blocked the event loop beyond the lease. The more attempts have stayed, the later the next one starts. Work that
+ends well, or runs for long, has them all deleted.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ import inspect
 import types
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.tasks import is_cancelled
-from zmesh.errors import MinorityPartition
+from zmesh.coordinator.retry import STEADY_BACKOFF, retry_until_available
 from zmesh.state.protocol.kv_store import Delete, Operation, Put, Txn
 from zmesh.state.strong.access_check import WORK
 from zmesh.state.strong.store import ANSWER_S, Lock, StrongStore, lease_of
@@ -27,12 +27,11 @@ from zmesh.state.strong.store import ANSWER_S, Lock, StrongStore, lease_of
 # From the beginning of the last attempt to that of the next, by the number that have stayed. One or two may be the
 # machines' fault. Work whose nodes are killed now and then has run for longer than this, and so does not wait.
 SPACINGS_S: Final = (0.0, 0.0, 4.0, 30.0, 90.0, 300.0, 900.0, 3600.0)
-KEPT: Final = len(SPACINGS_S)  # attempts in the store
-MOST_HANGING: Final = 2  # nodes that the work blocks at once, before it gets the longest spacing
-REVIEW_S: Final = 0.5  # while work waits for other attempts, or for the store
+MAX_STORED_ATTEMPTS: Final = len(SPACINGS_S)  # attempts in the store
+MAX_HANGING: Final = 2  # nodes that the work blocks at once, before it gets the longest spacing
+POLL_S: Final = 0.5  # while work waits for other attempts
 HANGS_AFTER_S: Final = 2.0  # a node that was only cut off deletes its attempt sooner
 
-T = TypeVar("T")
 Work = Callable[..., object]
 
 
@@ -42,7 +41,7 @@ class StoredAttempt(msgspec.Struct, array_like=True, frozen=True):
     process: str  # the node's name and incarnation
     began_ms: int  # by the wall clock
     due_ms: int = 0  # which run of periodic work it is
-    is_over: bool = False  # its process has outlived it, and holds it against the work
+    is_over: bool = False  # it has ended, but counts as a crash: it has blocked its node or called ``sys.exit``
 
     @property
     def node_id(self) -> str:
@@ -50,7 +49,11 @@ class StoredAttempt(msgspec.Struct, array_like=True, frozen=True):
 
 
 class CrashBackoff:
-    """The attempts at the work of one name, as one node sees and makes them."""
+    """The attempts at one singleton or periodic work, as one node sees and makes them.
+
+    The holder of the lease calls ``reload`` and ``wait_for_backoff``, stores ``start_writes``, and runs the work
+    through ``call``. Afterwards it stores ``clearing_writes`` if the work went well, or else calls ``settle``.
+    """
 
     def __init__(
         self,
@@ -69,15 +72,15 @@ class CrashBackoff:
         self._wall_ms = wall_ms
         self._incidents = incidents
         self._prefix = f"{WORK}{name}/attempt/"
-        self.earlier: dict[str, StoredAttempt] = {}  # by key, the oldest first, as of the last ``review``
+        self.earlier: dict[str, StoredAttempt] = {}  # by key, the oldest first, as of the last ``reload``
         self._own: tuple[str, StoredAttempt] | None = None  # may be in the store
         self._is_at_fault = False
 
     # -- earlier attempts ----------------------------------------------------------------------------------------------
 
-    async def review(self) -> None:
+    async def reload(self) -> None:
         """Read the earlier attempts."""
-        items, _ = await patiently(lambda: self._store.items(self._prefix, ANSWER_S))
+        items, _ = await retry_until_available(self._store.items, self._prefix, ANSWER_S, backoff=STEADY_BACKOFF)
         found = ((item.key, msgspec.msgpack.decode(item.value, type=StoredAttempt)) for item in items)
         self.earlier = {key: each for key, each in found if each.is_over or each.process != self._process()}
 
@@ -86,7 +89,7 @@ class CrashBackoff:
         return next(reversed(self.earlier.values()), None)
 
     def hangs(self, attempt: StoredAttempt) -> bool:
-        """Whether an attempt goes on without its lease: its process is alive, and has not said that it is over."""
+        """Whether an attempt still runs without its lease: its process is alive, and has not said that it is over."""
         return not attempt.is_over and self._is_up(attempt.process)
 
     def _hanging(self) -> list[str]:
@@ -98,7 +101,7 @@ class CrashBackoff:
         try:
             while self._hanging():
                 await asyncio.sleep(HANGS_AFTER_S)
-                await self.review()
+                await self.reload()
                 if nodes := self._hanging():
                     reason = (
                         f"{self._name} has outlasted its lease on {', '.join(nodes)}, and has not ended: it probably "
@@ -108,15 +111,15 @@ class CrashBackoff:
         finally:
             self._incidents.end(IncidentKind.WORK_GOES_ON, source=source)
 
-    async def wait_for_turn(self, least_s: Callable[[int], float] = lambda _count: 0.0) -> None:
-        """Put the work off, if earlier attempts demand it. ``least_s(count)`` may lengthen the spacing."""
+    async def wait_for_backoff(self, min_s: Callable[[int], float] = lambda _count: 0.0) -> None:
+        """Delay the work, if earlier attempts demand it. ``min_s(count)`` may lengthen the spacing."""
         clock = self._store.clock
         began_at: dict[StoredAttempt, float] = {}  # by the steady clock, since the wall clock may be set back
         try:
             while (last := self.last) is not None:
                 count = len(self.earlier)
-                step = KEPT if len(self._hanging()) >= MOST_HANGING else count
-                spacing_s = max(SPACINGS_S[min(step, KEPT - 1)], least_s(count))
+                step = MAX_STORED_ATTEMPTS if len(self._hanging()) >= MAX_HANGING else count
+                spacing_s = max(SPACINGS_S[min(step, MAX_STORED_ATTEMPTS - 1)], min_s(count))
                 began_at.setdefault(last, clock() - max(0, self._wall_ms() - last.began_ms) / 1000)
                 if (left_s := began_at[last] + spacing_s - clock()) <= 0:
                     return
@@ -126,8 +129,8 @@ class CrashBackoff:
                     f"process or blocked it (on {nodes}): look in the logs there, and for a lack of memory"
                 )
                 self._incidents.begin(IncidentKind.WORK_PUT_OFF, source=self._name, reason=reason)
-                await asyncio.sleep(min(left_s, max(REVIEW_S, spacing_s / 100)))
-                await self.review()  # a node that was cut off withdraws its attempt
+                await asyncio.sleep(min(left_s, max(POLL_S, spacing_s / 100)))
+                await self.reload()  # a node that was cut off withdraws its attempt
         finally:
             self._incidents.end(IncidentKind.WORK_PUT_OFF, source=self._name)
 
@@ -139,10 +142,10 @@ class CrashBackoff:
         attempt = StoredAttempt(self._process(), self._wall_ms(), due_ms)
         self._own = (key, attempt)
         self._is_at_fault = False
-        return (*map(Delete, list(self.earlier)[:-KEPT]), Put(key, msgspec.msgpack.encode(attempt)))
+        return (*map(Delete, list(self.earlier)[:-MAX_STORED_ATTEMPTS]), Put(key, msgspec.msgpack.encode(attempt)))
 
     async def call(self, work: Work, term: Lock, ending: asyncio.Event) -> None:
-        """Call the user's function, and note if it ends the process or blocks it beyond the lease."""
+        """Call the user's function, and record whether it ends the process or blocks it beyond the lease."""
         lease = lease_of(term)
 
         def after_step(took_s: float) -> None:
@@ -151,7 +154,7 @@ class CrashBackoff:
 
         try:
             await _timed(_called(work, term), self._store.clock, after_step)
-        except SystemExit:  # the node may leave in order, but the next one would exit too
+        except SystemExit:  # the node may shut down gracefully, but the next one would exit too
             self._is_at_fault = True
             raise
         except (Exception, asyncio.CancelledError):
@@ -175,21 +178,12 @@ class CrashBackoff:
             self._own = None
 
     async def settle(self, timeout_s: float) -> None:
-        """Tell the store that this process has outlived its attempt. Raises ``NetworkError``."""
+        """Record in the store that this process has survived its attempt. Raises ``NetworkError``."""
         if self._own is not None:
             key, attempt = self._own
             over = msgspec.msgpack.encode(msgspec.structs.replace(attempt, is_over=True))
             await self._store.transact(Txn((), (Put(key, over) if self._is_at_fault else Delete(key),)), timeout_s)
             self._own = None
-
-
-async def patiently(ask: Callable[[], Awaitable[T]]) -> T:
-    """Ask the store until it answers. For work under a lease, which is cancelled if that takes too long."""
-    while True:
-        try:
-            return await ask()
-        except MinorityPartition:
-            await asyncio.sleep(REVIEW_S)
 
 
 async def _uncancel(ending: asyncio.Event) -> None:
@@ -216,7 +210,7 @@ async def _called(work: Work, term: Lock) -> None:
 def _timed(
     work: Awaitable[None], clock: Callable[[], float], after_step: Callable[[float], None]
 ) -> Generator[Any, None, None]:
-    """Await something, and tell how long each of its steps has kept the event loop."""
+    """Await something, and report how long each of its steps has blocked the event loop."""
     steps = work.__await__()
     error = None
     while True:

@@ -1,4 +1,7 @@
-"""Was in coordinator."""
+"""Draining: taking a node out of service without losing work, for ``AgentNetwork.drain`` and ``zmesh drain``.
+
+``Drainer`` lets the node finish its work while it stays in the mesh. ``flush_links`` is the last step before it leaves.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +18,7 @@ from msgspec.structs import asdict
 from zmesh.base.config import nearest
 from zmesh.base.model import check_timeout
 from zmesh.base.public import exported_from
-from zmesh.coordinator.member_events import CONNECTING_S, CONNECTING_STEP_S
-from zmesh.errors import (
-    NetworkError,
-    NotJoined,
-    Refused,
-    RequestTimeout,
-    UsageError,
-)
+from zmesh.errors import NetworkError, NotJoined, Refused, RequestTimeout, UsageError
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import Link
 from zmesh.messaging.links.loopback import LocalOutbox
@@ -38,8 +34,9 @@ if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
 
 logger = logging.getLogger("zmesh.coordinator.coordinator")
 
-
-# -- maintenance -------------------------------------------------------------------------------------------------------
+ANSWER_S: Final = 5.0  # for the reply of another node, in addition to its time to finish
+CONNECTING_S: Final = 2.0  # how long a leaving node waits for the connections that its last acknowledgements need
+CONNECTING_STEP_S: Final = 0.005
 
 
 @exported_from("zmesh")
@@ -55,11 +52,13 @@ class Unfinished(Struct, frozen=True, kw_only=True):
         return bool(self.handlers or self.queued or self.unacknowledged or self.work)
 
 
-ANSWER_S: Final = 5.0  # for the answer of another node, in addition to its time to finish
-
-
 class Drainer:
-    """Takes a node out of service: announces that it wants no new work, and waits until its present work is done."""
+    """Takes a node out of service: announces that it wants no new work, and waits until its present work is done.
+
+    The announcement is a flag in the node's record, so other nodes stop choosing its agents. Singletons, keyed agents
+    and jobs move to other nodes. The node is drained when no handler runs, no message is queued, and its peers have
+    acknowledged all that it has sent. Another node can request this, if the policy lets that node administer.
+    """
 
     def __init__(
         self,
@@ -75,7 +74,7 @@ class Drainer:
         """``settling_s`` is how long it takes until all nodes know an announcement and earlier messages are here."""
         self._registry = registry
         self._rpc = rpc
-        plane.dispatcher.register_control(AskDrain, self._asked)
+        plane.dispatcher.register_control(AskDrain, self._on_request)
         self._runtime = plane.runtime
         self._links = plane.links
         self._mailboxes = plane.mailboxes
@@ -98,7 +97,7 @@ class Drainer:
             self._update()
 
     def _update(self) -> None:
-        """A node that lets nothing in, since its audit log fails, is in maintenance too: others must not choose it."""
+        """A node that refuses everything because its audit log fails is in maintenance too: nobody must choose it."""
         is_on = self._since is not None or self._runtime.access.is_suspended
         if is_on is not self._is_announced:
             self._is_announced = is_on
@@ -119,20 +118,22 @@ class Drainer:
         done: asyncio.Future[None] = loop.create_future()
         sent: dict[Link, int] = {}  # by link: the number up to which the peer must acknowledge records
 
-        def look(now: float) -> float:
+        def check(now: float) -> float:
             left = self.unfinished()
             if loop.time() < settled or left.handlers or left.queued or left.work:
                 sent.clear()
                 return now
             if not sent:  # only now: shared state keeps sending, so there would always be unacknowledged records
                 sent.update((link, link.next_record) for link in self._links.all())
-            is_there = all(link.sending.acked >= number or not link.is_reachable for link, number in sent.items())
-            if is_there and not done.done():
+            is_acknowledged = all(
+                link.sending.acked >= number or not link.is_reachable for link, number in sent.items()
+            )
+            if is_acknowledged and not done.done():
                 done.set_result(None)
             return now
 
         # This is polled, because an event for the end of the last handler would slow down the hot path.
-        self._runtime.timers.add(look)
+        self._runtime.timers.add(check)
         self._draining[done] = None
         try:
             async with asyncio.timeout(timeout_s):
@@ -140,7 +141,7 @@ class Drainer:
         except TimeoutError:
             return self.unfinished()
         finally:
-            self._runtime.timers.remove(look)
+            self._runtime.timers.remove(check)
             self._draining.pop(done, None)
         return Unfinished(handlers=0, queued=0, unacknowledged=0)
 
@@ -169,22 +170,22 @@ class Drainer:
         left = {name: number for name, number in report.left.items() if name in Unfinished.__struct_fields__}
         return Unfinished(**{"handlers": 0, "queued": 0, "unacknowledged": 0} | left)
 
-    def _asked(self, outbox: Outbox, note: AskDrain) -> None:
-        self._runtime.tasks.spawn(self._receive_drain(outbox, note))
+    def _on_request(self, outbox: Outbox, request: AskDrain) -> None:
+        self._runtime.tasks.spawn(self._receive_drain(outbox, request))
 
-    async def _receive_drain(self, outbox: Outbox, note: AskDrain) -> None:
+    async def _receive_drain(self, outbox: Outbox, request: AskDrain) -> None:
         node_id = outbox.origin.node_id
         refusal = ""
         left = {}
         if not self._runtime.access.may(node_id, Act.ADMINISTER):
             refusal = explain_refusal(node_id, Act.ADMINISTER, ANYTHING)[:MAX_DETAIL_CHARS]
-        elif note.is_on:
+        elif request.is_on:
             logger.info("%s drains this node", node_id)
-            left = asdict(await self.drain(note.timeout_ms / 1000))
+            left = asdict(await self.drain(request.timeout_ms / 1000))
         else:
             self.set(False)
         if outbox.closed is None:
-            outbox.append_control(DrainReport(note.ticket, left, refusal))
+            outbox.append_control(DrainReport(request.ticket, left, refusal))
 
     def close(self) -> None:
         """Fail all running ``drain`` calls, because the node leaves."""
@@ -218,7 +219,7 @@ async def flush_links(plane: DataPlane, registry: Registry, timeout_s: float) ->
     except TimeoutError:
         pass  # the remaining records are counted below, and the links report them when they close
     deadline = plane.runtime.clock() + min(timeout_s, plane.runtime.with_min_wait(CONNECTING_S))
-    for link in links:  # else a peer would take for lost what a short program has received
+    for link in links:  # else a peer would report as lost what a short program has received
         while (
             link.owes_acknowledgement and not registry.table.is_gone(link.node_id) and plane.runtime.clock() < deadline
         ):

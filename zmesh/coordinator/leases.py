@@ -1,10 +1,11 @@
-"""How long the holder of work relies on each renewal of its lease: for singletons, periodic work and keyed agents.
+"""How long the renewal of a lease is valid for its holder: for singletons, periodic work and keyed agents.
 
-A short time makes a take-over quick, since the next holder waits for it. But a renewal that takes longer than that time
-is worth nothing. So the time follows the renewals, under two rules that keep the next holder waiting long enough:
+The holder works only within the validity of its last renewal, and the next holder waits for that long before it starts.
+So a short validity makes failover quick, but a renewal that takes longer than its validity is useless. The validity
+therefore adapts to the latency of renewals, under two rules that keep the next holder waiting long enough:
 
-1. The holder relies on a longer time only after it has stored that time, while its lease was valid.
-2. It stores a shorter time only after all that it has promised with the longer one has passed.
+1. The holder uses a longer validity only after it has stored that, while its lease was valid.
+2. It stores a shorter validity only after all renewals with the longer one have expired.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from contextlib import suppress
 from typing import Final
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.coordinator.retry import STEADY_BACKOFF, retry_until_available
 from zmesh.errors import NetworkError
 from zmesh.state.protocol.kv_store import (
     GRACE,
@@ -34,22 +36,29 @@ from zmesh.state.strong.store import ANSWER_S, Lock, StrongStore, lease_of
 
 logger = logging.getLogger("zmesh.work")
 
-REVIEW_S: Final = 0.1
-AGAIN_S: Final = 0.5  # after a time could not be stored
-CALM: Final = 2  # renewals must be so many times quicker than needed before the time shrinks, or it would flutter
+CHECK_INTERVAL_S: Final = 0.1
+RETRY_S: Final = 0.5  # after a validity could not be stored
+HYSTERESIS: Final = 2  # the validity shrinks only if renewals are so many times quicker than needed
 
-Note = Callable[[float], tuple[Operation, ...]]
+ValidityWrites = Callable[[float], tuple[Operation, ...]]
 
 
 class AdaptiveLease:
-    """Adapts the time for which the holder of one term relies on each renewal."""
+    """Adapts the validity of one term's renewals to their latency."""
 
     def __init__(
-        self, name: str, store: StrongStore, term: Lock, key: str, note: Note, incidents: IncidentLog, revision: int = 0
+        self,
+        name: str,
+        store: StrongStore,
+        term: Lock,
+        key: str,
+        validity_writes: ValidityWrites,
+        incidents: IncidentLog,
+        revision: int = 0,
     ) -> None:
-        """``term`` is held, and the next holder knows the ``trust_s`` that it was made with. That is the least time.
+        """``term`` is held, and the next holder knows the validity that it was made with. That is the minimum.
 
-        ``note(seconds)`` returns the writes that tell the next holder another time. One of them puts ``key``.
+        ``validity_writes(seconds)`` returns the writes that store another validity. One of them puts ``key``.
         ``revision`` is that of the last write of ``key``, unless that is the term's own key.
         """
         self._name = name
@@ -57,13 +66,15 @@ class AdaptiveLease:
         self._term = term
         self._incidents = incidents
         self._key = key
-        self._note = note
-        self._lease = lease = lease_of(term)
-        self._least_s = self._stored_s = lease.validity_s  # the store has at least ``_stored_s``
+        self._validity_writes = validity_writes
+        lease = lease_of(term)
+        self._lease = lease
+        self._min_s = lease.validity_s
+        self._stored_s = lease.validity_s  # the store has at least this
         self._may_be_stored_s = lease.validity_s  # and at most this
         self._promised_until = 0.0
         self._revision = revision or term.fencing_token  # the last one that this object has seen
-        self.noted_s = lease.validity_s  # for other writes of ``key``: the time that it has, or is about to get
+        self.announced_s = lease.validity_s  # for other writes of ``key``: the validity that it has, or will get
 
     async def adapt(self) -> None:
         """Follow the renewals until the term is lost. Safe to cancel, and to start again."""
@@ -76,52 +87,54 @@ class AdaptiveLease:
                     lease.set_validity(needed_s, is_in_use=True)
                     self._report_slowness()
                     continue
-            elif (shorter_s := self._enough_for(CALM * held_leases.renewal_s)) < lease.validity_s:
+            elif (shorter_s := self._enough_for(HYSTERESIS * held_leases.renewal_s)) < lease.validity_s:
                 self._promised_until = lease.valid_until
                 lease.set_validity(shorter_s, is_in_use=True)
             elif self._may_be_stored_s > lease.validity_s and self._store.clock() >= self._promised_until:
                 self._stored_s = lease.validity_s
                 await self._write(lease.validity_s)
-            await asyncio.sleep(REVIEW_S)
+            await asyncio.sleep(CHECK_INTERVAL_S)
 
     def _enough_for(self, renewal_s: float) -> float:
-        """The time with which such renewals leave no gap. It doubles, so that few changes must be stored."""
-        trust_s = self._least_s
-        while trust_s < RENEWALS * renewal_s:
-            trust_s *= 2
-        return min(trust_s, self._lease.ttl_s)
+        """The validity with which such renewals leave no gap. It doubles, so that few changes must be stored."""
+        validity_s = self._min_s
+        while validity_s < RENEWALS * renewal_s:
+            validity_s *= 2
+        return min(validity_s, self._lease.ttl_s)
 
-    async def _write(self, trust_s: float) -> bool:
-        """Store a time. A write that was given up may arrive late, and must not replace a later one then."""
-        self.noted_s = trust_s
-        self._may_be_stored_s = max(trust_s, self._may_be_stored_s)
+    async def _write(self, validity_s: float) -> bool:
+        """Store a validity. A write that has timed out may arrive late, and must not replace a later one then."""
+        self.announced_s = validity_s
+        self._may_be_stored_s = max(validity_s, self._may_be_stored_s)
         is_held = Compare(self._term.fence.key, CompareTarget.CREATE_REVISION, Relation.EQUAL, self._term.fencing_token)
         is_last = Compare(self._key, CompareTarget.MOD_REVISION, Relation.LESS, self._revision + 1)
         try:
-            done = await self._store.transact(Txn((is_held, is_last), self._note(trust_s)), self._lease.ttl_s)
+            txn = Txn((is_held, is_last), self._validity_writes(validity_s))
+            done = await self._store.transact(txn, self._lease.ttl_s)
         except NetworkError as error:
             logger.debug("the lease of %s cannot be adapted now: %s", self._name, error)
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_S)
             return False
         self._revision = done.revision
         if done.succeeded:
-            self._stored_s = self._may_be_stored_s = trust_s
+            self._stored_s = validity_s
+            self._may_be_stored_s = validity_s
         return done.succeeded
 
     def _report_slowness(self) -> None:
         reason = (
             f"the strong store needs {self._store.held_leases.renewal_s:.1f} s to renew a lease, so {self._name} is "
-            f"slow, and another node would take it over {self._lease.validity_s:g} s later: look for a blocked event loop "
-            "or a slow disk or line, here and at the leader that 'zmesh raft status' names"
+            f"slow, and another node would take it over {self._lease.validity_s:g} s later: look for a blocked event "
+            "loop or a slow disk or line, here and at the leader that 'zmesh raft status' names"
         )
         self._incidents.report(IncidentKind.SLOW_LEASE, source=self._name, reason=reason)
 
 
 class LeaseValidityTable:
-    """The times of several holders under one name, such as the hosts of keyed agents.
+    """The validities of several holders under one name, such as the hosts of keyed agents.
 
-    A holder's own key ends with its lease, and a node that comes later would never see it. A note stays until a next
-    holder has waited for it. There are only notes of holders that rely on more than their least time.
+    A holder's own key ends with its lease, so a node that comes later would never see it. An entry of this table stays
+    until a next holder has waited for it. Only holders with more than the minimum validity have an entry.
     """
 
     def __init__(self, name: str, store: StrongStore) -> None:
@@ -129,37 +142,37 @@ class LeaseValidityTable:
         self._table = f"{WORK}{name}/"
         self._prefix = f"{self._table}/trust/"  # a policy counts it as a part of the table, and older nodes ignore it
 
-    def change(self, term: Lock, trust_s: float, least_s: float) -> Operation:
-        """The write that notes the time of a holder."""
+    def change(self, term: Lock, validity_s: float, min_s: float) -> Operation:
+        """The write that records the validity of a holder."""
         key = self._prefix + term.fence.key.removeprefix(self._table)
-        return Put(key, b"%r" % trust_s) if trust_s > least_s else Delete(key)
+        return Put(key, b"%r" % validity_s) if validity_s > min_s else Delete(key)
 
-    async def wait_for_expiry(self, least_s: float) -> None:
-        """Wait until no holder whose lease ended before this call relies on it. ``least_s`` is for those without notes.
+    async def wait_for_expiry(self, min_s: float) -> None:
+        """Wait until no holder whose lease ended before this call relies on it. ``min_s`` is for those not listed.
 
         If the store cannot be read, this waits until it can.
         """
-        until = self._store.clock() + least_s * GRACE
-        ended = await self._ended()
-        noted_s = max((float(note.value) for note in ended), default=0.0)
-        await asyncio.sleep(max(until - self._store.clock(), noted_s * GRACE))
+        until = self._store.clock() + min_s * GRACE
+        ended = await retry_until_available(self._read_expired, backoff=STEADY_BACKOFF, retry_on=NetworkError)
+        longest_s = max((float(entry.value) for entry in ended), default=0.0)
+        await asyncio.sleep(max(until - self._store.clock(), longest_s * GRACE))
         if ended:
             with suppress(NetworkError):  # then the next take-over waits for them once more
-                await self._store.transact(Txn((), tuple(Delete(note.key) for note in ended)), ANSWER_S)
+                await self._store.transact(Txn((), tuple(Delete(entry.key) for entry in ended)), ANSWER_S)
 
-    async def _ended(self) -> list[KeyValue]:
-        """The notes of holders whose leases have ended."""
-        while True:
-            try:
-                notes, _ = await self._store.items(self._prefix, ANSWER_S)
-                reads = [self._has_holder(note.key) for note in notes]
-                are_held = await asyncio.gather(*reads, return_exceptions=True)  # one round trip; no read is left over
-                if errors := [each for each in are_held if isinstance(each, BaseException)]:
-                    raise errors[0]
-                return [note for note, is_held in zip(notes, are_held, strict=True) if not is_held]
-            except NetworkError as error:
-                logger.debug("%s cannot be read now: %s", self._prefix, error)
-                await asyncio.sleep(AGAIN_S)
+    async def _read_expired(self) -> list[KeyValue]:
+        """The entries of holders whose leases have ended."""
+        try:
+            entries, _ = await self._store.items(self._prefix, ANSWER_S)
+            reads = [self._has_holder(entry.key) for entry in entries]
+            are_held = await asyncio.gather(*reads, return_exceptions=True)  # one round trip; no read is left over
+            for result in are_held:
+                if isinstance(result, BaseException):
+                    raise result
+        except NetworkError as error:
+            logger.debug("%s cannot be read now: %s", self._prefix, error)
+            raise
+        return [entry for entry, is_held in zip(entries, are_held, strict=True) if not is_held]
 
-    async def _has_holder(self, note: str) -> bool:
-        return await self._store.value(self._table + note.removeprefix(self._prefix), ANSWER_S) is not None
+    async def _has_holder(self, key: str) -> bool:
+        return await self._store.value(self._table + key.removeprefix(self._prefix), ANSWER_S) is not None

@@ -1,9 +1,4 @@
-"""The Network Coordinator: applies the notices of the control plane, and takes this node out of service.
-
-``MemberEventHandler`` turns each notice into changes of the registry, links and subscriptions. ``PeerCache`` stores the
-addresses of members, for a node that finds no other when it starts. ``Drainer`` lets a node finish its work before
-it stops.
-"""
+"""``MemberEventHandler``: applies what the membership protocol has found out to the rest of the node."""
 
 from __future__ import annotations
 
@@ -18,9 +13,7 @@ from zmesh.base.config import Timings
 from zmesh.base.incidents import Incident
 from zmesh.base.records import MemberEventKind, NodeRecord
 from zmesh.coordinator.partitions import Partitions
-from zmesh.errors import (
-    PeerLost,
-)
+from zmesh.errors import PeerLost
 from zmesh.messaging.agent import AgentManager
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import Link
@@ -39,75 +32,78 @@ from zmesh.transport.interfaces import PeerAddress, endpoint_of
 
 logger = logging.getLogger("zmesh.coordinator.coordinator")
 
-NOTICES_PER_TURN: Final = 128  # after these, the loop's other callbacks get their turn
+NOTICES_PER_TICK: Final = 128  # after these, the loop's other callbacks run
 PARTING_GRACE_S: Final = 0.5
 PARTING_STEPS: Final = 5
-CONNECTING_S: Final = 2.0  # how long a leaving node waits for the connections that its last acknowledgements need
-CONNECTING_STEP_S: Final = 0.005
-REVIEW_INTERVAL_S: Final = 1.0
+LINK_CHECK_INTERVAL_S: Final = 1.0
 
 
 class MemberEventHandler:
-    """Applies the notices of the control plane. Runs on the event loop; the control thread only calls ``notify``."""
+    """Turns the notices of the control plane into changes of the registry, the links and the subscriptions.
+
+    The membership protocol runs in the control thread, which only calls ``notify``. Everything else runs on the event
+    loop. A node that joins gets a link. For a node that dies, open requests fail at once, its session is kept for
+    ``resume_window_s`` in case it returns, and it is forgotten ``forget_after_s`` later.
+    """
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
         plane: DataPlane,
         registry: Registry,
-        messenger: AgentManager,
+        agent_manager: AgentManager,
         timings: Timings,
         incident: Callable[[Incident], None],
         renumber: Callable[[int], None],
         take_policy: Callable[[PolicyOrder], None],
-        note: Callable[[ControlNotice], None],
+        on_notice: Callable[[ControlNotice], None],
         partitions: Partitions,
     ) -> None:
-        """``note`` gets every notice first, for the audit log, the inventory and the roles."""
+        """``on_notice`` gets every notice first, for the audit log, the inventory and the roles."""
         self._loop = loop
         self._links = plane.links
         self._requests = plane.requests
         self._mailboxes = plane.mailboxes
         self._registry = registry
-        self._messenger = messenger
+        self._agent_manager = agent_manager
         self._timings = timings
         self._incident = incident
         self._renumber = renumber
         self._take_policy = take_policy
-        self._note = note
+        self._on_notice = on_notice
         self._partitions = partitions
         self._is_closed = False
         self._notices: deque[ControlNotice] = deque()
-        self._is_called = False  # whether the loop is going to take them
+        self._is_scheduled = False  # whether the loop is going to handle them
         # by node: the timer that gives up or forgets an absent node
         self._removals: dict[str, asyncio.TimerHandle] = {}
-        self._unreached: dict[Link, float] = {}  # by link: how long it has had data to send and no connection, in s
+        self._unreachable_s: dict[Link, float] = {}  # by link: how long it has had data to send and no connection, in s
         self._timers = plane.runtime.timers
-        self._timers.add(self._review, REVIEW_INTERVAL_S)
+        self._timers.add(self._close_unreachable_links, LINK_CHECK_INTERVAL_S)
 
     def notify(self, notice: ControlNotice) -> None:
         """Handle a notice on the loop, in the order of the calls. Safe from any thread."""
         self._notices.append(notice)
-        if self._is_called:
+        if self._is_scheduled:
             return
-        self._is_called = True
+        self._is_scheduled = True
         try:
-            self._loop.call_soon_threadsafe(self._take_waiting)
+            self._loop.call_soon_threadsafe(self._handle_queued)
         except RuntimeError:
             self._notices.clear()
-            self._is_called = False
+            self._is_scheduled = False
             logger.debug("the loop is closed; dropped %r", notice)
 
-    def _take_waiting(self) -> None:
+    def _handle_queued(self) -> None:
         """A new view brings a notice for each member. Waking the loop for each would cost more than handling it."""
         try:
-            for _ in range(min(len(self._notices), NOTICES_PER_TURN)):
-                self._take(self._notices.popleft())
+            for _ in range(min(len(self._notices), NOTICES_PER_TICK)):
+                self._handle(self._notices.popleft())
         finally:
-            self._is_called = False  # before the check, or a notice that arrives in between would wait
+            self._is_scheduled = False  # before the check, or a notice that arrives in between would wait
             if self._notices:
-                self._is_called = True
-                self._loop.call_soon(self._take_waiting)
+                self._is_scheduled = True
+                self._loop.call_soon(self._handle_queued)
 
     def close(self) -> None:
         """Cancel all timers, and ignore further notices, since they could open connections that nobody closes."""
@@ -116,23 +112,23 @@ class MemberEventHandler:
             removal.cancel()
         self._removals.clear()
 
-    def _take(self, notice: ControlNotice) -> None:
+    def _handle(self, notice: ControlNotice) -> None:
         if self._is_closed:
             return
         self._timers.wake()
-        self._note(notice)
+        self._on_notice(notice)
         if isinstance(notice, PeerNotice):
-            self._take_peer(notice)
+            self._handle_peer(notice)
         elif isinstance(notice, IncarnationNotice):
             self._renumber(notice.above)
         elif isinstance(notice, ExpelledNotice):
             self._expel(notice.node_id, notice.reason)
         elif isinstance(notice, PolicyNotice):
             self._take_policy(notice.order)
-        elif not isinstance(notice, RolesNotice | RelaysNotice):  # which ``note`` has handled
+        elif not isinstance(notice, RolesNotice | RelaysNotice):  # which ``on_notice`` has handled
             self._incident(notice)
 
-    def _take_peer(self, notice: PeerNotice) -> None:
+    def _handle_peer(self, notice: PeerNotice) -> None:
         event = notice.event
         record = notice.event.record
         if record.incarnation < self._registry.incarnation_of(record.node_id):
@@ -141,7 +137,7 @@ class MemberEventHandler:
             self._links.forget_sessions(record.node_id, f"node {record.node_id} has restarted")
         is_known = self._registry.incarnation_of(record.node_id) == record.incarnation
         was_dead = is_known and not self._registry.is_alive(record.node_id)
-        # without a route, as in a wide mesh, a relay is the likely way
+        # without a route, as in a wide mesh, a relay is the likely path
         relay = notice.path.relay if notice.host else next((via.relay for via in record.via), "")
         # the first address that the node states, until one has answered
         host = ("" if relay else notice.host) or next(iter(record.hosts), "")
@@ -152,18 +148,18 @@ class MemberEventHandler:
             if was_dead:  # the same process is back
                 self._links.peer_returned(record.node_id)
         if event.kind in (MemberEventKind.DIED, MemberEventKind.LEFT):
-            self._messenger.groups.set_wide(notice.is_wide)
-            self._messenger.groups.peer_away(record.node_id)
-            self._messenger.forget_senders(record.node_id)
+            self._agent_manager.groups.set_wide(notice.is_wide)
+            self._agent_manager.groups.peer_away(record.node_id)
+            self._agent_manager.forget_senders(record.node_id)
         if event.kind is MemberEventKind.DIED:
             self._end_requests(record.node_id)
-            self._messenger.queues.node_died(record.node_id)
-            self._plan_giving_up(record)
+            self._agent_manager.queues.node_died(record.node_id)
+            self._schedule_giving_up(record)
         elif event.kind is MemberEventKind.LEFT:
-            self._plan_departure(record.node_id)
+            self._schedule_departure(record.node_id)
         elif event.kind is not MemberEventKind.SUSPECTED:
             self._cancel_removal(record.node_id)
-        self._messenger.forget_routes()
+        self._agent_manager.forget_routes()
 
     def _expel(self, node_id: str, reason: str) -> None:
         """Close everything that concerns a revoked node, and forget its address."""
@@ -175,8 +171,8 @@ class MemberEventHandler:
         incarnation = record.incarnation
         self._links.set_peer(node_id, incarnation, _address(notice, record.data_port, record.tls_port))
         self._links.renew(node_id)
-        self._messenger.groups.set_size(notice.members)
-        self._messenger.groups.connect(record, _address(notice, record.publish_port), is_wide=notice.is_wide)
+        self._agent_manager.groups.set_size(notice.members)
+        self._agent_manager.groups.connect(record, _address(notice, record.publish_port), is_wide=notice.is_wide)
 
     # -- absent nodes --------------------------------------------------------------------------------------------------
 
@@ -192,58 +188,58 @@ class MemberEventHandler:
                 link, "its requester's node had fallen silent and was presumed dead"
             )
 
-    def _plan_giving_up(self, record: NodeRecord) -> None:
+    def _schedule_giving_up(self, record: NodeRecord) -> None:
         """Keep the session with the node for ``resume_window_s``, since it may only be suspended."""
         self._cancel_removal(record.node_id)
         window_s = self._timings.resume_window_s
         reason = f"node {record.node_id} has been silent for {window_s:g} s"
         self._removals[record.node_id] = self._loop.call_later(window_s, self._give_up, record.node_id, reason)
 
-    def _plan_departure(self, node_id: str, steps: int = PARTING_STEPS) -> None:
+    def _schedule_departure(self, node_id: str, steps: int = PARTING_STEPS) -> None:
         """Give up a node that has left, but only after its last acknowledgements had time to arrive.
 
-        It waits in steps, so that the time does not run out while this process stands still.
+        It waits in steps, so that the time does not run out while this process is suspended.
         """
         self._cancel_removal(node_id)
         if steps:
             step_s = PARTING_GRACE_S / PARTING_STEPS
-            self._removals[node_id] = self._loop.call_later(step_s, self._plan_departure, node_id, steps - 1)
+            self._removals[node_id] = self._loop.call_later(step_s, self._schedule_departure, node_id, steps - 1)
         else:
             self._give_up(node_id, f"node {node_id} has left the mesh")
 
-    def _review(self, now: float) -> float:
+    def _close_unreachable_links(self, now: float) -> float:
         """Close links to nodes that are alive, but that this node could not reach for ``resume_window_s``."""
-        before = self._unreached
-        self._unreached = {}
+        before = self._unreachable_s
+        self._unreachable_s = {}
         for link in self._links.awake():
             node_id = link.node_id
             if link.is_reachable or link.is_idle() or node_id in self._removals:
                 continue
-            waited_s = before.get(link, 0.0)  # counted in reviews, which leaves out time when the process was suspended
+            waited_s = before.get(link, 0.0)  # counted in checks, which leaves out time when the process was suspended
             if waited_s < self._timings.resume_window_s:
-                self._unreached[link] = waited_s + REVIEW_INTERVAL_S
+                self._unreachable_s[link] = waited_s + LINK_CHECK_INTERVAL_S
             else:
                 reason = f"node {node_id} is alive, but no connection to it could be made for {waited_s:g} s"
                 self._links.close(node_id, reason)
                 if node_id in self._registry.names() and self._registry.is_alive(node_id):
                     self._links.renew(node_id)
-        return now if self._unreached else inf
+        return now if self._unreachable_s else inf
 
     def _give_up(self, node_id: str, reason: str) -> None:
         self._close_link(node_id, reason)
         self._registry.forget_agents(node_id)
-        self._messenger.forget_senders(node_id)
-        self._messenger.forget_routes()
-        self._plan_forgetting(node_id)
+        self._agent_manager.forget_senders(node_id)
+        self._agent_manager.forget_routes()
+        self._schedule_forgetting(node_id)
 
-    def _plan_forgetting(self, node_id: str) -> None:
+    def _schedule_forgetting(self, node_id: str) -> None:
         self._cancel_removal(node_id)
         delay_s = self._timings.forget_after_s
         self._removals[node_id] = self._loop.call_later(delay_s, self._registry.forget, node_id)
 
     def _close_link(self, node_id: str, reason: str) -> None:
         self._links.close(node_id, reason)
-        self._messenger.groups.forget_peer(node_id)
+        self._agent_manager.groups.forget_peer(node_id)
 
     def _cancel_removal(self, node_id: str) -> None:
         removal = self._removals.pop(node_id, None)

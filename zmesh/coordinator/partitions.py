@@ -18,7 +18,7 @@ from zmesh.messaging.context import NodeContext
 from zmesh.registry.event_stream import EventStream
 from zmesh.registry.registry import Registry
 
-REVIEW_S: Final = 0.25
+CHECK_INTERVAL_S: Final = 0.25
 # the longest time between two nodes that fall silent in one partition, since they are not detected at once
 TOGETHER_S: Final = 5.0
 STRAGGLER_S: Final = 15.0  # after the other nodes are back, before the only machine that is still silent counts as dead
@@ -39,33 +39,33 @@ class PartitionDetector:
 
     def __init__(self) -> None:
         self.silent: dict[str, SilentNode] = {}
-        self._has_news = False
+        self._has_new_silent = False
         self._returned_at: float | None = None  # when the last missing node returned, while others are still missing
 
     def add_silent(self, now: float, node_id: str, machine: str, since_ms: int) -> None:
         """Add a node that was declared dead without a sign that its process has ended."""
         self.silent[node_id] = SilentNode(machine, now, since_ms)
-        self._has_news = True
+        self._has_new_silent = True
 
-    def is_known(self, now: float, node_id: str) -> None:
+    def remove(self, now: float, node_id: str) -> None:
         """Remove a node that is back, or that has certainly ended."""
         node = self.silent.pop(node_id, None)
         if node is not None and node.is_missing:
             self._returned_at = now
 
-    def review(self, now: float, are_others_heard: Callable[[], bool]) -> None:
+    def classify(self, now: float, are_others_heard: Callable[[], bool]) -> None:
         """Decide which nodes are missing. ``are_others_heard()`` returns whether a node on another machine is up."""
-        if self._has_news:
-            self._has_news = False
+        if self._has_new_silent:
+            self._has_new_silent = False
             bursts = list(self._bursts())
             for together in bursts:
                 if _machines(together) > 1 or (together is bursts[-1] and not are_others_heard()):
                     _mark(together, is_missing=True)
         if self._returned_at is not None and now - self._returned_at > STRAGGLER_S:
             self._returned_at = None
-            rest = [node for node in self.silent.values() if node.is_missing]
-            if _machines(rest) == 1 and are_others_heard():
-                _mark(rest, is_missing=False)
+            still_missing = [node for node in self.silent.values() if node.is_missing]
+            if _machines(still_missing) == 1 and are_others_heard():
+                _mark(still_missing, is_missing=False)
 
     def missing(self) -> tuple[MissingNode, ...]:
         """The nodes that are cut off from this one, sorted by name."""
@@ -97,7 +97,10 @@ def _mark(nodes: list[SilentNode], *, is_missing: bool) -> None:
 
 
 class Partitions:
-    """The partitions that one node sees, for ``network.coordinator``. Used on the event loop's thread."""
+    """The partitions that one node sees, for ``network.coordinator``. Used on the event loop's thread.
+
+    It feeds the membership's events to a ``PartitionDetector``, and publishes each change as a ``MeshStatus``.
+    """
 
     def __init__(
         self,
@@ -113,14 +116,14 @@ class Partitions:
         self._changes: EventStream[MeshStatus] = EventStream()
         self._healed_at = 0.0
         self.status = MeshStatus()
-        runtime.timers.add(self._review, REVIEW_S)
+        runtime.timers.add(self._update_status, CHECK_INTERVAL_S)
 
     def watch(self) -> AsyncIterator[MeshStatus]:
         """Yield the status now, and then each new one."""
         return self._changes.watch(lambda: (self.status,))
 
     def is_liveness_reliable(self) -> bool:
-        """Whether the nodes that count as dead here are likely to be. A node that was cut off takes all for dead."""
+        """Whether the nodes that count as dead here are likely to be. A node that was cut off sees all as dead."""
         return self._runtime.clock() >= self._healed_at
 
     def take(self, event: MemberEvent) -> None:
@@ -131,12 +134,12 @@ class Partitions:
             since_ms = self._registry.table.last_heartbeat_of(record.node_id) or self._runtime.wall_ms()
             self._detector.add_silent(now, record.node_id, record.machine, since_ms)
         elif event.kind is not MemberEventKind.SUSPECTED:
-            self._detector.is_known(now, record.node_id)
+            self._detector.remove(now, record.node_id)
 
-    def _review(self, now: float) -> float:
+    def _update_status(self, now: float) -> float:
         for node_id in [name for name in self._detector.silent if not self._registry.incarnation_of(name)]:
-            self._detector.is_known(now, node_id)  # the registry has forgotten it, so the mesh goes on without it
-        self._detector.review(now, self._sees_other_machines)
+            self._detector.remove(now, node_id)  # the registry has forgotten it, so the mesh continues without it
+        self._detector.classify(now, self._sees_other_machines)
         before = self.status
         missing = self._detector.missing()
         has_majority = self._has_majority()
@@ -159,5 +162,5 @@ class Partitions:
 
     def close(self) -> None:
         """End all watches, because the node leaves."""
-        self._runtime.timers.remove(self._review)
+        self._runtime.timers.remove(self._update_status)
         self._changes.close()

@@ -1,7 +1,7 @@
 """Periodic work: ``Coordination.every``. It is a singleton whose holder runs a function at each interval.
 
 The time of the next run is in the strong store. So a take-over skips no run, and repeats one that was interrupted,
-within the limits of ``attempts.py``.
+within the limits of ``crash_backoff.py``.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ import logging
 import re
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import Final
 
 import msgspec
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.tasks import Tasks, is_cancelled
-from zmesh.coordinator.crash_backoff import REVIEW_S, CrashBackoff, Work, patiently
+from zmesh.coordinator.crash_backoff import POLL_S, CrashBackoff, Work
+from zmesh.coordinator.retry import STEADY_BACKOFF, retry_until_available
 from zmesh.coordinator.singletons import Singleton
 from zmesh.errors import LockLost, MinorityPartition, NetworkError, UsageError
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, Operation, Put, Relation, Txn
@@ -28,18 +28,19 @@ from zmesh.state.strong.store import ANSWER_S, Lock, StrongStore, StrongValue, c
 logger = logging.getLogger("zmesh.work")
 
 COMPARE_AFTER_S: Final = 2.0  # by then, the node that does the work has stored its interval
-MOST_ATTEMPTS: Final = 3  # at one run; from then on each run has one, until one ends
-MOST_SKIPPED: Final = 8  # intervals between two such runs
+MAX_ATTEMPTS: Final = 3  # at one run; from then on each run has one, until one ends
+MAX_SKIPPED: Final = 8  # intervals between two such runs
 UNITS_S: Final = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0, "w": 604_800.0}
 MIN_INTERVAL_S: Final = 0.1
 MAX_INTERVAL_S: Final = 366 * 86_400.0
 
 
 def parse_interval(interval: object) -> float:
-    """Convert a number of seconds, or a text such as "10m", to seconds. Raises ``UsageError``."""
+    """Convert a number of seconds, or a string such as "10m", to seconds. Raises ``UsageError``."""
     seconds = interval
-    if isinstance(interval, str) and (said := re.fullmatch(r"(\d+(?:\.\d+)?) ?([smhdw])", interval.strip())):
-        seconds = float(said[1]) * UNITS_S[said[2]]
+    match = re.fullmatch(r"(\d+(?:\.\d+)?) ?([smhdw])", interval.strip()) if isinstance(interval, str) else None
+    if match:
+        seconds = float(match[1]) * UNITS_S[match[2]]
     if (
         isinstance(seconds, bool)
         or not isinstance(seconds, int | float)
@@ -62,7 +63,12 @@ class Schedule(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Periodic:
-    """The ``SingletonWork`` of periodic work."""
+    """The ``SingletonWork`` that runs a function at each interval.
+
+    The holder of the lease sleeps until the stored ``Schedule`` is due, marks it as running, calls the function, and
+    stores the next due time. These writes are fenced by the lease. A node that takes over reads the schedule, and so
+    knows whether a run was interrupted.
+    """
 
     def __init__(
         self,
@@ -71,7 +77,7 @@ class Periodic:
         function: Work,
         source: str,
         store: StrongStore,
-        attempts: CrashBackoff,
+        backoff: CrashBackoff,
         wall_ms: Callable[[], int],
         incidents: IncidentLog,
     ) -> None:
@@ -82,11 +88,11 @@ class Periodic:
         self._source = source
         self._key = f"{WORK}{name}/due"
         self._store = store
-        self._attempts = attempts
+        self._backoff = backoff
         self._wall_ms = wall_ms
         self._incidents = incidents
         self._tasks = Tasks(incidents)
-        self._ended: tuple[int, Schedule] | None = None  # a run that the store may take for running, and what follows
+        self._ended: tuple[int, Schedule] | None = None  # an ended run that may be stored as running; the next
 
     async def compare(self, offer: Singleton) -> None:
         """Report if another node does work of this name at another interval, or with a function of another file.
@@ -123,48 +129,48 @@ class Periodic:
 
     async def run(self, term: Lock, ending: asyncio.Event) -> None:
         """Run the function at each interval, until the term is lost."""
-        await self._attempts.review()
-        watching = self._tasks.spawn(self._attempts.report_hanging())
+        await self._backoff.reload()
+        watching = self._tasks.spawn(self._backoff.report_hanging())
         try:
             with suppress(LockLost):
-                await self._go_on(term, ending)
+                await self._run_schedule(term, ending)
             await term.lost()  # this node notices the loss later than the store
         finally:
             watching.cancel()
             self._incidents.end(IncidentKind.WORK_FAILED, source=self._name)
 
-    async def _go_on(self, term: Lock, ending: asyncio.Event) -> None:
+    async def _run_schedule(self, term: Lock, ending: asyncio.Event) -> None:
         schedule = await self._take_over(term)
         while True:
             if not schedule.is_running:
                 left_ms = min(schedule.due_ms - self._wall_ms(), self._interval_ms)  # the clock may have been set back
                 await asyncio.sleep(max(0, left_ms) / 1000)
-            await self._attempts.wait_for_turn(self._spacing_s)
+            await self._backoff.wait_for_backoff(self._spacing_s)
             due_ms = schedule.due_ms
-            await self._write(term, self._schedule(due_ms, is_running=True), self._attempts.start_writes(term, due_ms))
+            await self._write(term, self._schedule(due_ms, is_running=True), self._backoff.start_writes(term, due_ms))
             await self._run_once(term, ending, due_ms)
             schedule = self._schedule(self._following(due_ms))
             self._ended = due_ms, schedule
-            await self._write(term, schedule, self._attempts.clearing_writes(has_ended=True))
+            await self._write(term, schedule, self._backoff.clearing_writes(has_ended=True))
             self._ended = None
-            self._attempts.cleared(has_ended=True)
+            self._backoff.cleared(has_ended=True)
 
     async def _take_over(self, term: Lock) -> Schedule:
-        """The schedule to go on with. A run that was begun is waited for, repeated or given up."""
-        patient_until = self._store.clock() + self._interval_ms / 1000
+        """The schedule to continue with. A run that was begun is waited for, repeated or given up."""
+        deadline = self._store.clock() + self._interval_ms / 1000
         while True:
-            last = self._attempts.last  # before the schedule: a late run changes both at once
+            last = self._backoff.last  # before the schedule: a late run changes both at once
             schedule = await self._read(term)
             if not schedule.is_running or last is None or last.due_ms != schedule.due_ms:
                 return schedule
-            is_overdue = self._wall_ms() >= schedule.due_ms + self._interval_ms or self._store.clock() >= patient_until
-            if is_overdue or not self._attempts.hangs(last):
+            is_overdue = self._wall_ms() >= schedule.due_ms + self._interval_ms or self._store.clock() >= deadline
+            if is_overdue or not self._backoff.hangs(last):
                 break
-            await asyncio.sleep(REVIEW_S)
-            await self._attempts.review()
-        if len(self._attempts.earlier) >= MOST_ATTEMPTS:
+            await asyncio.sleep(POLL_S)
+            await self._backoff.reload()
+        if len(self._backoff.earlier) >= MAX_ATTEMPTS:
             reason = (
-                f"gave up a run of {self._name}, because {len(self._attempts.earlier)} attempts in a row have ended "
+                f"gave up a run of {self._name}, because {len(self._backoff.earlier)} attempts in a row have ended "
                 f"their process or blocked it, the last on {last.node_id}: look in its log, and for a lack of memory"
             )
             self._incidents.report(IncidentKind.RUNS_LEFT_OUT, source=self._name, reason=reason)
@@ -174,9 +180,9 @@ class Periodic:
 
     def _spacing_s(self, attempts: int) -> float:
         """How far apart runs are that keep ending their process: two intervals, then four, and so on."""
-        if attempts <= MOST_ATTEMPTS:
+        if attempts <= MAX_ATTEMPTS:
             return 0.0
-        return min(1 << (attempts - MOST_ATTEMPTS), MOST_SKIPPED) * self._interval_ms / 1000
+        return min(1 << (attempts - MAX_ATTEMPTS), MAX_SKIPPED) * self._interval_ms / 1000
 
     def _schedule(self, due_ms: int, *, is_running: bool = False) -> Schedule:
         return Schedule(due_ms, is_running, self._interval_ms, self._source)
@@ -198,7 +204,7 @@ class Periodic:
         """Call the function. Returns if the run has ended, well or not, and raises if it was interrupted."""
         overdue = asyncio.get_running_loop().call_later(self._interval_ms / 1000, self._report_overdue)
         try:
-            await self._attempts.call(self._function, term, ending)
+            await self._backoff.call(self._function, term, ending)
         except (Exception, asyncio.CancelledError) as error:
             if is_cancelled() or term.is_lost:
                 raise
@@ -223,7 +229,7 @@ class Periodic:
         self._incidents.begin(IncidentKind.RUN_OVERDUE, source=self._name, reason=reason)
 
     async def _read(self, term: Lock) -> Schedule:
-        item = await patiently(partial(self._store.value, self._key, ANSWER_S))
+        item = await retry_until_available(self._store.value, self._key, ANSWER_S, backoff=STEADY_BACKOFF)
         if item is None:
             schedule = self._schedule(self._wall_ms() + self._interval_ms)
         else:
@@ -236,21 +242,21 @@ class Periodic:
 
     async def _write(self, term: Lock, schedule: Schedule, others: tuple[Operation, ...] = ()) -> None:
         operations = (Put(self._key, msgspec.msgpack.encode(schedule)), *others)
-        await patiently(partial(change, self._store, (), operations, ANSWER_S, term.fence))
+        await retry_until_available(change, self._store, (), operations, ANSWER_S, term.fence, backoff=STEADY_BACKOFF)
 
     # -- afterwards ----------------------------------------------------------------------------------------------------
 
     async def settle(self, timeout_s: float) -> None:
-        """A run that has ended is done, even if the lease ended first: tell the store, unless it has gone on."""
+        """A run that has ended is done, even if the lease ended first: store that, unless the schedule has moved on."""
         while self._ended is not None:
             due_ms, following = self._ended
             item = await self._store.value(self._key, timeout_s)
             stored = None if item is None else msgspec.msgpack.decode(item.value, type=Schedule)
             is_same = Compare(self._key, CompareTarget.MOD_REVISION, Relation.EQUAL, item.mod_revision if item else 0)
-            operations = self._attempts.clearing_writes(has_ended=True)
+            operations = self._backoff.clearing_writes(has_ended=True)
             if stored is not None and stored.is_running and stored.due_ms == due_ms:
                 operations += (Put(self._key, msgspec.msgpack.encode(following)),)
             if (await self._store.transact(Txn((is_same,), operations), timeout_s)).succeeded:
                 self._ended = None
-                self._attempts.cleared(has_ended=True)
-        await self._attempts.settle(timeout_s)
+                self._backoff.cleared(has_ended=True)
+        await self._backoff.settle(timeout_s)

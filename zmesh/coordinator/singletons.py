@@ -5,12 +5,13 @@ moves when a node joins. The lease lasts for some seconds, so that a node whose 
 for its end would make a take-over slow. So the next node in the queue revokes the lease of a node that counts as dead.
 That may be a mistake, so these rules ensure that two nodes never work at once:
 
-1. The holder relies on its lease for ``trust_s`` after each renewal, counted from before it sent the request.
+1. Each renewal of the lease is valid for ``validity_s``, counted from before the holder sent the request.
 2. No step of the work starts after that time, even if the process was suspended and its timers are late
    (``while_held``).
-3. The next holder starts ``trust_s`` after the lease has ended, unless the previous one has reported that it is done.
+3. The next holder starts ``validity_s`` after the lease has ended, unless the previous one has marked its end.
 
-``trust_s`` grows while renewals are slow (``leases.py``). Work that ends its process is put off (``attempts.py``).
+``validity_s`` grows while renewals are slow (``leases.py``). Work that crashes its process is delayed
+(``crash_backoff.py``).
 """
 
 from __future__ import annotations
@@ -29,8 +30,9 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.loop import finished
 from zmesh.base.process.tasks import Tasks, is_cancelled
 from zmesh.base.public import exported_from
-from zmesh.coordinator.crash_backoff import CrashBackoff, Work, patiently
+from zmesh.coordinator.crash_backoff import CrashBackoff, Work
 from zmesh.coordinator.leases import AdaptiveLease
+from zmesh.coordinator.retry import STEADY_BACKOFF, retry_until_available
 from zmesh.errors import LockLost, MinorityPartition, NetworkError, Refused, UsageError
 from zmesh.state.protocol.kv_store import GRACE, Delete, KeyValue, Put, Txn
 from zmesh.state.strong.access_check import WORK
@@ -49,17 +51,19 @@ from zmesh.state.strong.store import (
 logger = logging.getLogger("zmesh.work")
 
 VALIDITY_S: Final = 0.6  # short, so that a take-over is quick
-# the least ``trust_s`` as a share of ``dead_after_s``, since a renewal takes longer on slow links
+# the minimum validity as a fraction of ``dead_after_s``, since a renewal takes longer on slow links
 VALIDITY_FRACTION: Final = 0.3
 QUEUE: Final = "/queue"
-LOOK_S: Final = 0.1  # between two checks of a lease that was not renewed in time
+LEASE_CHECK_S: Final = 0.1  # between two checks of a lease that was not renewed in time
 # the number of failed checks after which the work is cancelled; a node is declared dead later than that
-PATIENCE: Final = 18
+MAX_FAILED_CHECKS: Final = 18
 RETRY_S: Final = 0.5  # after the strong store could not be reached
-PAUSE: Final = Backoff(1.0, 60.0)  # after work has failed, before its node offers it again
+FAILURE_BACKOFF: Final = Backoff(1.0, 60.0)  # after work has failed, before its node offers it again
 RECOVERED_S: Final = 10.0  # without another failure after that pause, until the work no longer counts as failing
-WELL_S: Final = 600.0  # a singleton that has run for so long is not what ended the processes before
-CALM_S: Final = 5.0  # the same for one that is then cancelled, as by a cut: the fatal attempts were not in a row
+HEALTHY_AFTER_S: Final = 600.0  # a singleton that has run for so long is not what ended the processes before
+HARMLESS_AFTER_S: Final = (
+    5.0  # the same for one that is then cancelled, as by a cut: the fatal attempts were not in a row
+)
 ENDING_S: Final = 10.0  # for cancelled work, before it is reported
 
 T = TypeVar("T")
@@ -155,7 +159,7 @@ class LeasedWork(Awaitable[T]):
             while not self._term.is_held:
                 if self._term.is_lost:
                     return asyncio.CancelledError("the lease of this work is over")
-                await asyncio.sleep(LOOK_S / 5)
+                await asyncio.sleep(LEASE_CHECK_S / 5)
         except asyncio.CancelledError as cancelled:
             return cancelled
         return None
@@ -168,72 +172,78 @@ class SingletonWork(Protocol):
         """Do the work for one term. ``ending`` is set before this is cancelled."""
 
     async def settle(self, timeout_s: float) -> None:
-        """Tell the store what became of the last ``run``, with or without the lease. Raises ``NetworkError``."""
+        """Record in the store what became of the last ``run``, with or without the lease. Raises ``NetworkError``."""
 
 
 class ContinuousWork:
     """The ``SingletonWork`` of a plain singleton: one call of the user's function in each term."""
 
-    def __init__(self, work: Work, store: StrongStore, attempts: CrashBackoff, incidents: IncidentLog) -> None:
+    def __init__(self, work: Work, store: StrongStore, backoff: CrashBackoff, incidents: IncidentLog) -> None:
         self._work = work
         self._store = store
-        self._attempts = attempts
+        self._backoff = backoff
         self._tasks = Tasks(incidents)
         self._has_ended_well = False  # and the store does not know yet
         self._is_done = False  # it returned after it had blocked beyond its lease, so the next term belongs to it
 
     async def run(self, term: Lock, ending: asyncio.Event) -> None:
-        attempts = self._attempts
+        backoff = self._backoff
         if self._is_done:
             self._is_done = False
             return
-        await attempts.review()
-        beside = [self._tasks.spawn(attempts.report_hanging())]
+        await backoff.reload()
+        helpers = [self._tasks.spawn(backoff.report_hanging())]
         try:
-            await attempts.wait_for_turn()
-            await patiently(partial(change, self._store, (), attempts.start_writes(term), ANSWER_S, term.fence))
-            beside.append(self._tasks.spawn(self._forgive_later()))
+            await backoff.wait_for_backoff()
+            writes = backoff.start_writes(term)
+            await retry_until_available(change, self._store, (), writes, ANSWER_S, term.fence, backoff=STEADY_BACKOFF)
+            helpers.append(self._tasks.spawn(self._reset_backoff_later()))
             await self._call(term, ending)
         except LockLost:
-            if len(beside) > 1:  # it is the user's
+            if len(helpers) > 1:  # the user's function has started, so the error is its own
                 raise
             await term.lost()  # this node notices the loss later than the store
             return
         finally:
-            for task in beside:
+            for task in helpers:
                 task.cancel()
         if not is_cancelled() and not term.is_lost:
             self._has_ended_well = True
-            self._is_done = attempts.is_at_fault
-            await patiently(partial(self.settle, ANSWER_S))
+            self._is_done = backoff.is_at_fault
+            await retry_until_available(self.settle, ANSWER_S, backoff=STEADY_BACKOFF)
 
     async def _call(self, term: Lock, ending: asyncio.Event) -> None:
         began = self._store.clock()
         try:
-            await self._attempts.call(self._work, term, ending)
+            await self._backoff.call(self._work, term, ending)
         finally:
-            self._has_ended_well = self._store.clock() - began >= CALM_S and not self._attempts.is_at_fault
+            self._has_ended_well = self._store.clock() - began >= HARMLESS_AFTER_S and not self._backoff.is_at_fault
 
-    async def _forgive_later(self) -> None:
-        await asyncio.sleep(WELL_S)
+    async def _reset_backoff_later(self) -> None:
+        await asyncio.sleep(HEALTHY_AFTER_S)
         with suppress(NetworkError):  # a refusal ends the term
-            await patiently(partial(self._forgive, ANSWER_S, has_ended=False))
+            reset = partial(self._reset_backoff, ANSWER_S, has_ended=False)
+            await retry_until_available(reset, backoff=STEADY_BACKOFF)
 
-    async def _forgive(self, timeout_s: float, *, has_ended: bool) -> None:
-        if operations := self._attempts.clearing_writes(has_ended=has_ended):
+    async def _reset_backoff(self, timeout_s: float, *, has_ended: bool) -> None:
+        if operations := self._backoff.clearing_writes(has_ended=has_ended):
             await self._store.transact(Txn((), operations), timeout_s)
-            self._attempts.cleared(has_ended=has_ended)
+            self._backoff.cleared(has_ended=has_ended)
 
     async def settle(self, timeout_s: float) -> None:
         if self._has_ended_well:
-            await self._forgive(timeout_s, has_ended=True)
+            await self._reset_backoff(timeout_s, has_ended=True)
             self._has_ended_well = False
-        await self._attempts.settle(timeout_s)
+        await self._backoff.settle(timeout_s)
 
 
 @exported_from("zmesh")
 class Singleton:
-    """Work that this node offers, and that one node of the mesh does at a time."""
+    """Work that this node offers, and that one node of the mesh does at a time.
+
+    All nodes that offer the work queue for one lock, and its holder does the work. When that node fails, leaves or is
+    drained, the next one in the queue takes over.
+    """
 
     def __init__(
         self,
@@ -254,15 +264,15 @@ class Singleton:
         self.name = checked_lock_name(name)  # the same on all nodes
         self.is_running = False  # whether this node does the work now
         self.is_offered = True  # until it is stopped
-        self._duty = duty
+        self._work = duty
         self._store = store
         self._own = own
         self._ttl_s = checked_lock_ttl(ttl_s)
-        self._trust_s = min(trust_s, self._ttl_s)
+        self._validity_s = min(trust_s, self._ttl_s)
         self._is_gone = is_gone
         self._incidents = incidents
         self._queue = f"{WORK}{name}{QUEUE}/"
-        self._mark = f"{WORK}{name}/at-work"
+        self._marker_key = f"{WORK}{name}/at-work"
         # a node leaves without waiting for the first
         self._tasks = Tasks(incidents)
         self._node_tasks = node_tasks
@@ -271,7 +281,7 @@ class Singleton:
         self._clearing: asyncio.Task[None] | None = None
         self._is_to_clear = False
         self._is_known: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._pause_s = PAUSE.first_s
+        self._pause_s = FAILURE_BACKOFF.first_s
         self._recovering: asyncio.TimerHandle | None = None
 
     async def node(self) -> str | None:
@@ -288,12 +298,13 @@ class Singleton:
     async def pause(self) -> None:
         """Stop offering the work until ``begin`` is called, and wait until it has ended on this node."""
         tasks = [task for task in (self._task, self._clearing) if task is not None]
-        self._task = self._clearing = None
+        self._task = None
+        self._clearing = None
         for task in tasks:
             task.cancel()
-        if self._waits in self._store.on_absence:
-            self._store.on_absence.remove(self._waits)
-        self._waits("")
+        if self._report_blocked in self._store.on_absence:
+            self._store.on_absence.remove(self._report_blocked)
+        self._report_blocked("")
         self._recovered()
         if tasks:
             await finished(asyncio.wait(tasks))
@@ -301,9 +312,9 @@ class Singleton:
                 self._settling = self._node_tasks.spawn(self._settle_later())
 
     async def _settle_later(self) -> None:
-        """Tell the store that the work has ended here, if this node was cut off when it did."""
+        """Record in the store that the work has ended here, if this node was cut off when it did."""
         with suppress(NetworkError):
-            await patiently(partial(self._duty.settle, ANSWER_S))
+            await retry_until_available(self._work.settle, ANSWER_S, backoff=STEADY_BACKOFF)
 
     def begin(self) -> None:
         """Offer the work, unless it is offered already or was stopped."""
@@ -311,18 +322,18 @@ class Singleton:
             if self._settling is not None:
                 self._settling.cancel()
             self._task = self._tasks.supervise(f"work {self.name}", self._compete)
-            self._store.on_absence.append(self._waits)
-            self._waits(self._store.absence)
+            self._store.on_absence.append(self._report_blocked)
+            self._report_blocked(self._store.absence)
 
-    def _waits(self, why: str) -> None:
-        """Say why the work stands still, or with "" that it no longer does."""
+    def _report_blocked(self, why: str) -> None:
+        """Report why the work is blocked, or with "" that it no longer is."""
         if why:
             self._incidents.begin(IncidentKind.WORK_WAITS, source=self.name, reason=f"{self.name} cannot run: {why}")
         else:
             self._incidents.end(IncidentKind.WORK_WAITS, source=self.name)
 
     async def known(self) -> None:
-        """Wait until this node has its place in the queue, or the strong store could not be reached.
+        """Wait until this node is in the queue, or the strong store could not be reached.
 
         Raises ``Refused``.
         """
@@ -330,7 +341,7 @@ class Singleton:
 
     def _on_queued(self, error: NetworkError | None = None) -> None:
         if error is None:
-            self._waits("")
+            self._report_blocked("")
             self.nodes_changed()
         if not self._is_known.done():
             if isinstance(error, Refused | UsageError):
@@ -345,16 +356,16 @@ class Singleton:
         retry = OfferRetry(self.name, self._store)
         while True:
             own = self._own().encode()  # it changes if the node is renumbered
-            term = Lock(self._store, self._queue, self._ttl_s, None, own, self._on_queued, self._trust_s)
+            term = Lock(self._store, self._queue, self._ttl_s, None, own, self._on_queued, self._validity_s)
             failure: BaseException | None = None
             try:
-                await self._duty.settle(ANSWER_S)
+                await self._work.settle(ANSWER_S)
                 await term.acquire()
-                trust = await self._begin(term)
-                failure = await self._hold(term, trust)
+                adaptive_lease = await self._begin(term)
+                failure = await self._hold(term, adaptive_lease)
             except NetworkError as error:
                 if isinstance(error, MinorityPartition):
-                    self._waits(self._store.absence or str(error))
+                    self._report_blocked(self._store.absence or str(error))
                 if self._is_known.done():
                     await retry.pause(error)
                 else:  # the caller is still waiting, and gets a refusal as an exception
@@ -363,9 +374,9 @@ class Singleton:
             finally:
                 await finished(term.release())
             if failure is None:
-                self._pause_s = PAUSE.first_s
+                self._pause_s = FAILURE_BACKOFF.first_s
             else:
-                await self._pause(failure)
+                await self._back_off(failure)
 
     def nodes_changed(self) -> None:
         """Remove dead nodes from the queue, because nodes have died, restarted or returned."""
@@ -377,18 +388,18 @@ class Singleton:
         while self._is_to_clear:
             self._is_to_clear = False
             with suppress(NetworkError):  # after a refusal the leases expire
-                await patiently(self._remove_the_dead)
+                await retry_until_available(self._remove_dead_entries, backoff=STEADY_BACKOFF)
 
-    async def _remove_the_dead(self) -> None:
-        """Remove those at the front, and those just before this node: no event tells when they reach the front."""
+    async def _remove_dead_entries(self) -> None:
+        """Remove those at the front, and those just before this node: no event says when they reach the front."""
         waiting, _ = await self._store.items(self._queue, ANSWER_S)
-        places = sorted(waiting, key=queue_position)
+        entries = sorted(waiting, key=queue_position)
         own = self._own()
-        own_at = max((at for at, place in enumerate(places) if process_of(place) == own), default=0)
+        own_at = max((at for at, entry in enumerate(entries) if process_of(entry) == own), default=0)
         dead = {
-            place.lease: process_of(place)
-            for row in (places, places[:own_at][::-1])
-            for place in takewhile(lambda place: self._is_gone(process_of(place)), row)
+            entry.lease: process_of(entry)
+            for row in (entries, entries[:own_at][::-1])
+            for entry in takewhile(lambda entry: self._is_gone(process_of(entry)), row)
         }
         for lease, process in dead.items():
             logger.info("%s is gone, and so is its place in the queue for %s", process, self.name)
@@ -396,16 +407,19 @@ class Singleton:
 
     async def _begin(self, term: Lock) -> AdaptiveLease:
         """Wait until the previous holder no longer relies on its lease, and mark the work as started."""
-        if (before := await self._store.value(self._mark, ANSWER_S)) is not None:
-            _, _, trust_s = process_of(before).partition(" trust ")
-            await asyncio.sleep(float(trust_s or VALIDITY_S) * GRACE)  # earlier versions do not store the time
-        done = await change(self._store, (), self._marking(self._trust_s), ANSWER_S, term.fence)
-        return AdaptiveLease(self.name, self._store, term, self._mark, self._marking, self._incidents, done.revision)
+        if (before := await self._store.value(self._marker_key, ANSWER_S)) is not None:
+            _, _, validity_s = process_of(before).partition(" trust ")
+            await asyncio.sleep(float(validity_s or VALIDITY_S) * GRACE)  # earlier versions do not store the time
+        done = await change(self._store, (), self._marker_writes(self._validity_s), ANSWER_S, term.fence)
+        return AdaptiveLease(
+            self.name, self._store, term, self._marker_key, self._marker_writes, self._incidents, done.revision
+        )
 
-    def _marking(self, trust_s: float) -> tuple[Put]:
-        return (Put(self._mark, b"%s trust %g" % (self._own().encode(), trust_s)),)
+    def _marker_writes(self, validity_s: float) -> tuple[Put]:
+        """The marker says that the work has started and not ended, and how long the next holder must wait."""
+        return (Put(self._marker_key, b"%s trust %g" % (self._own().encode(), validity_s)),)
 
-    async def _pause(self, failure: BaseException) -> None:
+    async def _back_off(self, failure: BaseException) -> None:
         logger.error("the work %s has failed", self.name, exc_info=failure)
         reason = (
             f"{self.name} has failed on this node, and starts again on another node, or here in {self._pause_s:g} s: "
@@ -416,7 +430,7 @@ class Singleton:
             self._recovering.cancel()
         self._recovering = asyncio.get_running_loop().call_later(self._pause_s + RECOVERED_S, self._recovered)
         await asyncio.sleep(self._pause_s)
-        self._pause_s = PAUSE.longer(self._pause_s)
+        self._pause_s = FAILURE_BACKOFF.longer(self._pause_s)
 
     def _recovered(self) -> None:
         if self._recovering is not None:
@@ -426,24 +440,28 @@ class Singleton:
 
     # -- the work ------------------------------------------------------------------------------------------------------
 
-    async def _hold(self, term: Lock, trust: AdaptiveLease) -> BaseException | None:
+    async def _hold(self, term: Lock, adaptive_lease: AdaptiveLease) -> BaseException | None:
         """Do the work until the term is lost, or this node is cut off. Returns the exception that the work raised."""
         ending = asyncio.Event()
-        duty = while_held(partial(self._duty.run, ending=ending), term)
-        work = asyncio.get_running_loop().create_task(duty, name=f"zmesh {self.name}")
+        leased_work = while_held(partial(self._work.run, ending=ending), term)
+        work = asyncio.get_running_loop().create_task(leased_work, name=f"zmesh {self.name}")
         self.is_running = True
-        adapting = self._tasks.supervise(f"lease of {self.name}", trust.adapt)
+        adapting = self._tasks.supervise(f"lease of {self.name}", adaptive_lease.adapt)
         try:
-            looks = 0  # failed checks, which are counted to leave out time in which this process was suspended
-            while not term.is_lost and looks < PATIENCE:
+            failed_checks = 0  # failed checks, which are counted to leave out time in which this process was suspended
+            while not term.is_lost and failed_checks < MAX_FAILED_CHECKS:
                 held_until = term.held_until
                 if not work.done():
-                    await asyncio.wait((work,), timeout=LOOK_S)
+                    await asyncio.wait((work,), timeout=LEASE_CHECK_S)
                 elif (failure := _failure_of(work)) is not None:
                     return failure
                 else:
-                    await asyncio.sleep(LOOK_S)  # the work is done, and does not start again while this node is up
-                looks = 0 if term.is_held or term.held_until > held_until else looks + 1  # a late renewal counts
+                    await asyncio.sleep(
+                        LEASE_CHECK_S
+                    )  # the work is done, and does not start again while this node is up
+                failed_checks = (
+                    0 if term.is_held or term.held_until > held_until else failed_checks + 1
+                )  # a late renewal counts
         finally:
             ending.set()
             work.cancel()
@@ -453,23 +471,24 @@ class Singleton:
 
     async def _end(self, work: asyncio.Task[None], term: Lock, adapting: asyncio.Task[None]) -> None:
         """Wait until the work has ended, and delete its mark, so that the next holder need not wait."""
-        patient_until = self._store.clock() + ENDING_S
+        deadline = self._store.clock() + ENDING_S
         was_done = work.done()
         while not work.done():
-            await asyncio.wait((work,), timeout=LOOK_S)
-            if not work.done() and (term.is_lost or self._store.clock() > patient_until):
+            await asyncio.wait((work,), timeout=LEASE_CHECK_S)
+            if not work.done() and (term.is_lost or self._store.clock() > deadline):
                 others = "may have started it" if term.is_lost else "cannot start it"
                 reason = f"{self.name} still runs here, and another node {others}: let it end when cancelled"
                 self._incidents.begin(IncidentKind.WORK_GOES_ON, source=self.name, reason=reason)
         self._incidents.end(IncidentKind.WORK_GOES_ON, source=self.name)
         adapting.cancel()
-        if not was_done and not work.cancelled() and (error := work.exception()) is not None:
+        error = None if was_done or work.cancelled() else work.exception()
+        if error is not None:
             logger.error("the work %s has failed while it was cancelled", self.name, exc_info=error)
         with suppress(NetworkError):  # then it is done before this node queues again
-            await self._duty.settle(RELEASE_S)
+            await self._work.settle(RELEASE_S)
         if term.is_held:
             with suppress(NetworkError):
-                await change(self._store, (), (Delete(self._mark),), ANSWER_S, term.fence)
+                await change(self._store, (), (Delete(self._marker_key),), ANSWER_S, term.fence)
 
 
 def _failure_of(work: asyncio.Task[None]) -> BaseException | None:
@@ -479,11 +498,11 @@ def _failure_of(work: asyncio.Task[None]) -> BaseException | None:
     )
 
 
-def node_of(place: KeyValue) -> str:
-    """The name of the node that has this place in the queue."""
-    return process_of(place).partition(" ")[0]
+def node_of(entry: KeyValue) -> str:
+    """The name of the node that has this entry in the queue."""
+    return process_of(entry).partition(" ")[0]
 
 
-def process_of(place: KeyValue) -> str:
-    """The process that has this place in the queue: its node's name and incarnation."""
-    return place.value.decode(errors="replace")
+def process_of(entry: KeyValue) -> str:
+    """The process that has this entry in the queue: its node's name and incarnation."""
+    return entry.value.decode(errors="replace")

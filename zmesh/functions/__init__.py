@@ -1,1 +1,22 @@
-"""Typed Python functions that any program of the mesh can call (docs/functions.md)."""
+"""Typed remote procedure calls: Python functions that any program of the mesh can call (docs/functions.md).
+
+This is a thin layer on requests. A served function is an agent whose capability is the function's name, and a call is
+a request to that capability, so routing, deadlines, cancellation and the policy all come from ``zmesh.messaging``. This
+package adds the types: the function's annotations decide how arguments and results are encoded and validated. A call
+goes from ``Remote`` through ``Agent.request`` to ``FunctionServer``. A durable function can also be spawned as a job.
+
+- ``decorator``: ``@zmesh.function`` and its options.
+- ``service``: ``FunctionService``, through which a network serves and calls functions.
+- ``remote``: the caller's side: ``Remote`` and its variants, with ``map``, ``all`` and ``spawn``.
+- ``server``: the serving side: the handler of a function's agent.
+- ``thread_pool``: the threads in which a plain ``def`` runs.
+- ``context``: the ``Context`` parameter: progress, cancellation, and the steps of a job.
+- ``steps``: the identity of a job's step, and the encoding of its result.
+- ``catalog``: which functions the mesh has, who serves them, and their descriptions.
+- ``signatures``: encodes and validates the arguments and the result of one function.
+- ``encoding``: typed values as MessagePack or JSON, with pydantic's models and numpy's arrays.
+- ``schemas``: the JSON schemas of those types.
+- ``exceptions``: how an exception in ``raises`` is serialized and rebuilt.
+- ``node_interface``: the parts of a node that this package uses.
+- ``jobs/``: durable jobs. It is imported only when a program first uses one.
+"""

@@ -26,13 +26,13 @@ from zmesh.registry.registry import Registry
 logger = logging.getLogger("zmesh.functions")
 DESCRIBE: Final = b"?"
 DESCRIPTION_HASH_KEY: Final = "function"  # in an agent's metadata: the hash of its description
-LIST_WAIT_S: Final = 1.0  # of a list for a description; one that comes later is in the next list
+LIST_WAIT_S: Final = 1.0  # how long a list waits for a description; a later one is in the next list
 FETCH_S: Final = 10.0  # for the answer of one agent
 CHECK_S: Final = 0.5  # for a worker to check the arguments of a job; without its answer, they are checked at the start
 NEXT_AGENT_S: Final = 0.2  # without an answer, until another agent with the same description is asked too
 YOUNG_S: Final = 1.5  # a node that joined less long ago may serve functions that are not announced yet
 RETURN_PATH_S: Final = 5.0  # after its start, a node may still lack the relay by which workers answer it
-PARAMETERS_S: Final = 0.1  # for which calls by name rely on the parameters, without a look at all workers
+PARAMETERS_S: Final = 0.1  # for which calls by name rely on the parameters, without checking all workers
 MAX_ASKED: Final = 4  # agents, for one description
 MAX_DESCRIPTION_BYTES: Final = 1024 * 1024
 MAX_NAMED: Final = 10  # known functions in the text of an error
@@ -71,7 +71,11 @@ def unknown_function(name: str, known: Collection[str]) -> UnknownFunction:
 
 
 class Catalog:
-    """The functions of the mesh, as one node sees them."""
+    """The functions of the mesh, as one node sees them.
+
+    The registry says which agents serve a function. This class adds a cache of their descriptions, which lists and
+    calls by name need, and the short waits for a function whose worker has only just started.
+    """
 
     def __init__(self, runtime: NodeContext, registry: Registry, caller: Callable[[], Agent]) -> None:
         self._runtime = runtime
@@ -98,7 +102,8 @@ class Catalog:
 
     def unknown(self, name: str) -> UnknownFunction:
         error = unknown_function(name, {worker.version[0] for worker in self.workers()} - {name})
-        return UnknownFunction(f"{error} ({why})") if (why := self._registry.table.why_missing()) else error
+        why = self._registry.table.why_missing()
+        return UnknownFunction(f"{error} ({why})") if why else error
 
     async def wait_for(self, name: str, timeout_s: float = inf) -> bool:
         """Whether the function is served. If not, wait a moment for nodes that have only just started."""
@@ -114,7 +119,7 @@ class Catalog:
         return registry.is_offered(name)
 
     async def wait_until_heard(self, name: str, timeout_s: float) -> bool:
-        """Wait if all workers are silent, and may have no way to this new node yet. Returns whether one is heard."""
+        """Wait if all workers are silent, and may have no path to this new node yet. Returns whether one is heard."""
         registry = self._registry
 
         def is_heard() -> bool:
@@ -135,12 +140,14 @@ class Catalog:
         if now >= self._parameters_until:
             self._parameters = {}
             self._parameters_until = now + PARAMETERS_S
-        if name not in self._parameters and (info := self._described(self.workers(name))) is not None:
-            self._parameters[name] = list(info.arguments.get("properties", ()))
+        if name not in self._parameters:
+            info = self._described(self.workers(name))
+            if info is not None:
+                self._parameters[name] = list(info.arguments.get("properties", ()))
         return self._parameters.get(name)
 
     async def describe(self, name: str | None = None, timeout_s: float | None = None) -> list[FunctionInfo]:
-        """See ``AgentNetwork.functions``. ``timeout_s`` replaces the patience of a list."""
+        """See ``AgentNetwork.functions``. ``timeout_s`` replaces ``LIST_WAIT_S``."""
         deadline = None if timeout_s is None else self._runtime.clock() + timeout_s
         if name:
             await self.wait_for(name, timeout_s or inf)
@@ -177,7 +184,7 @@ class Catalog:
         return False
 
     def _may_ask(self, worker: FunctionInstance) -> bool:
-        """Nothing is counted: a list must not fill the audit log with refusals."""
+        """Check the policy without recording anything: a list must not fill the audit log with refusals."""
         own = self._runtime.node_id
         access = self._runtime.access
         if worker.node_id == own or access.enforced is None:
@@ -198,8 +205,8 @@ class Catalog:
             task = runtime.tasks.spawn(self._fetch(workers), "description of a function")
         task.add_done_callback(lambda _: self._fetches.pop(version))
         wait_s = 0.0 if all(worker.is_silent for worker in workers) else runtime.with_min_wait(LIST_WAIT_S)
-        fetch = self._fetches[version] = task, runtime.clock() + wait_s
-        return fetch
+        self._fetches[version] = task, runtime.clock() + wait_s
+        return self._fetches[version]
 
     async def _fetch(self, workers: list[FunctionInstance]) -> None:
         """Ask agents on different nodes, until one has given the description."""

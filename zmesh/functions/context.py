@@ -37,7 +37,11 @@ _DONE: Final = _Done()
 
 
 class Call:
-    """One run of a function: a ``PlainCall``, or a job's ``Run``. Its methods are called on the event loop."""
+    """One invocation of a function, behind its ``Context``: a ``PlainCall``, or a job's ``Execution``.
+
+    The same function can be called and spawned. So ``step`` and ``sleep`` work in both, and only a job records them.
+    The methods are called on the event loop.
+    """
 
     job_id: str | None = None
     is_stopped = False  # its task was cancelled, for example because the node leaves
@@ -104,20 +108,22 @@ class PlainCall(Call):
     def report(self, fraction: float | None, text: str) -> None:
         message = self._message
         origin = self._message._origin
-        if origin is not None and origin.on_progress is not None:  # a durable message has a sign of work
+        if origin is not None and origin.on_progress is not None:  # a durable message shows that it is not stuck
             origin.on_progress(message._number)
         outbox = origin.outbox if origin is not None else None
         if outbox is not None and has_room(outbox, message.from_agent):
             outbox.append_progress(message, encode_progress(fraction, text))
 
     def key(self, name: str) -> str:
-        keys = self._keys = self._keys or Counter()
+        if self._keys is None:
+            self._keys = Counter()
+        keys = self._keys
         keys[name] += 1
         return hashlib.blake2b(ascii((self._message.message_id, name, keys[name])).encode(), digest_size=16).hexdigest()
 
 
 class CallContext(ContextParameter):
-    """One call of a function, or one start of a job."""
+    """One call of a function, or one attempt of a job."""
 
     def __init__(self, call: Call) -> None:
         self._call = call
@@ -146,7 +152,7 @@ class CallContext(ContextParameter):
         return self._call.is_cancelled
 
     def progress(self, fraction: float | None = None, text: str = "") -> Awaitable[None]:
-        """Tell the caller's ``on_progress``, or the job's status, how far the work is, from 0 to 1.
+        """Report progress, from 0 to 1, to the caller's ``on_progress`` or in the job's status.
 
         This works in any thread and never waits, so ``await`` is optional. Reports that outrun the link are dropped.
         Raises ``UsageError``.
@@ -188,8 +194,8 @@ class CallContext(ContextParameter):
     def input(self, question: str, kind: object = str) -> Coroutine[Any, Any, Any]:
         """Wait until somebody answers with a value of the type ``kind``, which is recorded as a step.
 
-        The job holds no worker's place meanwhile, and asks one question at a time. Raises ``UsageError``, also in a
-        call that is no job.
+        The job does not use a concurrency slot meanwhile, and asks one question at a time. Raises ``UsageError``, also
+        in a call that is no job.
         """
         self._check_loop("input")
         if not question or not isinstance(question, str):
@@ -200,7 +206,7 @@ class CallContext(ContextParameter):
             raise UsageError(f"an answer of the type {name_of(kind)} cannot travel: {error}") from None
 
     def sleep(self, seconds: float) -> Coroutine[Any, Any, None]:
-        """Sleep, for days if need be. The end is recorded, and the job holds no worker's place meanwhile.
+        """Sleep, for days if need be. The end is recorded, and the job does not use a concurrency slot meanwhile.
 
         Raises ``UsageError``.
         """
@@ -210,7 +216,7 @@ class CallContext(ContextParameter):
         return self._call.sleep(max(0.0, seconds))
 
     def key(self, name: str = "") -> str:
-        """A text that is unique to this job and this place in it, and is the same whenever the job resumes.
+        """An idempotency key: a string that is unique to this job and this point in it, and the same in each attempt.
 
         Pass it to a step that calls a service which must not act twice: ``step(charge, amount, context.key("pay"))``.
         Each further call with the same ``name`` gives another key.

@@ -1,4 +1,4 @@
-"""``@zmesh.function``, which marks a function as one to serve, and changes nothing else about it."""
+"""``@zmesh.function``, which attaches the options for serving to a function, and changes nothing else about it."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def function(
     ``raises`` reach the caller as themselves, and count against no worker.
 
     A ``durable`` function can also be spawned as a job. A job that raises an error outside ``raises`` is run again, up
-    to ``retries`` times, after pauses that double from 1 s to 5 minutes. Raises ``UsageError``.
+    to ``retries`` times, with exponential backoff from 1 s to 5 minutes. Raises ``UsageError``.
     """
     options = checked_function_options(name, concurrency, raises, durable, retries)
 
@@ -106,7 +106,7 @@ def check_durable_name(name: object) -> str:
 
 
 def is_decorated(value: Any) -> bool:
-    """Whether any value is a marked function. It asks no proxy, such as Flask's ``request``, for an attribute."""
+    """Whether a value has ``@zmesh.function``. This triggers no proxy, such as Flask's ``request``."""
     kind = type(value)
     if kind in (MethodType, staticmethod, classmethod):
         return is_decorated(value.__func__)
@@ -116,7 +116,7 @@ def is_decorated(value: Any) -> bool:
 
 
 def function_options_of(target: object) -> FunctionOptions | None:
-    """The marks of a function, also through decorators and ``functools.partial``; None if it has none."""
+    """The options of a function, also through decorators and ``functools.partial``; None if it has none."""
     options = getattr(target, OPTIONS_ATTRIBUTE, None)
     if type(options) is FunctionOptions:
         return options

@@ -121,7 +121,7 @@ def write_in_order(value: object) -> bytes:
     """
     try:
         return _write_in_order(value)
-    except UNWRITABLE:  # msgspec sorts only texts as keys, and only members that can be compared
+    except UNWRITABLE:  # msgspec sorts only strings as keys, and only members that can be compared
         written = write(value)
     if isinstance(value, Mapping):
         return write(sorted(map(write_in_order, value.items())))
@@ -152,12 +152,12 @@ def _with_lists(value: Any) -> Any:
 
 
 def _plain(value: Any, *, as_json: bool) -> Any:
-    """What stands on the wire for a value that msgspec does not know."""
+    """The serializable form of a value that msgspec does not know."""
     if numpy := sys.modules.get("numpy"):
         if isinstance(value, numpy.ndarray):
             return write_array(value, as_json=as_json)
-        if isinstance(value, numpy.generic) and not isinstance(item := value.item(), numpy.generic):
-            return item
+        if isinstance(value, numpy.generic) and not isinstance(value.item(), numpy.generic):
+            return value.item()
     if _is_model(type(value)):
         return _fields_of(value, as_json=as_json)
     for known, convert in _CONVERSIONS:
@@ -183,7 +183,7 @@ _SERIALIZABLE_TYPES: Final = (
     "use plain values, lists, dicts, dataclasses, msgspec's Structs, pydantic's models or numpy's arrays"
 )
 _CONVERSIONS: Final[tuple[tuple[Any, Any], ...]] = (
-    (str, str.__str__),  # subclasses, such as the safe texts of web frameworks
+    (str, str.__str__),  # subclasses, such as the safe strings of web frameworks
     (int, int),
     (float, float),
     (bytes, memoryview),
@@ -219,7 +219,7 @@ class Reader:
         try:
             if as_json:
                 value = self._read_json(payload)
-                return _with_arrays(value) if self._has_class_defaults else value  # which sets each field anew
+                return _with_arrays(value) if self._has_class_defaults else value  # which sets each field again
             before = self._arrays_seen
             value = self._msgpack(payload)
             return _with_arrays(value) if self._arrays_seen != before and self._has_untyped_parts else value
@@ -269,7 +269,8 @@ def _cached_reader(kind: Any) -> Reader:
 
 
 def _number(text: str) -> float | int:
-    return int(number) if (number := float(text)).is_integer() and abs(number) <= 2**53 else number
+    number = float(text)
+    return int(number) if number.is_integer() and abs(number) <= 2**53 else number
 
 
 _whole_numbers: Final = msgspec.json.Decoder(float_hook=_number).decode
@@ -287,7 +288,7 @@ def _typed(kind: Any, value: Any, *, as_json: bool = False) -> Any:
     try:
         if as_json:
             return adapter.validate_json(_write_json(value))
-        # Not strict, because tuples, sets and dates have become lists and texts on their way.
+        # Not strict, because tuples, sets and dates have been serialized as lists and strings.
         return adapter.validate_python(_with_arrays(value), strict=False, **_by_name())
     except sys.modules["pydantic"].ValidationError as error:
         first = error.errors()[0]
@@ -350,8 +351,11 @@ def _explained(text: str, info: Any, payload: Payload, as_json: bool) -> Mismatc
         return Mismatch(f"{path}.{field[2]:.{SHOWN_CHARS}}".lstrip("."), MISSING if "missing" in field[1] else UNKNOWN)
     if time := _TIME.fullmatch(problem):
         problem = f"expected a {time[1]} such as {TIME_EXAMPLES[time[1]]!r}"
-    elif not is_key and (choices := _choices_at(_STEP.findall(path), info)):
-        problem = f"expected one of {', '.join(choices[:SHOWN_CHOICES])}{', ...' * (len(choices) > SHOWN_CHOICES)}"
+    elif not is_key:
+        choices = _choices_at(_STEP.findall(path), info)
+        if choices:
+            more = ", ..." if len(choices) > SHOWN_CHOICES else ""
+            problem = f"expected one of {', '.join(choices[:SHOWN_CHOICES])}{more}"
     problem = f"{problem[:1].lower()}{problem[1:]:.500}"
     if is_key:
         problem = f"a key is wrong: {problem}"
@@ -370,7 +374,7 @@ def _is_raw_array(value: object) -> bool:
 
 
 def _choices_at(steps: list[tuple[str, str]], info: Any) -> list[str]:
-    """The values that may stand at a path; none unless its type allows only certain ones."""
+    """The values that are allowed at a path; none unless its type allows only certain ones."""
     types = msgspec.inspect
     if isinstance(info, types.Metadata):
         return _choices_at(steps, info.type)
@@ -432,7 +436,7 @@ def readable(kind: Any) -> Any:
         with suppress(pydantic.PydanticUserError, NameError):
             substitute = _ForPydantic("Value", (), {"kind": kind})
             adapter = adapter_of(substitute)
-            if isinstance(refusal, _UnknownClass):  # pydantic also checks what cannot travel, such as functions
+            if isinstance(refusal, _UnknownClass):  # pydantic also checks what cannot be serialized, such as functions
                 adapter.json_schema()
             return substitute
     raise Mismatch("", str(refusal))
@@ -483,9 +487,13 @@ def _by_name() -> dict[str, bool]:
     return {"by_name": True} if version >= (2, 11) else {}
 
 
+# -- numpy's arrays ----------------------------------------------------------------------------------------------------
+#
+# In MessagePack an array is the map {dtype, shape, data}, and is read without a copy. In JSON it is nested lists.
+
 ARRAY_BYTES: Final = 1  # the MessagePack extension type of an array's bytes
 
-# Booleans, numbers, times and texts of fixed size. Never objects: their bytes are pointers.
+# Booleans, numbers, times and strings of fixed size. Never objects: their bytes are pointers.
 _DTYPE: Final = re.compile(r"[<>|][biufcmMSU][0-9]{1,9}(\[\w{1,12}\])?")
 _FIELDS: Final = frozenset({"dtype", "shape", "data"})
 # What lists may hold, by the kind of the dtype. JSON has null for NaN.
@@ -527,9 +535,9 @@ def write_array(array: Any, *, as_json: bool) -> Any:
 def read_array(value: Any, kind: object = None) -> Any:
     """The array of a packed one or of nested lists, with the dtype that ``kind`` demands. Raises ``ValueError``."""
     numpy = sys.modules["numpy"]
-    wanted = _scalar_type(kind)
+    scalar_type = _scalar_type(kind)
     if isinstance(value, list):
-        return _from_lists(value, wanted)
+        return _from_lists(value, scalar_type)
     if not is_packed_array(value):
         raise ValueError(f"Expected `array`, got `{type(value).__name__}`")
     dtype = value["dtype"]
@@ -537,11 +545,11 @@ def read_array(value: Any, kind: object = None) -> Any:
     if not (isinstance(dtype, str) and _DTYPE.fullmatch(dtype) and isinstance(shape, list)):
         raise ValueError(f"Expected an array of numbers, times or texts, got the dtype {dtype!r:.40}")
     array = numpy.frombuffer(value["data"].view.toreadonly(), dtype).reshape(shape)  # no copy
-    if wanted is None or numpy.issubdtype(array.dtype, wanted):
+    if scalar_type is None or numpy.issubdtype(array.dtype, scalar_type):
         return array
-    if wanted in numpy.sctypeDict.values() and numpy.can_cast(array.dtype, wanted):
-        return array.astype(wanted)
-    raise ValueError(f"Expected an array of {wanted.__name__}, got one of {array.dtype}")
+    if scalar_type in numpy.sctypeDict.values() and numpy.can_cast(array.dtype, scalar_type):
+        return array.astype(scalar_type)
+    raise ValueError(f"Expected an array of {scalar_type.__name__}, got one of {array.dtype}")
 
 
 def as_lists(value: dict[Any, Any]) -> list[Any] | None:
@@ -569,9 +577,9 @@ def _scalar_type(kind: object) -> Any:
     return None
 
 
-def _from_lists(lists: list[Any], wanted: Any) -> Any:
+def _from_lists(lists: list[Any], scalar_type: Any) -> Any:
     numpy = sys.modules["numpy"]
-    name = "numbers" if wanted is None else wanted.__name__
+    name = "numbers" if scalar_type is None else scalar_type.__name__
     try:
         found = numpy.array(lists, dtype=object)  # in its own dtype, one long text would give its size to all items
     except ValueError:
@@ -579,12 +587,17 @@ def _from_lists(lists: list[Any], wanted: Any) -> Any:
     came = set(map(type, found.reshape(-1)))
     if list in came:
         raise ValueError(f"Expected an array of {name}, got rows of different shapes")
-    dtype: Any = numpy.dtype(bool if came == {bool} else int if came == {int} else float)
-    if wanted in numpy.sctypeDict.values():
-        dtype = numpy.dtype(wanted)
-    elif wanted is not None:  # such as numpy.floating
+    dtype: Any = numpy.dtype(float)
+    if came == {bool}:
+        dtype = numpy.dtype(bool)
+    elif came == {int}:
+        dtype = numpy.dtype(int)
+    if scalar_type in numpy.sctypeDict.values():
+        dtype = numpy.dtype(scalar_type)
+    elif scalar_type is not None:  # such as numpy.floating
         dtype = next(
-            (numpy.dtype(each) for each in (dtype, "f8", "i8", "u8", "c16") if numpy.issubdtype(each, wanted)), dtype
+            (numpy.dtype(each) for each in (dtype, "f8", "i8", "u8", "c16") if numpy.issubdtype(each, scalar_type)),
+            dtype,
         )
     allowed = _ITEMS.get(dtype.kind, _NUMBERS)
     if wrong := sorted(each.__name__ for each in came - allowed):

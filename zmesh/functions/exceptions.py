@@ -1,4 +1,4 @@
-"""How an exception that a function lists in ``raises`` travels to its caller (docs/spec/14-functions.md).
+"""How an exception that a function lists in ``raises`` is sent to its caller (docs/spec/14-functions.md).
 
 The caller chooses among the classes that its own ``raises`` lists, and those of their subclasses that it has loaded.
 Nothing is imported. No constructor runs, because constructors often take other arguments than the exception keeps.
@@ -70,21 +70,21 @@ def _rebuilt(kind: type[Exception], details: Details, text: str) -> Exception:
     error = _filled(kind, details, text)
     if describe_error(error)[1].startswith(text):  # a long text arrives cut
         return error
-    # Its text needs a value that could not travel.
+    # Its text needs a value that could not be serialized.
     substitute = next(filter(_is_substitute, kind.__subclasses__()), None) or type(
-        kind.__name__, (kind,), {"__str__": _told_text, "__module__": kind.__module__}
+        kind.__name__, (kind,), {"__str__": _remote_text, "__module__": kind.__module__}
     )
     error = _filled(substitute, details, text)
     object.__setattr__(error, "_told_text", text)
     return error
 
 
-def _told_text(error: Any) -> str:
+def _remote_text(error: Any) -> str:
     return str(error._told_text)
 
 
 def _is_substitute(kind: type) -> bool:
-    return vars(kind).get("__str__") is _told_text
+    return vars(kind).get("__str__") is _remote_text
 
 
 def _filled(kind: type[Exception], details: Details, text: str) -> Exception:

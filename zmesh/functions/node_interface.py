@@ -12,10 +12,11 @@ from zmesh.registry.registry import Registry
 
 if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
     from zmesh.coordinator.coordination import Coordination
+    from zmesh.state.state import StateHost
 
 
 class NodeParts(Protocol):
-    """A ``Node``."""
+    """The parts of ``Node`` that this package needs. ``Node`` is in a higher layer, so it cannot be imported here."""
 
     config: NetworkConfig
     plane: DataPlane
@@ -25,3 +26,6 @@ class NodeParts(Protocol):
 
     @property
     def coordination(self) -> Coordination: ...
+
+    @property
+    def state_host(self) -> StateHost: ...

@@ -1,4 +1,9 @@
-"""Remotes: the objects that ``AgentNetwork.remote`` returns, which call a function of the mesh."""
+"""Remotes: the objects that ``AgentNetwork.remote`` returns, which call a function of the mesh.
+
+A remote encodes the arguments, sends them as a request or a stream to the function's capability, and decodes the reply.
+``Remote`` and ``RemoteStream`` know the function's signature; ``NamedRemote`` knows only its name. ``BaseRemote`` has
+the implementation, which the blocking client uses too.
+"""
 
 from __future__ import annotations
 
@@ -85,7 +90,7 @@ class CallOptions(TypedDict, total=False):
     """The limit of a call, or of a whole stream. For a call the default is ``NetworkConfig.request_timeout_s``."""
 
     idle_timeout_s: float | None
-    """Fail after this long without a sign of work. Without ``timeout_s`` a call may then last as long as it needs."""
+    """Fail after this long without progress. Without ``timeout_s`` a call may then last as long as it needs."""
 
     priority: MessagePriority
     """Calls with a higher priority go first wherever calls wait."""
@@ -107,7 +112,11 @@ class CallOptions(TypedDict, total=False):
 
 
 class BaseRemote(RemoteFunction):
-    """What all remotes do. ``signature`` is None for a function that is known by its name alone."""
+    """The implementation of all remotes.
+
+    ``signature`` is None for a function that is known by its name alone. ``marks`` are the options of the function's
+    decorator, and ``options`` those of the remote.
+    """
 
     def __init__(
         self,
@@ -133,7 +142,8 @@ class BaseRemote(RemoteFunction):
     async def _pack(self, args: Positional, kwargs: dict[str, Any]) -> bytes:
         if isinstance(args, bytes):
             return args
-        return self._pack_known(args, kwargs, await self._names() if args and self._signature is None else ())
+        names = await self._names() if args and self._signature is None else ()
+        return self._pack_known(args, kwargs, names)
 
     def _pack_known(self, args: tuple[Any, ...], kwargs: dict[str, Any], names: Sequence[str]) -> bytes:
         """Any thread may call this. ``names`` are the parameters of a function that is known by its name alone."""
@@ -167,10 +177,10 @@ class BaseRemote(RemoteFunction):
     async def _answer(
         self, to: int | Capability, args: Positional, kwargs: dict[str, Any], options: dict[str, Any] | None = None
     ) -> Any:
-        """``options`` are given for a second try, with a function that has just appeared."""
+        """Make one call. ``options`` are given for the second try, after a worker has just appeared."""
         if self._signature is None or isinstance(args, bytes):
             payload = await self._pack(args, kwargs)
-        else:  # the usual way, without two calls more
+        else:  # the hot path: ``_pack`` inlined, which saves two calls
             try:
                 payload = self._signature.pack_arguments(args, kwargs)
             except InvalidArguments as error:
@@ -183,7 +193,9 @@ class BaseRemote(RemoteFunction):
             given = options or self._request_options
             answer = await (agent.request(to, payload, **given) if given else agent.request(to, payload))
         except NetworkError as error:
-            if options is not None or (options := await self._once_served(error, to, self._request_options)) is None:
+            is_retry = options is not None
+            options = None if is_retry else await self._wait_for_worker(error, to, self._request_options)
+            if options is None:
                 raise self._explained(error, to) from None
         else:
             return self._read(answer.payload)
@@ -201,14 +213,15 @@ class BaseRemote(RemoteFunction):
                 return
             except NetworkError as error:
                 is_new = options is self._stream_options and not items.count
-                if not is_new or (left := await self._once_served(error, to, options)) is None:
+                retry_options = await self._wait_for_worker(error, to, options) if is_new else None
+                if retry_options is None:
                     raise self._explained(error, to) from None
-                options = left
+                options = retry_options
 
-    async def _once_served(
+    async def _wait_for_worker(
         self, error: NetworkError, to: int | Capability, options: dict[str, Any]
     ) -> dict[str, Any] | None:
-        """If a call has found no worker and one appears in a moment, the options for another try."""
+        """If a call has found no worker, wait a moment for one. Returns the options for another try, or None."""
         if not (isinstance(error, UnknownAgent) and isinstance(to, Capability)) or self._functions.agent is None:
             return None
         node = self._functions.node()
@@ -269,7 +282,7 @@ class BaseRemote(RemoteFunction):
                 yield result
             await feeder  # raises what an iterable has raised, after the results before it
         finally:
-            await _cancelled([feeder, *unread])
+            await _cancel_and_wait([feeder, *unread])
 
     async def _all(self, args: Positional, kwargs: dict[str, Any]) -> dict[str, Any]:
         await self._functions.node().initial_sync.wait_until_complete()
@@ -292,13 +305,13 @@ class BaseRemote(RemoteFunction):
         try:
             results = [await call for call in calls]
         finally:
-            await _cancelled(calls)
+            await _cancel_and_wait(calls)
         on_node = Counter(worker.node_id for worker in workers)
         keys = [one.node_id if on_node[one.node_id] == 1 else f"{one.node_id}/{one.agent_id}" for one in workers]
         return dict(zip(keys, results, strict=True))
 
     async def _spawn(self, job_id: str | None, args: Positional, kwargs: dict[str, Any]) -> Job[Any]:
-        """A function that is marked as durable needs no worker for this."""
+        """Validate the arguments, and store the job. If the caller has the durable function, no worker is needed."""
         check_durable_name(self.name)
         if self._to != Capability(self.name, Choice.LEAST_OUTSTANDING):
             raise UsageError("a job goes to whoever is free: leave out to=, or serve the function under another name")
@@ -312,14 +325,16 @@ class BaseRemote(RemoteFunction):
         except InvalidArguments as error:
             error.is_of_call = True
             raise
-        job_id, is_new = await jobs._store_job(self.name, payload, job_id)
+        jobs = self._functions.jobs  # again: the network may have left or rejoined during the check
+        job_id, is_new = await jobs._enqueue(self.name, payload, job_id)
         return self._job(job_id, is_new=is_new)
 
     def _job(self, job_id: str, *, is_new: bool = False) -> Job[Any]:
-        make = load("zmesh.functions.jobs.handle").Job
+        load("zmesh.functions.jobs.handle")  # imports it faster, and safely against a fork
+        from zmesh.functions.jobs.handle import Job
+
         name = check_durable_name(self.name)
-        job: Job[Any] = make(self._functions.ledger_of, name, job_id, self._read, self._raises, is_new=is_new)
-        return job
+        return Job(self._functions.job_store, name, job_id, self._read, self._raises, is_new=is_new)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name!r})"
@@ -339,8 +354,8 @@ class Remote(BaseRemote, Generic[P, R]):
     def map(self, /, *columns: Iterable[Any] | AsyncIterable[Any], **fixed: Any) -> AsyncGenerator[R]:
         """Call the function for each item, as the built-in ``map`` does, and yield the results in that order.
 
-        Calls run side by side, at most ``ahead`` of them. Keyword arguments go to every call. The first error is raised
-        in its place. Then, or when the reader stops, the open calls are cancelled.
+        Calls run concurrently, at most ``ahead`` of them. Keyword arguments go to every call. The first error is raised
+        at its position. Then, or when the reader stops, the open calls are cancelled.
         """
         return self._map(_checked_columns(columns), fixed)
 
@@ -435,7 +450,8 @@ def remote_for(functions: FunctionService, target: Callable[..., Any] | str, opt
         raise UsageError(f"remote takes a function or its name, not {target!r:.100}")
     marks = function_options_of(target) or FunctionOptions()
     signature = _signature_of(target, marks.name)
-    return (RemoteStream if signature.is_stream else Remote)(functions, signature.name, signature, marks, options)
+    remote_class = RemoteStream if signature.is_stream else Remote
+    return remote_class(functions, signature.name, signature, marks, options)
 
 
 def _signature_of(function: Any, name: str | None) -> Signature:
@@ -485,7 +501,7 @@ async def _rows(columns: tuple[Any, ...]) -> AsyncGenerator[tuple[Any, ...]]:
         yield tuple(row)
 
 
-async def _cancelled(tasks: list[asyncio.Task[Any]]) -> None:
+async def _cancel_and_wait(tasks: list[asyncio.Task[Any]]) -> None:
     """Cancel the tasks, and wait for their end."""
     for task in tasks:
         task.cancel()

@@ -119,9 +119,10 @@ def _pairs(info: Any, schema: dict[str, Any]) -> list[tuple[Any, Any]]:
     if isinstance(info, msgspec.inspect.CollectionType):
         return [(info.item_type, schema.get("items"))]
     fields = getattr(info, "fields", ())
-    if (tag := schema.get("properties", {}).get(getattr(info, "tag_field", None))) and tag.get("enum") != [info.tag]:
+    tag = schema.get("properties", {}).get(getattr(info, "tag_field", None))
+    if tag and tag.get("enum") != [info.tag]:
         return []  # another member of a union
-    if "prefixItems" in schema:  # the tag of a Struct stands before its fields
+    if "prefixItems" in schema:  # the tag of a Struct comes before its fields
         parts = getattr(info, "item_types", [field.type for field in fields])
         return list(zip(reversed(parts), reversed(schema["prefixItems"]), strict=False))
     return [(field.type, schema.get("properties", {}).get(field.encode_name)) for field in fields]

@@ -1,7 +1,4 @@
-"""``FunctionServer``: the handler of a function's agent.
-
-It reads the arguments, runs the function, and writes the result.
-"""
+"""``FunctionServer``: the handler of a function's agent, which runs the function for each call."""
 
 from __future__ import annotations
 
@@ -42,7 +39,12 @@ MakeContext = Callable[[Call], CallContext]
 
 
 class FunctionServer:
-    """Answers the calls of one function. Raises ``UsageError`` for a function that cannot be served."""
+    """Answers the calls of one function. Raises ``UsageError`` for a function that cannot be served.
+
+    For each request it decodes and validates the arguments, takes a concurrency slot if the function has a limit, runs
+    the function, and encodes the result in the encoding of the call. An ``async def`` runs on the event loop and a
+    plain ``def`` in a thread; a generator becomes a stream. Jobs use the same slots and threads, through ``run_job``.
+    """
 
     def __init__(
         self,
@@ -54,7 +56,8 @@ class FunctionServer:
     ) -> None:
         self._function = function
         self._access = runtime.access
-        self.signature = signature = Signature(function, options.name)
+        signature = Signature(function, options.name)
+        self.signature = signature
         self.name: str = signature.name
         self.raises = options.raises
         self._max_bytes = runtime.max_message_bytes
@@ -72,9 +75,9 @@ class FunctionServer:
             del fields["durable"]
         self._description = msgspec.json.encode(fields)
         self.metadata = {DESCRIPTION_HASH_KEY: hash_of(self._description)}
-        self.places: Slots | None = None
+        self.slots: Slots | None = None
         if options.concurrency:
-            self.places = Slots(options.concurrency, runtime.clock)
+            self.slots = Slots(options.concurrency, runtime.clock)
             self.metadata[CONCURRENCY_KEY] = str(options.concurrency)
         self.threads = ThreadPool(
             runtime.loop, self.name, options.concurrency or DEFAULT_THREADS, network, runtime.incidents
@@ -124,11 +127,12 @@ class FunctionServer:
         return signature.write_result(result, is_json(payload))
 
     def _forgo(self, message: ReceivedMessage) -> None:
-        if self.places is not None:
-            self.places.forgo(message)
+        """Free the slot that may have been reserved for a call that does not run."""
+        if self.slots is not None:
+            self.slots.forgo(message)
 
     def _raise_if_expected(self, error: Exception, message: ReceivedMessage) -> None:
-        """Raise the answer for an error that the function lists, if a caller waits for it."""
+        """Raise ``ExpectedError`` for an error in the function's ``raises``, if a caller waits for the reply."""
         is_refusal = isinstance(error, InvalidArguments) and not error.is_of_call
         if isinstance(error, self.raises) and not is_refusal and message.message_type is MessageType.QUERY:
             raise expected_error(error, self.raises) from error
@@ -139,12 +143,15 @@ class FunctionServer:
         call = PlainCall(message, self.threads, self.step_threads)
         return partial(self._function, self._context(call), **arguments), call
 
-    async def run_job(self, run: Call, arguments: dict[str, Any]) -> Any:
-        """Call the function in the task of a job, which has a place."""
+    async def run_job(self, execution: Call, arguments: dict[str, Any]) -> Any:
+        """Call the function in the task of a job, which already holds a concurrency slot."""
         SERVING.set(self if self._access.policy is not None else None)
-        call = partial(self._function, *[self._context(run)] * self.signature.takes_context, **arguments)
+        if self.signature.takes_context:
+            call = partial(self._function, self._context(execution), **arguments)
+        else:
+            call = partial(self._function, **arguments)
         try:
-            return await (self.threads.call(call, run.thread_began()) if self._is_plain else call())
+            return await (self.threads.call(call, execution.thread_began()) if self._is_plain else call())
         except SystemExit as error:
             raise as_failure(error) from error
 
@@ -155,7 +162,7 @@ class FunctionServer:
 
     async def _run(self, message: ReceivedMessage, arguments: dict[str, Any]) -> Any:
         call, context = self._bound(message, arguments)
-        slot = None if self.places is None else await _CallSlot.taken(self.places, message)
+        slot = None if self.slots is None else await _CallSlot.taken(self.slots, message)
         try:
             if not self._is_plain:
                 return await call()
@@ -173,7 +180,7 @@ class FunctionServer:
         write = self.signature.write_result
         as_json = is_json(message.payload)
         skipped = message.offset
-        slot = None if self.places is None else await _CallSlot.taken(self.places, message)
+        slot = None if self.slots is None else await _CallSlot.taken(self.slots, message)
         try:
             async with aclosing(call() if self._yields_async else self._source(call, slot)) as items:
                 try:
@@ -231,28 +238,28 @@ class FunctionServer:
 
 
 class _CallSlot:
-    """A call's place under ``concurrency``. It is free when the call's task and its thread have both left."""
+    """The concurrency slot of one call. It is free when the call's task and its thread have both released it."""
 
-    __slots__ = ("_holders", "_places")
+    __slots__ = ("_holders", "_slots")
 
-    def __init__(self, places: Slots) -> None:
-        self._places = places
+    def __init__(self, slots: Slots) -> None:
+        self._slots = slots
         self._holders = 1
 
     @classmethod
-    async def taken(cls, places: Slots, message: ReceivedMessage) -> _CallSlot:
-        await places.enter(message)
-        return cls(places)
+    async def taken(cls, slots: Slots, message: ReceivedMessage) -> _CallSlot:
+        await slots.enter(message)
+        return cls(slots)
 
     def shared(self) -> Callable[[], None]:
-        """Let a thread hold the place too. Returns how it leaves."""
+        """Let a thread hold the slot too. Returns the callback that releases the thread's hold."""
         self._holders += 1
         return self.leave
 
     def leave(self) -> None:
         self._holders -= 1
         if not self._holders:
-            self._places.leave()
+            self._slots.leave()
 
 
 def _close(items: Any, name: str) -> None:

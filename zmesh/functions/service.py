@@ -1,7 +1,4 @@
-"""``FunctionService``: what a network needs to serve functions and to call them.
-
-It outlasts leaving and joining again.
-"""
+"""``FunctionService``: the entry point through which one network serves functions and calls those of the mesh."""
 
 from __future__ import annotations
 
@@ -37,7 +34,12 @@ def is_serving_here() -> bool:
 
 
 class FunctionService:
-    """The functions that one network serves, and the agent by which it calls those of the mesh."""
+    """The functions that one network serves, and the agent from which it calls those of the mesh.
+
+    ``AgentNetwork`` creates this object once, and every remote refers to it. It survives leaving and joining again:
+    the caller's agent, the catalog and the jobs belong to one node, so each is created on first use and dropped by
+    ``close``.
+    """
 
     def __init__(self, node: Callable[[], NodeParts], context: MakeContext, network: object) -> None:
         """``node`` raises ``NotJoined``, and ``UsageError`` outside the node's event loop."""
@@ -69,12 +71,15 @@ class FunctionService:
     def jobs(self) -> Jobs:
         node = self.node()
         if self._jobs is None:
-            self._jobs = load("zmesh.functions.jobs.service").Jobs(node, self.catalog, self.ledger_of)
+            load("zmesh.functions.jobs.service")  # imports it faster, and safely against a fork
+            from zmesh.functions.jobs.service import Jobs
+
+            self._jobs = Jobs(node, self.catalog, self.job_store)
         return self._jobs
 
-    async def ledger_of(self, function: str) -> JobStore:
-        """For handles of jobs, which outlast leaving and joining again."""
-        return await self.jobs._ledger_with_news(function)
+    async def job_store(self, function: str) -> JobStore:
+        """A function's store on the current node. A ``Job`` calls this each time, so that it survives a rejoin."""
+        return await self.jobs._synced_store(function)
 
     def serve(
         self,
@@ -101,9 +106,9 @@ class FunctionService:
         server = FunctionServer(function, options, node.plane.runtime, self._context, self._network)
         if server.name in ("", "<lambda>", "__call__"):
             raise UsageError(f"{function!r:.100} has no name for its callers: write serve(function, name=...)")
-        if others := [
-            each for each in node.registry.agents(capability=server.name) if DESCRIPTION_HASH_KEY not in each.metadata
-        ]:
+        namesakes = node.registry.agents(capability=server.name)
+        others = [agent for agent in namesakes if DESCRIPTION_HASH_KEY not in agent.metadata]
+        if others:
             logger.warning(
                 "agent %d has the capability %r and is no function, but gets calls of this one too: use another name",
                 others[0].agent_id,
@@ -113,8 +118,8 @@ class FunctionService:
         agent = node.agent_manager.register(
             agent_id, [server.name], server.handler, server.metadata, health, 1, concurrency=handlers
         )
-        if server.places is not None:
-            node.agent_manager.slot_server.add(agent.agent_id, server.places)
+        if server.slots is not None:
+            node.agent_manager.slot_server.add(agent.agent_id, server.slots)
         for closed in [each for each, own in self._servers.items() if own.agent_id not in node.plane.mailboxes]:
             closed.close()
             del self._servers[closed]

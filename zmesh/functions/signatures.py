@@ -60,7 +60,11 @@ class ContextParameter:
 
 
 class Signature:
-    """Encodes, checks and describes the calls of one function. Any thread may use it."""
+    """Encodes, validates and describes the calls of one function. Any thread may use it.
+
+    The parameters become the fields of a generated ``Struct``, so msgspec decodes and validates all arguments in one
+    pass. Each method tries that fast path first, and takes a slower one only for JSON or to explain an error.
+    """
 
     def __init__(self, function: Callable[..., Any], name: str | None = None) -> None:
         """Raises ``UsageError``, which names the parameter that cannot be sent."""
@@ -77,7 +81,8 @@ class Signature:
             each.name: _hint(each.annotation, layers[-1], self.name, f"parameter {each.name}") for each in parameters
         }
         self.takes_context = bool(parameters) and _is_context(hints[parameters[0].name])
-        parameters = parameters[self.takes_context :]
+        if self.takes_context:
+            parameters = parameters[1:]
         for at, each in enumerate(parameters):
             parameters[at], hints[each.name] = _without_field(each, hints[each.name])
         self.names = tuple(each.name for each in parameters)
@@ -285,7 +290,8 @@ def _is_field(default: object) -> bool:
 
 def _without_field(parameter: inspect.Parameter, hint: Any) -> tuple[inspect.Parameter, Any]:
     """``n: int = pydantic.Field(3, ge=1)`` as ``n: Annotated[int, Ge(1)] = 3``. A field with a factory stays."""
-    if not _is_field(field := parameter.default):
+    field = parameter.default
+    if not _is_field(field):
         return parameter, hint
     if constraints := [*field.metadata, *filter(None, [field.description])]:
         hint = Annotated[hint, *constraints]
@@ -310,6 +316,7 @@ def _described(parameter: inspect.Parameter, hint: Any, kind: Any) -> dict[str, 
         schema["description"] = " ".join(texts)
     if parameter.default is not _EMPTY:
         with suppress(Mismatch):  # only a default that a caller could send
-            Reader(kind).read(default := write(parameter.default, as_json=True), as_json=True)
+            default = write(parameter.default, as_json=True)
+            Reader(kind).read(default, as_json=True)
             schema["default"] = msgspec.json.decode(default)
     return schema

@@ -1,4 +1,7 @@
-"""``Step``: a call that a job records. It is known by its name and its arguments, and never by its position."""
+"""``Step``: a call whose result a job records, so that it is not repeated when the job resumes.
+
+A step is identified by its function's name and its arguments, and never by its position in the job.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,7 @@ from zmesh.functions.encoding import Mismatch, Reader, write, write_in_order
 from zmesh.functions.signatures import ContextParameter, result_reader
 from zmesh.messaging.mailboxes.handlers import is_coroutine_function
 
+# By function: the reader of its result, and whether it is a plain ``def``. Reading a signature is slow.
 _KNOWN: Final = WeakKeyDictionary[object, tuple[Reader, bool]]()
 
 
@@ -24,13 +28,18 @@ class RemoteFunction:
 
 
 class Step:
-    """Raises ``UsageError`` for a function that cannot be a step."""
+    """One call of ``Context.step``: what to run, its identity, and how its result is encoded.
+
+    Raises ``UsageError`` for a function that cannot be a step.
+    """
 
     __slots__ = ("_args", "_kwargs", "_read", "call", "is_plain", "name")
 
     def __init__(self, work: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         while type(work) is partial:
-            work, args, kwargs = work.func, (*work.args, *args), work.keywords | kwargs
+            args = (*work.args, *args)
+            kwargs = work.keywords | kwargs
+            work = work.func
         if not callable(work):
             if inspect.iscoroutine(work):
                 work.close()
@@ -51,16 +60,17 @@ class Step:
                 "step(lambda: search(topic))"
             )
         function = getattr(work, "__func__", work)
-        if (known := _KNOWN.get(function) if inspect.isfunction(function) else None) is None:
+        known = _KNOWN.get(function) if inspect.isfunction(function) else None
+        if known is None:
             known = result_reader(work, f"the step {self.name}"), not is_coroutine_function(work)
             if inspect.isfunction(function):
                 _KNOWN[function] = known
-        self._read = known[0].read
-        self.is_plain = known[1]
+        reader, self.is_plain = known
+        self._read = reader.read
 
     @property
     def identity(self) -> bytes:
-        """Equal for equal calls, in any process."""
+        """Equal for equal calls, in any process. A step's stored key is a hash of this, so it must never change."""
         args = [None if isinstance(each, ContextParameter) else each for each in self._args]
         kwargs = {name: each for name, each in self._kwargs.items() if not isinstance(each, ContextParameter)}
         try:

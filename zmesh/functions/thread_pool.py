@@ -3,9 +3,9 @@
 ``ThreadPoolExecutor`` does not fit. Python waits for its threads at exit, however long a cancelled call takes. And it
 wakes a thread, and then the loop, for every call, which costs many times what a short call does.
 
-Here the loop wakes one thread for all the jobs of its turn. A thread that takes a job and leaves others behind wakes
-the next thread, which gets the interpreter only once that job blocks. So short jobs run one after the other in one
-thread, and jobs that block get a thread each. Results return in batches in the same way.
+Here the loop wakes one thread for all the calls of one tick. A thread that takes a call and leaves others queued wakes
+the next thread, which gets the interpreter only once that call blocks. So short calls run one after the other in one
+thread, and calls that block get a thread each. Results return in batches in the same way.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from weakref import WeakSet
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
 
-IDLE_S: Final = 10.0  # without a job, after which a thread ends
-OVERDUE_S: Final = 10.0  # for which a thread may go on after its call was cancelled, before that is reported
+IDLE_S: Final = 10.0  # without a call, after which a thread ends
+OVERDUE_S: Final = 10.0  # for which a thread may keep running after its call was cancelled, before that is reported
 # Within a plain function: the network that serves it, and the future that is cancelled with its call.
 SERVED: Final[contextvars.ContextVar[tuple[object, asyncio.Future[Any]] | None]] = contextvars.ContextVar(
     "zmesh_served", default=None
@@ -33,8 +33,11 @@ _already_raised: Final[WeakSet[asyncio.Future[Any]]] = WeakSet()  # by ``check_c
 def check_cancelled() -> None:
     """Raise ``CancelledError`` in a plain function whose call is cancelled. As in a task, that happens only once."""
     served = SERVED.get()
-    if served is not None and served[1].cancelled() and served[1] not in _already_raised:
-        _already_raised.add(served[1])
+    if served is None:
+        return
+    _, future = served
+    if future.cancelled() and future not in _already_raised:
+        _already_raised.add(future)
         raise asyncio.CancelledError
 
 
@@ -90,7 +93,7 @@ class ThreadCall:
 
 
 class ThreadPool:
-    """Up to ``limit`` daemon threads, which start when they are needed. A simulation runs each job at once instead."""
+    """Up to ``limit`` daemon threads, which start when they are needed. A simulation runs each call at once instead."""
 
     def __init__(
         self,
@@ -111,12 +114,12 @@ class ThreadPool:
         self.is_simulated: bool = getattr(loop, "is_simulated", False)
         self._calls: deque[ThreadCall] = deque()
         self._posted: deque[Callable[[], None]] = deque()
-        self._is_posting = False  # the loop will look at what is posted
-        self._is_starting = False  # the loop will wake a thread at the end of its turn
+        self._is_posting = False  # the loop is scheduled to run what is posted
+        self._is_starting = False  # the loop will wake a thread at the end of this tick
         self._lock = threading.Lock()  # for all below
         self._idle: list[threading.Lock] = []  # each is held, and its thread waits for it
         self._count = 0
-        self._is_waking = False  # a thread is on its way to the jobs
+        self._is_waking = False  # a thread has been woken, and has not yet read the queue
         self._is_closed = False
 
     async def call(self, work: Callable[[], object], ended: Callable[[], None] | None = None) -> Any:
@@ -130,7 +133,7 @@ class ThreadPool:
         return await result if hasattr(type(result), "__await__") else result
 
     def expect_end(self, call: ThreadCall) -> None:
-        """Nobody waits for this call any more. If it hangs, callers would only be told that no worker has room."""
+        """Nobody waits for this call any more. Report it if it hangs: callers would only see a busy worker."""
         if call.has_ended:
             return
         ended = call.ended
@@ -148,7 +151,8 @@ class ThreadPool:
             if ended is not None:
                 ended()
 
-        call.ended, timer = end, self.loop.call_later(self._overdue_s, mark_overdue)
+        timer = self.loop.call_later(self._overdue_s, mark_overdue)
+        call.ended = end
 
     def _count_overdue(self, change: int) -> None:
         self._overdue += change
@@ -186,7 +190,7 @@ class ThreadPool:
                 self._posted.clear()
 
     def close(self) -> None:
-        """End each thread as soon as it has no job. This does not wait for them."""
+        """End each thread as soon as it has no call. This does not wait for them."""
         with self._lock:
             self._is_closed = True
             while self._idle:
@@ -216,7 +220,7 @@ class ThreadPool:
             self._handle_start_failure(error)
 
     def _handle_start_failure(self, error: RuntimeError) -> None:
-        """Leave the jobs to the threads that there are. If there is none, the jobs fail."""
+        """Leave the calls to the existing threads. If there is none, the calls fail."""
         with self._lock:
             self._count = self._count - 1
             self._is_waking = False
@@ -247,7 +251,7 @@ class ThreadPool:
             self.post(call)
 
     def _wait_for_call(self, wakeup: threading.Lock) -> bool:
-        """Wait for a job. Returns False if this thread is to end."""
+        """Wait for a call. Returns False if this thread is to end."""
         with self._lock:
             if self._calls:
                 return True
@@ -258,7 +262,7 @@ class ThreadPool:
         if wakeup.acquire(timeout=IDLE_S):
             return True
         with self._lock:
-            if wakeup not in self._idle:  # it was rung just now
+            if wakeup not in self._idle:  # it was released just now
                 return wakeup.acquire()
             self._idle.remove(wakeup)
             self._count -= 1

@@ -369,12 +369,12 @@ async def test_a_wait_misses_no_end_that_has_come_since_its_first_look(mesh, mon
     job = await node.remote(approve).spawn("tea")
     await until(job, JobState.ASKING)  # the watch outlasts this
 
-    async def overtaken(*arguments, look=JobStore.look):
-        seen = await look(*arguments)
+    async def overtaken(*arguments, snapshot=JobStore.snapshot):
+        seen = await snapshot(*arguments)
         await job.cancel()
         await asyncio.sleep(0.1)
         return seen
 
-    monkeypatch.setattr(JobStore, "look", overtaken)
+    monkeypatch.setattr(JobStore, "snapshot", overtaken)
     with pytest.raises(zmesh.JobCancelled):
         await job.result(1.0)

@@ -52,7 +52,7 @@ async def test_a_caller_forges_no_result_step_or_name_and_reads_no_other_functio
     await hub.serve(greet)
     job, store = await phone.remote(greet).spawn(), node_of(phone).state_host.strong.client
     status = f"~job/greet/status/{job.id}"
-    token = read_record((await store.value(status, 5.0)).value).token
+    token = read_record((await store.value(status, 5.0)).value).uid
     for operation in (
         Put(status, b"d"),
         Delete(status),

@@ -1,5 +1,13 @@
-"""Keyed agents."""
+"""Keyed agents: virtual actors, as in Orleans. Each key has at most one agent in the mesh, which starts on demand.
 
-from zmesh.base.moved import former_names
+Keys are hashed into 256 slots, and the strong store holds the owner of each slot. Every node watches that table, so it
+finds the owner locally and sends it an ordinary request. The nodes that offer the agents, the hosts, all compute the
+same plan from the table, and claim or hand over slots to follow it. An agent handles one message at a time, in a turn,
+and only while its host holds its lease (docs/design/15-work-done-once.md).
 
-__getattr__ = former_names(__name__, "zmesh", "KeyedAgents")
+- ``client``: ``KeyedAgents``, the public class: sends requests, and repeats them while a slot moves.
+- ``table``: this node's copy of the table, and the plan that balances it.
+- ``host``: this node's lease, and the slots that it claims and hands over.
+- ``runner``: starts the agents of this node's slots, gives them their turns, and stops them.
+- ``turns``: one turn of an agent, and the detection of deadlocks between agents.
+"""

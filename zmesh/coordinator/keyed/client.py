@@ -1,7 +1,7 @@
 """Agents that are addressed by a key, such as an account's number: ``Coordination.keyed``.
 
-This module sends their requests. ``keyed_table.py`` knows which node has a key, ``keyed_host.py`` takes and hands over
-this node's share, and ``keyed_runner.py`` runs its agents.
+This module sends their requests. ``table.py`` knows which node has a key, ``host.py`` takes and hands over
+this node's slots, and ``runner.py`` runs its agents.
 
 One agent on each node receives the requests for all keys of a name. So that a crowded key cannot use up the room of the
 others, a node has only ``KEY_WINDOW_BYTES`` of open requests for each key. Further ones wait where they are made.
@@ -27,7 +27,7 @@ from zmesh.base.public import exported_from
 from zmesh.coordinator.keyed.host import KeyedHost
 from zmesh.coordinator.keyed.runner import CUT_OFF, NOT_HERE, Factory, KeyedAgent, KeyedRunner
 from zmesh.coordinator.keyed.table import SLOTS, HostEntry, Slot, SlotTable, slot_of
-from zmesh.coordinator.keyed.turns import PROBE_S, TURN, AgentKey, Circle, DeadlockProbe, Turn, Wait, explain_circle
+from zmesh.coordinator.keyed.turns import PROBE_S, TURN, AgentKey, Cycle, DeadlockProbe, Turn, Wait, explain_deadlock
 from zmesh.errors import (
     HandlerFailed,
     MinorityPartition,
@@ -48,10 +48,10 @@ __all__ = ["IDLE_S", "Factory", "KeyedAgent", "KeyedAgents"]
 
 KEY_BYTES: Final = 255
 IDLE_S: Final = 300.0  # without a message, before an agent ends
-SETTLE_S: Final = 0.25  # how long a leaving node goes on to answer late requests, with ``NOT_HERE``
+SETTLE_S: Final = 0.25  # how long a leaving node still answers late requests, with ``NOT_HERE``
 LAST_STOP_S: Final = 3.0  # for the agents that are left when a leaving node has waited long enough
 WAIT_S: Final = 0.05  # between two attempts at a request whose slot is moving
-ABSENT_S: Final = 3.0  # requests outlast an absence of the strong store for so long: its node may only be restarting
+ABSENT_S: Final = 3.0  # how long requests wait for an absent strong store: its node may only be restarting
 KEY_WINDOW_BYTES: Final = 256 * 1024  # a 64th of what a node holds for the handlers of one link, by default
 REQUEST_BYTES: Final = 1024  # counted for each request besides its payload, so that 256 small ones fill the window
 HERE: Final = 0  # the first byte of an answer from an agent; the agent's result follows
@@ -98,7 +98,7 @@ class KeyedAgents:
         self._incidents = runtime.incidents
         self._process = process
         self._ttl_s = checked_lock_ttl(ttl_s)
-        self._trust_s = trust_s
+        self._validity_s = trust_s
         self._has_ended = has_ended
         self._request_timeout_s = request_timeout_s
         self._table = SlotTable(name, store, is_gone)
@@ -113,7 +113,9 @@ class KeyedAgents:
         self._queued: dict[str, OrderedDict[asyncio.Future[None], int]] = {}  # by key: requests without room, and sizes
         self._absent_since = self._clock()  # of the strong store, if it is absent
         self._was_absent = bool(store.absence)
-        self._is_leaving = self._is_closing = self._is_closed = False
+        self._is_leaving = False
+        self._is_closing = False
+        self._is_closed = False
         self._tasks = Tasks(runtime.incidents)
 
     # -- requests ------------------------------------------------------------------------------------------------------
@@ -125,7 +127,7 @@ class KeyedAgents:
 
         The request waits while the agent moves to another node. If the agent's node is lost before it answers, this
         raises ``PeerLost``, since the agent may have acted on the request. ``idempotent`` requests are sent again
-        instead. If agents wait for each other in a circle, one of their requests raises ``RequestTimeout`` at once.
+        instead. If agents wait for each other in a deadlock, one of their requests raises ``RequestTimeout`` at once.
         Without the strong store it raises ``MinorityPartition``. Apart from that, it is like ``Agent.request``.
         """
         data = _encoded(key)
@@ -135,41 +137,45 @@ class KeyedAgents:
             check_seconds(timeout_s=timeout_s)
         try:
             slot = self._slots[crc32(data) % SLOTS]
-            question = LENGTHS[len(data)] + data + payload
+            request = LENGTHS[len(data)] + data + payload
         except TypeError:
             raise UsageError(f"a payload is bytes, not {type(payload).__name__}: encode it first") from None
         began = self._clock()
         used = self._open.get(key, 0)
-        asked = slot.asked
+        target = slot.target
         turn = TURN.get()
         if turn is not None and not turn.is_over:
-            return await self._ask_in_turn(turn, key, slot, question, timeout_s, idempotent=idempotent)
-        if asked and used < KEY_WINDOW_BYTES and not idempotent and (agent := self._agent) is not None:
-            size = len(question) + REQUEST_BYTES
+            return await self._ask_in_turn(turn, key, slot, request, timeout_s, idempotent=idempotent)
+        agent = self._agent
+        if (
+            target and used < KEY_WINDOW_BYTES and not idempotent and agent is not None
+        ):  # the hot path: ``_ask`` inlined
+            size = len(request) + REQUEST_BYTES
             self._open[key] = used + size
             try:
-                answer = await agent.request(asked, question, timeout_s=timeout_s)
+                answer = await agent.request(target, request, timeout_s=timeout_s)
             except UnknownAgent:  # the host has ended just now
                 pass
             except NetworkError as error:
-                raise self._explained(error, key, asked, self._time_for(began, timeout_s)) from None
+                raise self._explained(error, key, target, self._time_for(began, timeout_s)) from None
             else:
-                said = answer.payload
-                if said[0] == HERE:
-                    answer.payload = said[1:]
+                reply = answer.payload
+                if reply[0] == HERE:
+                    answer.payload = reply[1:]
                     return answer
             finally:  # ``_release``, without a call in the usual case
-                if (used := self._open.pop(key) - size) or self._queued:
+                used = self._open.pop(key) - size
+                if used or self._queued:
                     self._admit(key, used)
-        return await self._ask(key, slot, question, began, timeout_s, idempotent=idempotent)
+        return await self._ask(key, slot, request, began, timeout_s, idempotent=idempotent)
 
     async def _ask(
-        self, key: str, slot: Slot, question: bytes, began: float, timeout_s: float, *, idempotent: bool
+        self, key: str, slot: Slot, request: bytes, began: float, timeout_s: float, *, idempotent: bool
     ) -> AgentMessage:
         """Wait for room in the key's window, and repeat the request until the slot has its next owner."""
         timeout_s = self._time_for(began, timeout_s)
         deadline = began + timeout_s
-        size = len(question) + REQUEST_BYTES
+        size = len(request) + REQUEST_BYTES
         if not await self._acquire(key, size, deadline):
             raise self._no_answer(key, timeout_s)
         try:
@@ -177,19 +183,19 @@ class KeyedAgents:
                 if self._is_closed:
                     raise PeerLost("this node has left the mesh")
                 changed = self._table.changed
-                if asked := slot.asked:
+                if target := slot.target:
                     try:
-                        answer = await self._own_agent.request(asked, question, timeout_s=left_s)
+                        answer = await self._own_agent.request(target, request, timeout_s=left_s)
                     except UnknownAgent:  # the host has ended, or this node does not know it yet
                         pass
                     except NetworkError as error:
                         if not (idempotent and _is_lost(error)):
-                            raise self._explained(error, key, asked, timeout_s) from None
+                            raise self._explained(error, key, target, timeout_s) from None
                     else:
                         if answer.payload[0] == HERE:
                             answer.payload = answer.payload[1:]
                             return answer
-                self._check_hope(key, slot)
+                self._fail_if_unservable(key, slot)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(min(WAIT_S, left_s)):
                         await changed.wait()
@@ -202,14 +208,14 @@ class KeyedAgents:
         inherited = DEADLINE.get()
         return timeout_s if inherited is None else max(0.0, min(timeout_s, inherited - began))
 
-    def _check_hope(self, key: str, slot: Slot) -> None:
+    def _fail_if_unservable(self, key: str, slot: Slot) -> None:
         """Raise if a request that nobody has taken should not wait for an owner."""
         if self._store.absence and self._clock() - self._absent_since >= ABSENT_S:
             raise MinorityPartition(f"{AgentKey(self.name, key)} has not got the request: {self._store.absence}")
         turn = TURN.get()
         is_own = slot.owner == self._own_agent.agent_id
-        holds_up_rest = self._host is not None and self._host.is_resting and turn is not None and not turn.is_over
-        if (self._is_closing and is_own) or ((holds_up_rest or self._is_leaving) and not self._is_offered):
+        blocks_drain = self._host is not None and self._host.is_draining and turn is not None and not turn.is_over
+        if (self._is_closing and is_own) or ((blocks_drain or self._is_leaving) and not self._is_offered):
             raise PeerLost(
                 f"{AgentKey(self.name, key)} has not got the request: this node is drained or leaves, and no other "
                 "node has taken the key over"
@@ -219,7 +225,7 @@ class KeyedAgents:
     def _is_offered(self) -> bool:
         """Whether a node that is alive takes slots."""
         entries = (host.entry for host in self._table.hosts.values())
-        return any(not entry.is_resting and not self._table.is_gone(entry.process) for entry in entries)
+        return any(not entry.is_draining and not self._table.is_gone(entry.process) for entry in entries)
 
     @property
     def _own_agent(self) -> Agent:
@@ -256,21 +262,21 @@ class KeyedAgents:
         """Let waiting requests into a window of which ``used`` bytes are left in use."""
         if (queue := self._queued.get(key)) is not None:
             while queue and used < KEY_WINDOW_BYTES:
-                admitted, wanted = queue.popitem(last=False)
+                admitted, size = queue.popitem(last=False)
                 if not admitted.done():
                     admitted.set_result(None)
-                    used += wanted
+                    used += size
             if not queue:
                 del self._queued[key]
         if used:
             self._open[key] = used
 
-    # -- circles -------------------------------------------------------------------------------------------------------
+    # -- deadlocks -----------------------------------------------------------------------------------------------------
 
     async def _ask_in_turn(
-        self, turn: Turn, key: str, slot: Slot, question: bytes, timeout_s: float, *, idempotent: bool
+        self, turn: Turn, key: str, slot: Slot, request: bytes, timeout_s: float, *, idempotent: bool
     ) -> AgentMessage:
-        """Send the request of a keyed agent, and look for a circle if the answer is late."""
+        """Send the request of a keyed agent, and search for a deadlock if the answer is late."""
         searches: list[asyncio.Task[None]] = []
         scope = asyncio.timeout(None)
         wait = Wait(turn, key, scope, self._send_probe)
@@ -279,11 +285,11 @@ class KeyedAgents:
         )
         try:
             async with scope:
-                return await self._ask(key, slot, question, self._clock(), timeout_s, idempotent=idempotent)
+                return await self._ask(key, slot, request, self._clock(), timeout_s, idempotent=idempotent)
         except (TimeoutError, RequestTimeout, asyncio.CancelledError) as error:
-            if not wait.circle:
+            if not wait.cycle:
                 raise
-            reason = explain_circle(wait.circle)
+            reason = explain_deadlock(wait.cycle)
             first = turn.agent
             self._incidents.report(IncidentKind.KEYED_CIRCLE, source=f"{first.name}/{first.key}", reason=reason)
             if isinstance(error, asyncio.CancelledError):
@@ -295,28 +301,28 @@ class KeyedAgents:
             for search in searches:
                 search.cancel()
 
-    async def _send_probe(self, probe: DeadlockProbe) -> Circle:
-        asked = self._slots[slot_of(probe.key.encode())].asked
-        host = self._table.host_of(asked)
+    async def _send_probe(self, probe: DeadlockProbe) -> Cycle:
+        target = self._slots[slot_of(probe.key.encode())].target
+        host = self._table.host_of(target)
         if host is None or not host.entry.takes_probes:
             return []
         try:
-            question = LENGTHS[0] + msgspec.msgpack.encode(probe)
-            answer = await self._own_agent.request(asked, question, timeout_s=ANSWER_S)
-            return msgspec.msgpack.decode(answer.payload[1:], type=Circle)
+            request = LENGTHS[0] + msgspec.msgpack.encode(probe)
+            answer = await self._own_agent.request(target, request, timeout_s=ANSWER_S)
+            return msgspec.msgpack.decode(answer.payload[1:], type=Cycle)
         except (NetworkError, msgspec.DecodeError):  # the next probe may do better
             return []
 
     # -- errors --------------------------------------------------------------------------------------------------------
 
-    def _explained(self, error: NetworkError, key: str, asked: int, timeout_s: float) -> NetworkError:
+    def _explained(self, error: NetworkError, key: str, target: int, timeout_s: float) -> NetworkError:
         """An error of the agent that stands for all keys, with the name and the key in place of that agent's id."""
         if isinstance(error, RequestTimeout):
             return self._no_answer(key, timeout_s)
         if isinstance(error, NotJoined):
             return NotJoined(f"this node has left the mesh: join again, and call keyed({self.name!r}) again")
         if len(error.args) == 1:
-            text = re.sub(rf"\bagent {asked}\b", lambda _: str(AgentKey(self.name, key)), str(error))
+            text = re.sub(rf"\bagent {target}\b", lambda _: str(AgentKey(self.name, key)), str(error))
             text = re.sub(rf"\bagent {self._own_agent.agent_id}\b", "a caller", text)
             error.args = (f"{text}; {self._store.absence}" if self._store.absence and _is_lost(error) else text,)
         return error
@@ -346,12 +352,12 @@ class KeyedAgents:
     async def begin(self, agent: Agent, *, is_resting: bool) -> None:
         """Follow the table, and offer the agents. ``agent`` sends and receives their requests. Raises ``Refused``."""
         self._agent = agent
-        self._store.on_absence.append(self._note_absence)
+        self._store.on_absence.append(self._on_absence)
         known: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._tasks.supervise(f"table of {self.name}", lambda: self._table.follow(known, self._review))
+        self._tasks.supervise(f"table of {self.name}", lambda: self._table.follow(known, self._reconcile))
         if self._runner is not None:
             entry = HostEntry(
-                self._process, agent.agent_id, is_resting, self._trust_s, self._trust_s, takes_probes=True
+                self._process, agent.agent_id, is_resting, self._validity_s, self._validity_s, takes_probes=True
             )
             self._host = KeyedHost(
                 self._table, self._runner, self._store, self._incidents, entry, self._ttl_s, self._has_ended
@@ -360,23 +366,23 @@ class KeyedAgents:
             self._tasks.supervise(f"offer of {self.name}", self._host.offer)
         await known
 
-    def _note_absence(self, absence: str) -> None:
+    def _on_absence(self, absence: str) -> None:
         if not self._was_absent:
             self._absent_since = self._clock()
         self._was_absent = bool(absence)
 
-    def _review(self) -> None:
+    def _reconcile(self) -> None:
         if self._host is not None:
-            self._host.review()
+            self._host.reconcile()
 
     def rename(self, process: str) -> None:
-        """Go on as another process, since the node has a new incarnation."""
+        """Continue as another process, since the node has a new incarnation."""
         self._process = process
         if self._host is not None:
             self._host.rename(process)
 
     def nodes_changed(self) -> None:
-        """Look for hosts that have died, restarted or returned."""
+        """Check for hosts that have died, restarted or returned."""
         self._table.mark_gone()
         if self._host is not None:
             self._host.nodes_changed()
@@ -392,8 +398,8 @@ class KeyedAgents:
     async def rest(self, *, is_on: bool = True) -> None:
         """Hand all agents over to other nodes, and wait until that is done. With ``is_on=False``, take some again."""
         if self._host is not None:
-            self._host.rest(is_on=is_on)
-            while is_on and self._host.is_resting and self.owned:
+            self._host.set_draining(is_on=is_on)
+            while is_on and self._host.is_draining and self.owned:
                 await self._table.changed.wait()
 
     def leave_within(self, timeout_s: float) -> None:
@@ -415,9 +421,9 @@ class KeyedAgents:
             await asyncio.sleep(SETTLE_S)  # late requests are answered, so that their senders ask another node
         await self._tasks.close()
         with suppress(ValueError):  # it has never begun
-            self._store.on_absence.remove(self._note_absence)
+            self._store.on_absence.remove(self._on_absence)
         self._is_closed = True
-        self._table.tell()
+        self._table.notify()
 
 
 def _is_lost(error: NetworkError) -> bool:

@@ -22,7 +22,7 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.coordinator.keyed.runner import KeyedRunner
 from zmesh.coordinator.keyed.table import SLOTS, Host, HostEntry, SlotTable, plan
 from zmesh.coordinator.leases import AdaptiveLease, LeaseValidityTable
-from zmesh.coordinator.singletons import LOOK_S, RETRY_S, OfferRetry
+from zmesh.coordinator.singletons import LEASE_CHECK_S, RETRY_S, OfferRetry
 from zmesh.errors import LeaseGone, NetworkError
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Operation, Put, Relation, Txn
 from zmesh.state.strong.store import ANSWER_S, Fence, Lock, StrongStore, lease_of
@@ -33,7 +33,11 @@ CLAIMED_AT_ONCE: Final = 64  # slots in one transaction
 
 
 class KeyedHost:
-    """Keeps this node in the table, and follows the plan."""
+    """Keeps this node's entry in the table, and follows the plan.
+
+    After each change of the table, ``reconcile`` compares the slots that this node has with those that it should have,
+    and starts a task for each difference: a claim or a hand-over. Each such task reconciles again when it ends.
+    """
 
     def __init__(
         self,
@@ -56,29 +60,29 @@ class KeyedHost:
         self._name = table.name
         self._own = entry.agent_id
         self._term: Lock | None = None
-        self._trust: AdaptiveLease | None = None
-        self._notes = LeaseValidityTable(table.name, store)
+        self._adaptive_lease: AdaptiveLease | None = None
+        self._validities = LeaseValidityTable(table.name, store)
         self._moves: dict[int, int] = {}  # the latest plan
         self._moving: set[int] = set()  # slots that this node is taking, or handing over
         self._revoking: set[int] = set()  # leases of other nodes
         self._is_announcing = False
-        self._is_first = False  # of the living hosts, when it last looked
-        self._works = Tasks(incidents)  # they end with the lease
+        self._is_first = False  # of the living hosts, at the last check
+        self._lease_tasks = Tasks(incidents)  # they end with the lease
 
     @property
-    def is_resting(self) -> bool:
+    def is_draining(self) -> bool:
         """Whether this node hands over all its slots."""
-        return self._entry.is_resting
+        return self._entry.is_draining
 
-    def rest(self, *, is_on: bool) -> None:
+    def set_draining(self, *, is_on: bool) -> None:
         """Begin to hand over all slots, or to take some again."""
-        self._entry = msgspec.structs.replace(self._entry, is_resting=is_on)
-        self.review()
+        self._entry = msgspec.structs.replace(self._entry, is_draining=is_on)
+        self.reconcile()
 
     def rename(self, process: str) -> None:
         """Put the node's new incarnation into its entry."""
         self._entry = msgspec.structs.replace(self._entry, process=process)
-        self.review()
+        self.reconcile()
 
     # -- the lease -----------------------------------------------------------------------------------------------------
 
@@ -86,81 +90,88 @@ class KeyedHost:
         """Keep an entry among the hosts, and make another one when its lease is lost."""
         retry = OfferRetry(self._name, self._store)
         while True:
-            place = f"{self._table.prefix}node/{self._entry.process}/"
+            prefix = f"{self._table.prefix}node/{self._entry.process}/"
             entry = msgspec.msgpack.encode(self._entry)
-            term = Lock(self._store, place, self._ttl_s, None, entry, trust_s=self._entry.least_trust_s)
+            term = Lock(self._store, prefix, self._ttl_s, None, entry, trust_s=self._entry.min_validity_s)
             try:
                 await term.acquire()
-                note = partial(self._note, term)
+                validity_writes = partial(self._validity_writes, term)
                 self._term = term
-                self._trust = AdaptiveLease(self._name, self._store, term, term.fence.key, note, self._incidents)
-                self._works.supervise(f"lease of {self._name}", self._trust.adapt)
-                self.review()
+                self._adaptive_lease = AdaptiveLease(
+                    self._name, self._store, term, term.fence.key, validity_writes, self._incidents
+                )
+                self._lease_tasks.supervise(f"lease of {self._name}", self._adaptive_lease.adapt)
+                self.reconcile()
                 await term.lost()
                 logger.warning("this node could not renew its lease, so its agents of %r have ended", self._name)
             except NetworkError as error:
                 await retry.pause(error)
             finally:
-                self._term = self._trust = None
+                self._term = self._adaptive_lease = None
                 for number in range(SLOTS):  # other nodes may run the agents now
                     self._runner.drop(number)
                 await finished(self._release(term))
 
     async def _release(self, term: Lock) -> None:
-        await self._works.close()
+        await self._lease_tasks.close()
         self._moving.clear()
         self._revoking.clear()
-        self._is_announcing = self._is_first = False
+        self._is_announcing = False
+        self._is_first = False
         await term.release()
 
-    def _own_entry(self, term: Lock, trust_s: float) -> Put:
-        entry = msgspec.structs.replace(self._entry, trust_s=trust_s)
+    def _own_entry(self, term: Lock, validity_s: float) -> Put:
+        entry = msgspec.structs.replace(self._entry, validity_s=validity_s)
         return Put(term.fence.key, msgspec.msgpack.encode(entry), lease_of(term).lease_id)
 
-    def _note(self, term: Lock, trust_s: float) -> tuple[Operation, ...]:
-        """The writes that tell other nodes how long this one relies on its lease. Earlier versions read the entry."""
-        return self._own_entry(term, trust_s), self._notes.change(term, trust_s, self._entry.least_trust_s)
+    def _validity_writes(self, term: Lock, validity_s: float) -> tuple[Operation, ...]:
+        """The writes that store how long this node's renewals are valid. Earlier versions read the entry."""
+        return self._own_entry(term, validity_s), self._validities.change(term, validity_s, self._entry.min_validity_s)
 
-    async def _announce(self, term: Lock, trust: AdaptiveLease) -> None:
-        """Write this node's entry. If the table still shows another one afterwards, ``review`` does it again."""
+    async def _announce(self, term: Lock, adaptive_lease: AdaptiveLease) -> None:
+        """Write this node's entry. If the table still shows another one afterwards, ``reconcile`` does it again."""
         with suppress(NetworkError):
-            await self._store.transact(Txn((), (self._own_entry(term, trust.noted_s),)), ANSWER_S)
-        await asyncio.sleep(LOOK_S)
+            await self._store.transact(Txn((), (self._own_entry(term, adaptive_lease.announced_s),)), ANSWER_S)
+        await asyncio.sleep(LEASE_CHECK_S)
         self._is_announcing = False
 
-    async def _outwait_last_owner(self) -> None:
-        await self._notes.wait_for_expiry(max(self._table.least_trust_s, self._entry.least_trust_s))
+    async def _wait_for_last_owner(self) -> None:
+        await self._validities.wait_for_expiry(max(self._table.min_validity_s, self._entry.min_validity_s))
 
     # -- the plan ------------------------------------------------------------------------------------------------------
 
-    def review(self) -> None:
+    def reconcile(self) -> None:
         """Act on the table, which may have changed."""
         table = self._table
         term = self._term
-        trust = self._trust
+        adaptive_lease = self._adaptive_lease
         own = self._own
         for number, slot in enumerate(table.slots):
             if slot.owner != own:
                 self._runner.drop(number)
-        if term is None or trust is None or term.is_lost or (place := table.hosts.get(term.fence.key)) is None:
+        if term is None or adaptive_lease is None or term.is_lost:
             return
-        is_outdated = place.entry.is_resting != self.is_resting or place.entry.process != self._entry.process
+        own_host = table.hosts.get(term.fence.key)
+        if own_host is None:
+            return
+        is_outdated = own_host.entry.is_draining != self.is_draining or own_host.entry.process != self._entry.process
         if is_outdated and not self._is_announcing:
             self._is_announcing = True
-            self._spawn(partial(self._announce, term, trust), ())
-        self._follow_plan(term, place)
-        if not self._is_first:  # hosts may have died before it was this node's turn to remove them
+            self._spawn(partial(self._announce, term, adaptive_lease), ())
+        self._follow_plan(term, own_host)
+        if not self._is_first:  # hosts may have died before this node became responsible for removing them
             self.nodes_changed()
 
-    def _follow_plan(self, term: Lock, place: Host) -> None:
+    def _follow_plan(self, term: Lock, own_host: Host) -> None:
         """Take free slots, use those of this node, and hand over those that it has too many of."""
         table = self._table
         own = self._own
         free = []
         taken = []
-        moves = self._moves = plan(table.hosts.values(), [slot.owner for slot in table.slots])
+        moves = plan(table.hosts.values(), [slot.owner for slot in table.slots])
+        self._moves = moves
         for number, slot in enumerate(table.slots):
-            if number in self._moving or (slot.owner == own and slot.lease != place.lease):
+            if number in self._moving or (slot.owner == own and slot.lease != own_host.lease):
                 continue  # the entry ends with its earlier lease, so another node may have the slot by now
             if slot.owner == own and slot.was_free:
                 taken.append(number)
@@ -174,7 +185,7 @@ class KeyedHost:
             self._spawn(partial(self._serve_later, taken), taken)
         for at in range(0, len(free), CLAIMED_AT_ONCE):
             numbers = free[at : at + CLAIMED_AT_ONCE]
-            self._spawn(partial(self._claim, numbers, place.lease), numbers)
+            self._spawn(partial(self._claim, numbers, own_host.lease), numbers)
 
     def _spawn(self, work: Callable[[], Awaitable[None]], numbers: Sequence[int]) -> None:
         """Run a step for some slots, and leave them alone until it is done."""
@@ -182,10 +193,10 @@ class KeyedHost:
         async def step() -> None:
             await work()
             self._moving.difference_update(numbers)
-            self.review()
+            self.reconcile()
 
         self._moving.update(numbers)
-        self._works.supervise(f"slots of {self._name}", step)
+        self._lease_tasks.supervise(f"slots of {self._name}", step)
 
     async def _claim(self, numbers: Sequence[int], lease: int) -> None:
         """Take free slots. If another node is quicker, this has no effect, and the table shows the owner."""
@@ -200,17 +211,17 @@ class KeyedHost:
 
     async def _serve_later(self, numbers: Sequence[int]) -> None:
         """Use slots that were free, as soon as their last owner no longer relies on its lease."""
-        await self._outwait_last_owner()
+        await self._wait_for_last_owner()
         for number in numbers:
             self._table.slots[number].was_free = False
-        self._table.tell()
+        self._table.notify()
 
     async def _hand_over(self, number: int) -> None:
         """End the agents of a slot, and hand it over to another node, or make it free."""
         slot = self._table.slots[number]
         key = self._table.key_of(number)
         revision = slot.revision
-        is_vacant = await self._runner.vacate(number, lambda: number in self._moves, lambda: self.is_resting)
+        is_vacant = await self._runner.vacate(number, lambda: number in self._moves, lambda: self.is_draining)
         if not is_vacant or number not in self._moves:
             return
         to = self._moves[number]
@@ -243,13 +254,13 @@ class KeyedHost:
             for host in hosts:
                 if host not in living and host.lease not in self._revoking:
                     self._revoking.add(host.lease)
-                    self._works.spawn(self._revoke(host, term), f"dead hosts of {self._name}")
+                    self._lease_tasks.spawn(self._revoke(host, term), f"dead hosts of {self._name}")
 
     async def _revoke(self, host: Host, term: Lock) -> None:
         """Revoke a lease once this node's own is renewed, which shows that it is not the one that is cut off."""
         try:
             while not term.is_held:  # noqa: ASYNC110  # no event marks a renewal
-                await asyncio.sleep(LOOK_S / 5)
+                await asyncio.sleep(LEASE_CHECK_S / 5)
             with suppress(NetworkError):  # otherwise the lease expires
                 if self._has_ended(host.entry.process):
                     await self._store.revoke(host.lease, ANSWER_S)

@@ -26,7 +26,7 @@ from zmesh.base.process.tasks import Tasks, is_cancelled
 from zmesh.base.public import exported_from
 from zmesh.coordinator.keyed.table import SLOTS, slot_of
 from zmesh.coordinator.keyed.turns import TURN, AgentKey, DeadlockProbe, Turn, TurnAbandoned
-from zmesh.coordinator.singletons import LOOK_S, LeasedWork
+from zmesh.coordinator.singletons import LEASE_CHECK_S, LeasedWork
 from zmesh.errors import MinorityPartition, UsageError
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import DEADLINE
@@ -34,7 +34,7 @@ from zmesh.state.strong.store import TIMEOUT_S, Fence, Lock, StrongStore, Strong
 
 logger = logging.getLogger("zmesh.work")
 
-LOOKS: Final = 10  # checks for idle agents in ``idle_s``
+IDLE_CHECKS: Final = 10  # checks for idle agents in ``idle_s``
 WATCH_S: Final = 0.25  # between two checks for turns that must end
 STOP_S: Final = 10.0  # for ``stop()``, and for a handler whose requester has given up
 INTERRUPT_S: Final = 1.0  # for a handler that is cancelled because its agent must end
@@ -112,7 +112,12 @@ async def _stopped(agent: Any) -> None:
 
 
 class KeyedRunner:
-    """Runs the agents of the slots that this node serves."""
+    """Runs the agents of the slots that this node serves.
+
+    ``answer`` is the handler for the requests of all keys. It creates the key's agent if there is none, and runs its
+    ``handle`` in a ``Turn``, one at a time and only while the lease is valid. ``KeyedHost`` decides which slots are
+    served, by calling ``serve``, ``vacate`` and ``drop``.
+    """
 
     def __init__(self, name: str, factory: Factory, store: StrongStore, runtime: NodeContext, idle_s: float) -> None:
         self._name = name
@@ -128,14 +133,14 @@ class KeyedRunner:
         self._stopping = 0  # turns of ``stop()``
         self._term: Lock | None = None
         self._held_until = 0.0  # the lease can be relied on at least until then
-        self._lease_news = asyncio.Event()  # turns wait for it while the lease is not renewed in time
-        self._lease_news.set()
+        self._lease_renewed = asyncio.Event()  # turns wait for it while the lease is not renewed in time
+        self._lease_renewed.set()
         self._ends_at = inf  # when the node leaves, whatever its agents do
         self._is_closing = False
         self._tasks = Tasks(runtime.incidents)
 
     def begin(self) -> None:
-        """Begin to look for idle and hung agents."""
+        """Begin to check for idle and hung agents."""
         self._tasks.supervise(f"idle agents of {self._name}", self._end_idle)
         self._tasks.supervise(f"hung agents of {self._name}", self._end_hung)
 
@@ -161,12 +166,12 @@ class KeyedRunner:
         running = slot.keys.get(key)
         term = self._term
         if running is None or running.turn is not None or not slot.is_open or now >= self._held_until or term is None:
-            return self._answer_later(message, key, slot) if key else self._follow(message.payload)
+            return self._answer_later(message, key, slot) if key else self._answer_probe(message.payload)
         running.used_at = now
         try:
             result = running.agent.handle(message)  # type: ignore[union-attr]  # without a turn, it has an agent
         except (Exception, asyncio.CancelledError) as error:
-            self._note_failure(running, error)
+            self._report_failure(running, error)
             raise
         if type(result) is bytes:
             return SERVED + result
@@ -188,27 +193,28 @@ class KeyedRunner:
         if turn is None:
             return NOT_HERE
         try:
-            while (term := self._term) is not None and not turn.is_interrupted:
+            while self._term is not None and not turn.is_interrupted:
+                term = self._term
                 if term.is_held:
                     self._held_until = term.held_until
                     return await self._take_turn(running, turn, self._handled(running, message), term)
                 if term.is_lost or self._store.absence:
                     break
-                if self._lease_news.is_set():
-                    self._lease_news = asyncio.Event()
-                    self._tasks.spawn(self._watch_lease(term, self._lease_news), f"lease of {self._name}")
-                await self._lease_news.wait()
+                if self._lease_renewed.is_set():
+                    self._lease_renewed = asyncio.Event()
+                    self._tasks.spawn(self._watch_lease(term, self._lease_renewed), f"lease of {self._name}")
+                await self._lease_renewed.wait()
             return NOT_HERE
         finally:
             self._end_turn(running, turn)
 
-    async def _watch_lease(self, term: Lock, news: asyncio.Event) -> None:
-        """Wait for a renewal on behalf of all keys. If thousands looked for it themselves, they would delay it."""
+    async def _watch_lease(self, term: Lock, renewed: asyncio.Event) -> None:
+        """Wait for a renewal on behalf of all keys. If thousands polled for it themselves, they would delay it."""
         try:
             while not (term.is_held or term.is_lost or self._store.absence):  # noqa: ASYNC110  # no event marks these
-                await asyncio.sleep(LOOK_S / 5)
+                await asyncio.sleep(LEASE_CHECK_S / 5)
         finally:
-            news.set()
+            renewed.set()
 
     async def _wait_for_turn(self, running: RunningKey, message: AgentMessage) -> Turn | None:
         """Queue a request. Returns None if it must be sent again."""
@@ -255,34 +261,34 @@ class KeyedRunner:
         except (asyncio.CancelledError, TurnAbandoned) as error:
             is_cut_off = term.is_lost or running.slot.fence is None
             if not (is_cut_off or turn.is_interrupted or turn.is_abandoned):
-                self._note_cancelled(running, turn, error)
+                self._report_cancelled(running, turn, error)
                 raise
             if not self._is_closing:
                 raise MinorityPartition(CUT_OFF if is_cut_off else HUNG) from None
         except Exception as error:
-            self._note_failure(running, error)
+            self._report_failure(running, error)
             raise
         finally:
             self._end_turn(running, turn)
         await asyncio.Event().wait()  # the requester sees this node leave, as with the handler of any agent
         return NOT_HERE
 
-    def _note_failure(self, running: RunningKey, error: BaseException) -> None:
+    def _report_failure(self, running: RunningKey, error: BaseException) -> None:
         """Report the first error of each type. More would be noise, since errors may be a program's way to say no."""
         error_type = type(error).__name__  # its text may quote a payload, and incidents go into the audit log
         where = "handle()" if running.agent is not None else "the factory"
         reason = f"{running.name} has failed in {where} with {error_type}: see the log of its node"
         self._incidents.report(IncidentKind.KEYED_FAILED, source=f"{self._name} {where} {error_type}", reason=reason)
 
-    def _note_cancelled(self, running: RunningKey, turn: Turn, error: BaseException) -> None:
+    def _report_cancelled(self, running: RunningKey, turn: Turn, error: BaseException) -> None:
         if not is_cancelled():
-            self._note_failure(running, error)
+            self._report_failure(running, error)
         elif (took_s := self._clock() - turn.began_at) >= self._stop_s:
             what = f"had not answered after {took_s:.0f} s, when its requester gave up: look for what it waits for"
             self._report(IncidentKind.KEYED_HUNG, running, what)
 
-    async def _follow(self, data: bytes) -> bytes:
-        """Answer a probe for a circle."""
+    async def _answer_probe(self, data: bytes) -> bytes:
+        """Answer a deadlock probe."""
         probe = msgspec.msgpack.decode(data, type=DeadlockProbe)
         key = probe.key.encode()
         running = self._slots[slot_of(key)].keys.get(key)
@@ -292,14 +298,17 @@ class KeyedRunner:
     # -- turns ---------------------------------------------------------------------------------------------------------
 
     def _begin_turn(self, running: RunningKey, message: AgentMessage | None, now: float) -> Turn:
-        turn = running.turn = self._busy[running] = Turn(running.name, message, now)
+        turn = Turn(running.name, message, now)
+        running.turn = turn
+        self._busy[running] = turn
         running.used_at = now
         return turn
 
     def _end_turn(self, running: RunningKey, turn: Turn) -> None:
         if running.turn is not turn:
             return  # it has ended already
-        self._stopping -= turn.message is None
+        if turn.message is None:
+            self._stopping -= 1
         turn.end()
         running.turn = None
         slot = running.slot
@@ -363,7 +372,7 @@ class KeyedRunner:
     async def _end_idle(self) -> None:
         """End agents that have been idle for ``idle_s``."""
         while True:
-            await asyncio.sleep(self._idle_s / LOOKS)
+            await asyncio.sleep(self._idle_s / IDLE_CHECKS)
             before = self._clock() - self._idle_s
             for slot in self._slots:
                 for running in [each for each in slot.keys.values() if each.used_at <= before]:
@@ -373,7 +382,7 @@ class KeyedRunner:
                         self._end(running)
 
     async def _end_hung(self) -> None:
-        """Abandon turns that have had their time. Time in which this process stood still does not count."""
+        """Abandon turns that have had their time. Time in which this process was suspended does not count."""
         while True:
             before = self._clock()
             await asyncio.sleep(WATCH_S)
@@ -382,7 +391,7 @@ class KeyedRunner:
             is_paused = bool(self._store.absence) and self._term is not None and not self._term.is_held
             for running, turn in list(self._busy.items()):
                 if is_paused:
-                    self._turn_away(running)  # so that their senders can say why
+                    self._reject_waiting(running)  # so that their senders can say why
                 if turn.ends_at is None:
                     if turn.message is not None and turn.message.is_cancelled:
                         turn.end_by(now + self._stop_s)
@@ -410,7 +419,7 @@ class KeyedRunner:
             if turn.message is not None:
                 turn.end_by(self._clock() + INTERRUPT_S)
                 turn.interrupt()
-                self._lease_news.set()
+                self._lease_renewed.set()
 
     # -- slots ---------------------------------------------------------------------------------------------------------
 
@@ -425,7 +434,7 @@ class KeyedRunner:
             slot.is_open = True
 
     def drop(self, number: int) -> None:
-        """Stop serving a slot now: turn its requests away, cancel its handlers, and stop its agents."""
+        """Stop serving a slot now: reject its requests, cancel its handlers, and stop its agents."""
         slot = self._slots[number]
         if slot.fence is None:
             return
@@ -433,10 +442,10 @@ class KeyedRunner:
         slot.is_open = False
         self._interrupt(self._turns_of(slot))
         for running in list(slot.keys.values()):
-            self._turn_away(running)
+            self._reject_waiting(running)
             self._end(running)
 
-    def _turn_away(self, running: RunningKey) -> None:
+    def _reject_waiting(self, running: RunningKey) -> None:
         while running.waiting:
             granted, _ = running.waiting.popitem(last=False)
             if not granted.done():
@@ -449,7 +458,7 @@ class KeyedRunner:
         """End all agents of a slot, and stop serving it. Returns False if that is no longer wanted.
 
         The slot pauses, so that no turn begins. If its turns do not end soon, it serves its other keys again, and
-        pauses anew when those turns have ended. Keys that are busy in turn could keep it for ever, so the pauses grow.
+        pauses again when those turns have ended. Keys that are alternately busy could keep it for ever, so pauses grow.
         """
         slot = self._slots[number]
         began = self._clock()
@@ -465,7 +474,7 @@ class KeyedRunner:
                         self.drop(number)
                         return True
                 self._reopen(slot)
-                await self._outlast(slot, is_wanted, is_urgent)
+                await self._wait_for_busy_keys(slot, is_wanted, is_urgent)
                 if is_quiet or is_urgent() or self._clock() - began > REBALANCE_S:
                     pause_s *= 2
             return False
@@ -494,7 +503,9 @@ class KeyedRunner:
         for running in list(slot.keys.values()):
             self._advance(running)
 
-    async def _outlast(self, slot: ServedSlot, is_wanted: Callable[[], bool], is_urgent: Callable[[], bool]) -> None:
+    async def _wait_for_busy_keys(
+        self, slot: ServedSlot, is_wanted: Callable[[], bool], is_urgent: Callable[[], bool]
+    ) -> None:
         """Wait for the turns that have kept a slot from moving."""
         urgent_since = inf
         source = f"{self._name}/{next(iter(slot.awaited)).agent.key}"
@@ -517,7 +528,7 @@ class KeyedRunner:
     # -- leaving -------------------------------------------------------------------------------------------------------
 
     def end_within(self, limit_s: float) -> None:
-        """The node leaves: no ``stop()`` goes on after this time."""
+        """The node leaves: no ``stop()`` runs after this time."""
         self._ends_at = min(self._ends_at, self._clock() + limit_s)
 
     async def close(self) -> None:

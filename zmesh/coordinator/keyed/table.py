@@ -32,9 +32,9 @@ class HostEntry(msgspec.Struct, array_like=True, frozen=True):
 
     process: str  # the node's name and incarnation
     agent_id: int  # the agent that receives the requests for all keyed agents on the node
-    is_resting: bool = False  # the node hands over all its slots
-    trust_s: float = VALIDITY_S  # how long the node relies on its lease after each renewal
-    least_trust_s: float = 0.0  # the same while renewals are quick; 0 if it never changes
+    is_draining: bool = False  # the node hands over all its slots
+    validity_s: float = VALIDITY_S  # how long each renewal of the node's lease is valid
+    min_validity_s: float = 0.0  # the same while renewals are quick; 0 if it never changes
     takes_probes: bool = False  # the node answers a ``DeadlockProbe``
 
 
@@ -52,22 +52,22 @@ def plan(hosts: Iterable[Host], owners: Sequence[int]) -> dict[int, int]:
     As few slots as possible move. All nodes with the same table have the same plan.
     """
     in_order = sorted(hosts, key=lambda host: host.since)  # a node that was cut off may have two entries for a while
-    able = list(dict.fromkeys(host.entry.agent_id for host in in_order if not host.entry.is_resting))
-    if not able:
+    active = list(dict.fromkeys(host.entry.agent_id for host in in_order if not host.entry.is_draining))
+    if not active:
         return {slot: 0 for slot, owner in enumerate(owners) if owner}
-    held = Counter(owner for owner in owners if owner in able)
-    least, more = divmod(len(owners), len(able))
-    ranked = sorted(able, key=lambda agent_id: (-held[agent_id], able.index(agent_id)))
-    wanted = {agent_id: least + (rank < more) for rank, agent_id in enumerate(ranked)}
+    held = Counter(owner for owner in owners if owner in active)
+    base, more = divmod(len(owners), len(active))
+    ranked = sorted(active, key=lambda agent_id: (-held[agent_id], active.index(agent_id)))
+    quota = {agent_id: base + 1 if rank < more else base for rank, agent_id in enumerate(ranked)}
     moving = []
     for slot in reversed(range(len(owners))):
         owner = owners[slot]
-        if owner not in wanted:
+        if owner not in quota:
             moving.append(slot)
-        elif held[owner] > wanted[owner]:
+        elif held[owner] > quota[owner]:
             held[owner] -= 1
             moving.append(slot)
-    takers = iter([agent_id for agent_id in able for _ in range(wanted[agent_id] - held[agent_id])])
+    takers = iter([agent_id for agent_id in active for _ in range(quota[agent_id] - held[agent_id])])
     return dict(zip(sorted(moving), takers, strict=True))
 
 
@@ -79,18 +79,18 @@ def slot_of(key: bytes) -> int:
 class Slot:
     """The entry of a slot."""
 
-    __slots__ = ("asked", "lease", "owner", "revision", "was_free")
+    __slots__ = ("lease", "owner", "revision", "target", "was_free")
 
     def __init__(self) -> None:
         self.owner = 0  # the agent that receives requests for the slot; 0 if it is free
-        self.asked = 0  # the same, or 0 if its node counts as dead
+        self.target = 0  # where this node sends them: the owner, or 0 if its node counts as dead
         self.revision = 0
         self.lease = 0
         self.was_free = False  # before the present owner took it, so that the owner must wait before it uses the slot
 
 
 class SlotTable:
-    """This node's copy of the table."""
+    """This node's copy of the table, which a watch of the strong store keeps current."""
 
     def __init__(self, name: str, store: StrongStore, is_gone: Callable[[str], bool]) -> None:
         """A process gets no requests while it ``is_gone``."""
@@ -100,11 +100,11 @@ class SlotTable:
         self._store = store
         self.hosts: dict[str, Host] = {}  # by key
         self.slots = [Slot() for _ in range(SLOTS)]
-        self.least_trust_s = 0.0  # the longest of all hosts that were seen
+        self.min_validity_s = 0.0  # the longest of all hosts that were seen
         self.changed = asyncio.Event()  # replaced after each change
 
-    async def follow(self, known: asyncio.Future[None], review: Callable[[], None]) -> None:
-        """Keep the copy current, and call ``review`` after each change. ``known`` is set after the first attempt."""
+    async def follow(self, known: asyncio.Future[None], on_change: Callable[[], None]) -> None:
+        """Keep the copy current, and call ``reconcile`` after each change. ``known`` is set after the first attempt."""
         waited_s = 0.0
         while True:
             try:
@@ -112,12 +112,12 @@ class SlotTable:
                 self.hosts.clear()
                 for slot in self.slots:
                     slot.owner = 0
-                self._take(items, review)
+                self._apply(items, on_change)
                 if not known.done():
                     known.set_result(None)
                 async with aclosing(self._store.watch_prefix(self.prefix, revision + 1)) as changes:
-                    async for news in changes:
-                        self._take(news, review)
+                    async for batch in changes:
+                        self._apply(batch, on_change)
             except NetworkError as error:
                 logger.debug("the table of %s cannot be read now: %s", self.name, error)
                 if not known.done() and isinstance(error, Refused):
@@ -129,13 +129,13 @@ class SlotTable:
                 else:
                     await asyncio.sleep(RETRY_S)
 
-    def _take(self, items: Iterable[KeyValue], review: Callable[[], None]) -> None:
+    def _apply(self, items: Iterable[KeyValue], on_change: Callable[[], None]) -> None:
         for item in items:
             kind, _, name = item.key.removeprefix(self.prefix).partition("/")
             if kind == "node" and item.version:
                 entry = msgspec.msgpack.decode(item.value, type=HostEntry)
                 self.hosts[item.key] = Host(entry, item.lease, item.create_revision)
-                self.least_trust_s = max(self.least_trust_s, entry.least_trust_s or entry.trust_s)
+                self.min_validity_s = max(self.min_validity_s, entry.min_validity_s or entry.validity_s)
             elif kind == "node":
                 self.hosts.pop(item.key, None)
             elif kind == "slot":
@@ -145,16 +145,16 @@ class SlotTable:
                 slot.lease = item.lease
                 slot.was_free = item.version == 1
         self.mark_gone()
-        review()
-        self.tell()
+        on_change()
+        self.notify()
 
     def mark_gone(self) -> None:
         """Send no requests to nodes that count as dead. The requests wait until another node has the slots."""
         gone = [host.entry.agent_id for host in self.hosts.values() if self.is_gone(host.entry.process)]
         for slot in self.slots:
-            slot.asked = 0 if slot.owner in gone else slot.owner
+            slot.target = 0 if slot.owner in gone else slot.owner
 
-    def tell(self) -> None:
+    def notify(self) -> None:
         """Wake those who wait for a change."""
         self.changed.set()
         self.changed = asyncio.Event()

@@ -1,8 +1,8 @@
-"""The turns of keyed agents, and circles of agents that wait for each other.
+"""The turns of keyed agents, and the detection of deadlocks between them.
 
 An agent does one thing at a time: it handles a message, or it stops. That is a ``Turn``. A keyed request that is made
 in a turn is a ``Wait``. If its answer is late, a probe follows the waits from agent to agent, over any nodes and names
-(edge chasing, after Chandy, Misra and Haas). A probe that comes back to its first agent has found a circle.
+(edge chasing, after Chandy, Misra and Haas). A probe that comes back to its first agent has found a cycle.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ import msgspec
 from zmesh.base.model import AgentMessage
 
 PROBE_S: Final = 0.2  # until the first probe for a request
-PROBE_GROWTH: Final = 4  # of the pause between probes; the first one nearly always finds the circle
-MAX_CIRCLE: Final = 64  # agents
+PROBE_GROWTH: Final = 4  # of the pause between probes; the first one nearly always finds the cycle
+MAX_CYCLE: Final = 64  # agents
 MAX_BRANCHES: Final = 64  # waits of one turn that a probe follows; the others send probes of their own
 MAX_SEEN: Final = 1024  # probes that a turn remembers
 
@@ -44,7 +44,7 @@ class WaitEdge(msgspec.Struct, array_like=True, frozen=True):
     is_certain: bool  # False if the request is from a task of the agent that its turn may not wait for
 
 
-Circle = list[WaitEdge]
+Cycle = list[WaitEdge]
 
 
 class DeadlockProbe(msgspec.Struct, array_like=True, frozen=True):
@@ -52,7 +52,7 @@ class DeadlockProbe(msgspec.Struct, array_like=True, frozen=True):
 
     key: str
     number: int  # with the first agent, it identifies the probe
-    path: Circle
+    path: Cycle
 
 
 class TurnAbandoned(Exception):
@@ -60,7 +60,10 @@ class TurnAbandoned(Exception):
 
 
 class Turn:
-    """The time in which an agent handles one message, or stops."""
+    """The time in which an agent handles one message, or stops.
+
+    A turn steps through the agent's coroutine itself, so that it can abandon one that ignores its cancellation.
+    """
 
     __slots__ = (
         "_seen",
@@ -83,7 +86,9 @@ class Turn:
         self.began_at = now
         self.task: asyncio.Task[Any] | None = None  # set when the agent's code begins
         self.ends_at: float | None = None  # when it is abandoned
-        self.is_interrupted = self.is_abandoned = self.is_over = False
+        self.is_interrupted = False
+        self.is_abandoned = False
+        self.is_over = False
         self.waits: dict[Wait, None] = {}
         self._seen: set[tuple[AgentKey, int]] | None = None
         self._steps: Generator[Any, Any, Any] | None = None
@@ -93,7 +98,8 @@ class Turn:
         error = None
         if steps is None or self.is_abandoned:
             raise TurnAbandoned
-        self.task, token = asyncio.current_task(), TURN.set(self)
+        self.task = asyncio.current_task()
+        token = TURN.set(self)
         try:
             while True:
                 waits_for = steps.send(None) if error is None else steps.throw(error)
@@ -143,19 +149,19 @@ class Turn:
         self._steps = None
         self._seen = None
 
-    async def follow(self, probe: DeadlockProbe) -> Circle:
-        """Pass a probe on to the agents that this one waits for. Returns the circle, or nothing."""
+    async def follow(self, probe: DeadlockProbe) -> Cycle:
+        """Pass a probe on to the agents that this one waits for. Returns the cycle, or nothing."""
         first = probe.path[0].agent
         if self.agent == first:
             return probe.path
         if self._seen is None or len(self._seen) >= MAX_SEEN:
             self._seen = set()
-        if (first, probe.number) in self._seen or len(probe.path) >= MAX_CIRCLE:
+        if (first, probe.number) in self._seen or len(probe.path) >= MAX_CYCLE:
             return []
         self._seen.add((first, probe.number))
         waits = islice(self.waits, MAX_BRANCHES)
-        circles = await asyncio.gather(*(wait.probe(probe.number, probe.path) for wait in waits))
-        return next((circle for circle in circles if circle), [])
+        cycles = await asyncio.gather(*(wait.probe(probe.number, probe.path) for wait in waits))
+        return next((cycle for cycle in cycles if cycle), [])
 
 
 # In the code of a keyed agent, and in the tasks that it starts.
@@ -166,10 +172,10 @@ class Wait:
     """A keyed request that an agent has made in its turn."""
 
     def __init__(
-        self, turn: Turn, key: str, scope: asyncio.Timeout, send: Callable[[DeadlockProbe], Awaitable[Circle]]
+        self, turn: Turn, key: str, scope: asyncio.Timeout, send: Callable[[DeadlockProbe], Awaitable[Cycle]]
     ) -> None:
-        """Made by the task that requests, within ``scope``, which ends the request if it is in a circle."""
-        self.circle: Circle = []  # the last one found
+        """Made by the task that requests, within ``scope``, which ends the request if it is in a cycle."""
+        self.cycle: Cycle = []  # the last one found
         self._turn = turn
         self._key = key
         self._scope = scope
@@ -194,27 +200,27 @@ class Wait:
             pause_s *= PROBE_GROWTH
             await asyncio.sleep(pause_s)
 
-    async def probe(self, number: int, path: Circle) -> Circle:
-        """Send a probe after the request. Returns the circle that it has found, or nothing.
+    async def probe(self, number: int, path: Cycle) -> Cycle:
+        """Send a probe after the request. Returns the cycle that it has found, or nothing.
 
-        All waits of a circle see it on its way back. Only that of the least agent ends, so that the others go on.
+        All waits of a cycle see it on its way back. Only the smallest agent's wait fails, so the others continue.
         """
         step = WaitEdge(self._turn.agent, _awaits(self._turn.task, self._task))
-        circle = await self._send(DeadlockProbe(self._key, number, [*path, step]))
-        if not circle or not self._is_open:
+        cycle = await self._send(DeadlockProbe(self._key, number, [*path, step]))
+        if not cycle or not self._is_open:
             return []
-        self.circle = circle[len(path) :] + circle[: len(path)]
-        is_least = step.agent == min(each.agent for each in circle)
-        if is_least and all(each.is_certain for each in circle) and not self._scope.expired():
+        self.cycle = cycle[len(path) :] + cycle[: len(path)]
+        is_victim = step.agent == min(each.agent for each in cycle)
+        if is_victim and all(each.is_certain for each in cycle) and not self._scope.expired():
             self._scope.reschedule(asyncio.get_running_loop().time())
-        return circle
+        return cycle
 
 
 def _awaits(waiting: object, task: object) -> bool:
     """Whether a task is known to wait for another: it is that one, awaits it, or gathers it.
 
-    An agent may also start a task that asks the agent itself, and not wait for it. That is no circle. ``asyncio`` has
-    no public way to tell the two apart, so where its attributes say nothing, the request keeps its time.
+    An agent may also start a task that asks the agent itself, and not wait for it. That is no cycle. ``asyncio`` has
+    no public way to distinguish the two, so where its attributes say nothing, the request keeps its time.
     """
     if waiting is task:
         return True
@@ -222,9 +228,9 @@ def _awaits(waiting: object, task: object) -> bool:
     return any(_awaits(each, task) for each in ([awaited] if awaited else getattr(waiting, "_children", ())))
 
 
-def explain_circle(circle: Circle) -> str:
-    """A circle in words, with the remedy."""
-    first, *others = (str(step.agent) for step in circle)
+def explain_deadlock(cycle: Cycle) -> str:
+    """A cycle in words, with the remedy."""
+    first, *others = (str(step.agent) for step in cycle)
     waits = ", which waits for ".join([*others, first]) if others else "itself"
     return (
         f"{first} waits for {waits}, and a keyed agent handles one message at a time: let agents ask each other in "

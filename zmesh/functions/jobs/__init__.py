@@ -1,1 +1,32 @@
-"""Jobs: calls of functions that outlive their processes, kept in the strong store (docs/design/19-jobs.md)."""
+"""Jobs: calls of durable functions that outlive their caller and survive the loss of their worker.
+
+There is no broker: the strong store (Raft) is both the queue and the journal. Spawning a job writes its record and its
+arguments there. Every node that serves the function runs a worker, which watches the unfinished jobs and claims one by
+a transaction. The revision of that claim fences all later writes, so a worker that was wrongly presumed dead can
+change nothing. A job records the result of each step. If its node dies, another worker runs the function again from
+the top, and the recorded steps return at once.
+
+The path of a job is ``Remote.spawn``, ``Jobs``, ``JobStore.spawn``; and then, on any node that serves the function,
+``Worker``, ``Execution``. docs/design/19-jobs.md gives the reasons, and docs/spec/15-jobs.md the stored keys.
+
+The caller's side:
+
+- ``service``: ``Jobs``, which is ``network.jobs``: spawn, find, list and count.
+- ``handle``: ``Job``, the handle of one job: status, result, answer, cancel, retry.
+- ``store``: ``JobStore``, the transactions behind both, and the watch that waiting callers share.
+- ``backlog``: the limit on the total size of a function's unfinished jobs.
+- ``index``: a local copy of all statuses, for lists and counts.
+
+The worker's side:
+
+- ``supervisor``: starts a worker for each durable function, and stops them when the node is drained.
+- ``worker``: registers itself, tracks which jobs are free, and claims them.
+- ``ready_queue``: the order in which a worker claims free jobs.
+- ``execution``: one attempt to run a job, with its steps, questions and sleeps.
+
+Both sides:
+
+- ``records``: the keys and values in the strong store.
+- ``retention``: deletes the oldest ended jobs.
+- ``retry``: writes and watches that survive an outage of the store or a full disk.
+"""

@@ -1,4 +1,4 @@
-"""``Job``: the handle of one job. It holds only names, so any process can make one."""
+"""``Job``: the handle of one job. It holds only names, so any process can create one."""
 
 from __future__ import annotations
 
@@ -11,22 +11,23 @@ from msgspec.structs import replace
 
 from zmesh.base.model import check_timeout
 from zmesh.base.public import exported_from
+from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import HandlerFailed, InvalidArguments, JobCancelled, MinorityPartition, RequestTimeout, UnknownJob
 from zmesh.functions.encoding import Mismatch, as_json, is_json, reader_of, write
 from zmesh.functions.exceptions import Classes, own_error
 from zmesh.functions.jobs.execution import current_scope
 from zmesh.functions.jobs.records import JobRecord, JobState, JobStatus, JobStep, checked_id, checked_size
-from zmesh.functions.jobs.retry import patiently
+from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
 from zmesh.functions.jobs.store import JobSnapshot, JobStore
 from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
 
 R = TypeVar("R")
-LOOK_S: Final = 1.0  # for the first look at a job, at least
+MIN_READ_TIMEOUT_S: Final = 1.0  # for the first read of ``result``, however short its timeout
 
 
 @exported_from("zmesh")
 class Job(Generic[R]):
-    """A job of the mesh, from ``Remote.spawn`` or ``Remote.job``. It goes on without this object and its process.
+    """A job of the mesh, from ``Remote.spawn`` or ``Remote.job``. It continues without this object and its process.
 
     All methods raise ``UnknownJob``, ``Refused`` and ``NotJoined``. While the strong store cannot be used, ``watch``
     and ``result`` wait, and the others raise ``MinorityPartition``.
@@ -42,27 +43,30 @@ class Job(Generic[R]):
         *,
         is_new: bool = False,
     ) -> None:
+        # ``ledger_of`` returns a function's store on the network's current node, so a handle survives a rejoin.
         self.function = function  # the name of its function
         self.id = checked_id(job_id)  # by which any process finds it
         self.is_new = is_new  # whether the call that has returned this object has stored the job
-        self._ledger_of = ledger_of
+        self._store_of = ledger_of
         self._read = read
         self._raises = raises
 
     async def status(self) -> JobStatus:
-        """How far the job is now."""
-        ledger = await self._ledger_of(self.function)
-        return ledger.status_of(*await ledger.read(self.id))
+        """The job's current status."""
+        store = await self._store_of(self.function)
+        record, entry = await store.read(self.id)
+        return store.status_of(record, entry)
 
     async def watch(self) -> AsyncGenerator[JobStatus]:
         """Yield the status now, and each new one, until the job has ended. A slow reader misses some."""
-        ledger = await self._ledger_of(self.function)
+        store = await self._store_of(self.function)
         last = None
-        async with aclosing(ledger.changes(self.id)) as changes:
-            async for record, found in changes:
-                status = ledger.status_of(record, found)
+        async with aclosing(store.changes(self.id)) as changes:
+            async for record, entry in changes:
+                status = store.status_of(record, entry)
                 if last is None or replace(last, changed_ms=status.changed_ms) != status:
-                    yield (last := status)
+                    last = status
+                    yield status
                 if status.has_ended:
                     return
 
@@ -70,7 +74,8 @@ class Job(Generic[R]):
         """Wait for the end of the job, and return what its function has returned.
 
         Raises ``JobCancelled``, the errors in the function's ``raises``, ``HandlerFailed`` for all others, and
-        ``RequestTimeout``, after which the job goes on. A job that waits here for another one holds no worker's place.
+        ``RequestTimeout``, after which the job continues. A job that waits here for another job does not use a
+        concurrency slot.
         """
         return self._read(await self._outcome(timeout_s))
 
@@ -79,20 +84,23 @@ class Job(Generic[R]):
         return _as_json(await self._outcome(timeout_s))
 
     async def _outcome(self, timeout_s: float | None) -> bytes:
+        """Wait for the end of the job. Returns its encoded result, or raises its error."""
         check_timeout(timeout_s)
-        ledger = await self._ledger_of(self.function)
+        store = await self._store_of(self.function)
         scope = current_scope()
-        began = ledger.store.clock()
+        began = store.strong.clock()
         seen = None
         with suppress(MinorityPartition):  # a job that has ended gives its result at once, however short the timeout
-            seen = await ledger.look(self.id, min(ledger.timeout_s, max(LOOK_S, timeout_s or 0.0)))
+            seen = await store.snapshot(self.id, min(store.timeout_s, max(MIN_READ_TIMEOUT_S, timeout_s or 0.0)))
         if seen is not None and seen.record.has_ended:
             record = seen.record
             result = seen.result
         else:
-            async with nullcontext() if scope is None else scope.run.aside(scope):
-                record = await self._end(ledger, seen, timeout_s, began)
-            result = (await patiently(ledger.look, self.id)).result if record.state is JobState.DONE else None
+            async with nullcontext() if scope is None else scope.execution.suspended(scope):
+                record = await self._wait_for_end(store, seen, timeout_s, began)
+            result = None
+            if record.state is JobState.DONE:
+                result = (await retry_until_available(store.snapshot, self.id, STORE_TIMEOUT_S)).result
         if record.state is JobState.CANCELLED:
             raise JobCancelled(f"the job {self.id!r} of {self.function} was cancelled")
         if record.state is JobState.FAILED:
@@ -101,21 +109,21 @@ class Job(Generic[R]):
             raise UnknownJob(f"the job {self.id!r} of {self.function} is done, and has just been removed as too old")
         return result.value
 
-    async def _end(
-        self, ledger: JobStore, seen: JobSnapshot | None, timeout_s: float | None, began: float
+    async def _wait_for_end(
+        self, store: JobStore, seen: JobSnapshot | None, timeout_s: float | None, began: float
     ) -> JobRecord:
-        left_s = None if timeout_s is None else began + timeout_s - ledger.store.clock()
+        left_s = None if timeout_s is None else began + timeout_s - store.strong.clock()
         record = None if seen is None else seen.record
-        obstacle = ""
+        blocked_reason = ""
         try:
-            async with asyncio.timeout(left_s), aclosing(ledger.changes(self.id, seen)) as changes:
+            async with asyncio.timeout(left_s), aclosing(store.changes(self.id, seen)) as changes:
                 async for record, _ in changes:
                     if record.has_ended:
                         return record
-                    obstacle = ledger.obstacle or record.obstacle
+                    blocked_reason = store.blocked_reason or record.obstacle
         except TimeoutError:
             pass
-        why = ledger.store.absence or ("the strong store has not answered" if record is None else obstacle)
+        why = store.strong.absence or ("the strong store has not answered" if record is None else blocked_reason)
         if not why and record is not None:
             why = f"it asks {record.question!r:.200}" if record.question else f"it is {record.state}"
         raise RequestTimeout(f"the job {self.id!r} of {self.function} has not ended within {timeout_s:g} s: {why}")
@@ -129,13 +137,15 @@ class Job(Generic[R]):
 
     async def steps(self) -> list[JobStep]:
         """The last 100 recorded steps, in the order in which they began. They are listed after the end, too."""
-        return await (await self._ledger_of(self.function)).steps(self.id)
+        store = await self._store_of(self.function)
+        return await store.steps(self.id)
 
     async def arguments_json(self) -> bytes | None:
         """The arguments as a JSON object; None once the job is done, since they are deleted then."""
-        ledger = await self._ledger_of(self.function)
-        record, _ = await ledger.read(self.id)
-        if (stored := await ledger.value(ledger.keys.data(record) + JOB_ARGUMENTS)) is None:
+        store = await self._store_of(self.function)
+        record, _ = await store.read(self.id)
+        stored = await store.value(store.keys.data(record) + JOB_ARGUMENTS)
+        if stored is None:
             return None
         _, arguments = caller_of(stored)
         return _as_json(arguments or b"{}", is_json=is_json(arguments))
@@ -161,16 +171,18 @@ class Job(Generic[R]):
         await self._answer(b"\n" + text, question_id)  # a digit alone would be MessagePack
 
     async def _answer(self, data: bytes, question_id: str | None) -> None:
-        ledger = await self._ledger_of(self.function)
-        await ledger.answer(self.id, checked_size(data, "this answer"), question_id)
+        store = await self._store_of(self.function)
+        await store.answer(self.id, checked_size(data, "this answer"), question_id)
 
     async def cancel(self) -> bool:
         """End the job, and cancel its function wherever it runs. Returns False if it had ended already."""
-        return await (await self._ledger_of(self.function)).cancel(self.id)
+        store = await self._store_of(self.function)
+        return await store.cancel(self.id)
 
     async def retry(self) -> None:
         """Continue a failed or cancelled job from its recorded steps. Raises ``WrongJobState`` for any other."""
-        await (await self._ledger_of(self.function)).retry(self.id)
+        store = await self._store_of(self.function)
+        await store.retry(self.id)
 
     def __repr__(self) -> str:
         return f"Job({self.function!r}, {self.id!r})"

@@ -1,7 +1,4 @@
-"""``JobIndex``: a copy of the statuses of one function's jobs, for lists and counts.
-
-It is kept only while it is used.
-"""
+"""``JobIndex``: a local copy of the statuses of one function's jobs, for lists and counts."""
 
 from __future__ import annotations
 
@@ -12,159 +9,187 @@ from contextlib import suppress
 from typing import Final
 
 from zmesh.errors import BacklogFull, NetworkError
-from zmesh.functions.jobs.records import STATE_BY_MARK, JobCounts, JobState, JobStatus, read_record
-from zmesh.functions.jobs.retry import follow
+from zmesh.functions.jobs.records import STATE_BY_TAG, JobCounts, JobState, JobStatus, read_record
+from zmesh.functions.jobs.retry import watch_forever
 from zmesh.functions.jobs.store import JobStore
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.state.protocol.kv_store import KeyValue
 
-IDLE_S: Final = 150.0  # longer than Prometheus waits between two readings
-FEW: Final = 4  # a list of fewer than this share of the jobs is sorted, and not searched for
-SLICE: Final = 5000  # jobs that are filed without a turn of the loop
-LAG_S: Final = 1.0  # for a change that this node knows of to arrive here too
+IDLE_S: Final = 150.0  # until an unused copy is dropped; longer than Prometheus waits between two scrapes
+SORT_DIVISOR: Final = 4  # if fewer than a quarter of the jobs match, sorting those beats scanning all
+LOAD_BATCH: Final = 5000  # jobs that are indexed without yielding to the event loop
+MAX_LAG_S: Final = 1.0  # how long a reader waits for the copy to get a change that this node already knows of
 
 
 class JobIndex:
-    def __init__(self, ledger: JobStore) -> None:
-        self._ledger = ledger
-        self._tasks = ledger.runtime.tasks
-        self._jobs: dict[str, KeyValue] = {}  # the oldest first
-        self._index: dict[bytes | str, dict[str, None]] = {}  # keys, by the first byte of their value and by owner
-        self._open_bytes = Counter[str]()  # of the backlog, by owner
-        self._revision = -1  # up to which it has all changes; -1 while it has none
+    """Answers queries about the jobs of one function by state and by owner.
+
+    The strong store has no secondary indexes, since each would add writes to every job. Instead, the first query loads
+    all statuses into memory and starts a watch that keeps them current. The copy is dropped when it has not been used
+    for ``IDLE_S``. Statuses stay encoded: the first byte of each is the tag of its state.
+    """
+
+    def __init__(self, store: JobStore) -> None:
+        self._store = store
+        self._tasks = store.runtime.tasks
+        self._jobs: dict[str, KeyValue] = {}  # by key, the oldest first
+        self._buckets: dict[bytes | str, dict[str, None]] = {}  # keys, by the tag of their state and by owner
+        self._backlog_bytes = Counter[str]()  # of unfinished jobs, by owner
+        self._revision = -1  # up to which the copy has all changes; -1 while it is not loaded
         self._changed = asyncio.Event()
         self._is_used = False
-        self._keeping: asyncio.Task[None] | None = None
+        self._sync_task: asyncio.Task[None] | None = None
 
     async def counts(self) -> JobCounts:
         workers = await self._refresh()
-        numbers = {state.value: len(self._index.get(mark, ())) for mark, state in STATE_BY_MARK.items()}
+        counts = {state.value: len(self._buckets.get(tag, ())) for tag, state in STATE_BY_TAG.items()}
         if not workers:
-            numbers["queued"] = numbers["queued"] + numbers["running"]
-            numbers["running"] = 0
-        queued = self._statuses(self._jobs.values(), JobState.QUEUED, None)
-        oldest = next(queued, None) if numbers["queued"] else None
+            counts["queued"] += counts["running"]
+            counts["running"] = 0
+        queued = self._matching(self._jobs.values(), JobState.QUEUED, None)
+        oldest = next(queued, None) if counts["queued"] else None
         return JobCounts(
-            function=self._ledger.function,
+            function=self._store.function,
             workers=workers,
-            obstacle=self._ledger.obstacle if numbers["queued"] or numbers["asking"] else "",
+            obstacle=self._store.blocked_reason if counts["queued"] or counts["asking"] else "",
             oldest_queued_ms=0 if oldest is None else oldest.created_ms,
-            **numbers,
+            **counts,
         )
 
     async def newest(self, state: JobState | None, owner: str | None, before: float) -> Iterator[JobStatus]:
-        """Read the result before the next ``await``."""
-        await self._refresh()
-        marks = self._marks_of(state)
-        some = [self._index.get(owner, {})] if owner else [self._index.get(mark, {}) for mark in marks]
-        items: Iterable[KeyValue] = reversed(self._jobs.values())
-        if sum(map(len, some)) * FEW < len(self._jobs):
-            items = sorted((self._jobs[key] for keys in some for key in keys), key=lambda each: -each.create_revision)
-        return self._statuses((each for each in items if each.create_revision < before), state, owner)
+        """The matching jobs that were created before a revision, the newest first.
 
-    async def check_share(self, owner: str, job_id: str | None) -> None:
+        The iterator is lazy, so consume it before the next ``await``.
+        """
+        await self._refresh()
+        if owner:
+            buckets = [self._buckets.get(owner, {})]
+        else:
+            buckets = [self._buckets.get(tag, {}) for tag in self._tags_of(state)]
+        entries: Iterable[KeyValue] = reversed(self._jobs.values())
+        if sum(map(len, buckets)) * SORT_DIVISOR < len(self._jobs):
+            candidates = (self._jobs[key] for bucket in buckets for key in bucket)
+            entries = sorted(candidates, key=lambda entry: -entry.create_revision)
+        return self._matching((entry for entry in entries if entry.create_revision < before), state, owner)
+
+    async def check_quota(self, owner: str, job_id: str | None) -> None:
         """Raise ``BacklogFull`` if an owner has as much of the backlog as is free, so that some is left for others."""
-        ledger = self._ledger
-        room = await ledger.count_room()
-        _ = await self._refresh()
-        if 0 < room <= self._open_bytes[owner] and f"{ledger.keys.status}{job_id or ''}" not in self._jobs:
+        store = self._store
+        free_bytes = await store.count_free_bytes()
+        await self._refresh()
+        is_new = f"{store.keys.status}{job_id or ''}" not in self._jobs
+        if is_new and 0 < free_bytes <= self._backlog_bytes[owner]:
             raise BacklogFull(
-                f"the unfinished jobs of {owner!r} fill their share of the room for {ledger.function}, so this one was "
+                f"the unfinished jobs of {owner!r} fill their share of the room for {store.function}, so this one was "
                 "not stored: try again when some have ended, or cancel some"
             )
 
-    def _marks_of(self, state: JobState | None) -> tuple[bytes, ...]:
-        states = (state, JobState.RUNNING) if state is JobState.QUEUED and self._ledger.obstacle else (state,)
-        return tuple(mark for mark, each in STATE_BY_MARK.items() if state is None or each in states)
+    def _tags_of(self, state: JobState | None) -> tuple[bytes, ...]:
+        """The tags that a job in this state may be stored with: see ``JobStore.status_of``."""
+        states = [state]
+        if state is JobState.QUEUED and self._store.blocked_reason:
+            states.append(JobState.RUNNING)
+        return tuple(tag for tag, tagged in STATE_BY_TAG.items() if state is None or tagged in states)
 
-    def _statuses(self, items: Iterable[KeyValue], state: JobState | None, owner: str | None) -> Iterator[JobStatus]:
-        """Most of those that do not match are not decoded."""
-        marks = self._marks_of(state)
-        owned = self._index.get(owner, {}) if owner else self._jobs
-        for each in items:
-            if each.value.startswith(marks) and each.key in owned and (record := read_record(each.value)):
-                status = self._ledger.status_of(record, each)
-                if state in (None, status.state) and owner in (None, status.owner):
-                    yield status
+    def _matching(self, entries: Iterable[KeyValue], state: JobState | None, owner: str | None) -> Iterator[JobStatus]:
+        """Filter by state and owner. Most entries that do not match are skipped without being decoded."""
+        tags = self._tags_of(state)
+        owned = self._buckets.get(owner, {}) if owner else self._jobs
+        for entry in entries:
+            if not entry.value.startswith(tags) or entry.key not in owned:
+                continue
+            record = read_record(entry.value)
+            if record is None:
+                continue
+            status = self._store.status_of(record, entry)
+            if state in (None, status.state) and owner in (None, status.owner):
+                yield status
+
+    # -- keeping the copy current --------------------------------------------------------------------------------------
 
     async def _refresh(self) -> int:
-        """Returns the number of workers. Asking for it shows that the store answers, and that this node may read."""
+        """Wait until the copy is current. Returns the number of workers.
+
+        Counting the workers also proves that the store is available, and that this node may still read the jobs.
+        """
         self._is_used = True
-        needed = self._ledger.latest
+        needed_revision = self._store.latest_revision
         while True:
-            workers = await self._ledger.count_workers()
-            if self._keeping is None or self._keeping.done():
+            workers = await self._store.count_workers()
+            if self._sync_task is None or self._sync_task.done():
                 with without_deadline():
-                    self._keeping = self._tasks.spawn(self._keep(), "list of jobs")
+                    self._sync_task = self._tasks.spawn(self._sync_while_used(), "list of jobs")
             with suppress(TimeoutError):
-                async with asyncio.timeout(self._ledger.runtime.with_min_wait(LAG_S)):
-                    while self._revision < needed:
+                async with asyncio.timeout(self._store.runtime.with_min_wait(MAX_LAG_S)):
+                    while self._revision < needed_revision:
                         self._changed.clear()
                         await self._changed.wait()
             if self._revision >= 0:
                 return workers
 
-    async def _keep(self) -> None:
-        ledger = self._ledger
-        watching = asyncio.ensure_future(follow(ledger.store, ledger.keys.status, self._load, self._take))
+    async def _sync_while_used(self) -> None:
+        store = self._store
+        watch = asyncio.ensure_future(watch_forever(store.strong, store.keys.status, self._load, self._apply))
         try:
-            while self._is_used and not watching.done():
+            while self._is_used and not watch.done():
                 self._is_used = False
-                await asyncio.wait([watching], timeout=IDLE_S)
-            if watching.done():
-                with suppress(NetworkError):  # the next reader gets it from the store
-                    watching.result()
+                await asyncio.wait([watch], timeout=IDLE_S)
+            if watch.done():
+                with suppress(NetworkError):  # the next reader gets this error from the store
+                    watch.result()
         finally:
-            self._keeping = None
-            self._forget()
-            watching.cancel()
-            await asyncio.gather(watching, return_exceptions=True)
+            self._sync_task = None
+            self._clear()
+            watch.cancel()
+            await asyncio.gather(watch, return_exceptions=True)
 
-    def _forget(self) -> None:
+    def _clear(self) -> None:
         self._jobs = {}
-        self._index = {}
-        self._open_bytes = Counter()
+        self._buckets = {}
+        self._backlog_bytes = Counter()
         self._revision = -1
 
     async def _load(self) -> None:
-        items, revision = await self._ledger.store.items(self._ledger.keys.status, self._ledger.timeout_s)
-        items.sort(key=lambda each: each.create_revision)
-        self._forget()
-        for first in range(0, len(items), SLICE):
-            for each in items[first : first + SLICE]:
-                self._file(each)
+        entries, revision = await self._store.strong.items(self._store.keys.status, self._store.timeout_s)
+        entries.sort(key=lambda entry: entry.create_revision)
+        self._clear()
+        for first in range(0, len(entries), LOAD_BATCH):
+            for entry in entries[first : first + LOAD_BATCH]:
+                self._update(entry)
             await asyncio.sleep(0)
         self._revision = revision
         self._changed.set()
 
-    def _take(self, news: Sequence[KeyValue]) -> None:
-        for each in news:
-            known = self._jobs.get(each.key)
-            if known is None or known.mod_revision < each.mod_revision:
-                self._file(each)
-        self._revision = max(self._revision, news[-1].mod_revision)
+    def _apply(self, changes: Sequence[KeyValue]) -> None:
+        for entry in changes:
+            known = self._jobs.get(entry.key)
+            if known is None or known.mod_revision < entry.mod_revision:
+                self._update(entry)
+        self._revision = max(self._revision, changes[-1].mod_revision)
         self._changed.set()
 
-    def _file(self, item: KeyValue) -> None:
-        if (known := self._jobs.get(item.key)) is not None:
-            for heading in self._account(known, -1):
-                del self._index[heading][item.key]
-                if not self._index[heading]:
-                    del self._index[heading]
-        if not item.version:
-            self._jobs.pop(item.key, None)
+    def _update(self, entry: KeyValue) -> None:
+        known = self._jobs.get(entry.key)
+        if known is not None:
+            for bucket in self._account(known, -1):
+                del self._buckets[bucket][entry.key]
+                if not self._buckets[bucket]:
+                    del self._buckets[bucket]
+        if not entry.version:  # deleted
+            self._jobs.pop(entry.key, None)
             return
-        self._jobs[item.key] = item
-        for heading in self._account(item, +1):
-            self._index.setdefault(heading, {})[item.key] = None
+        self._jobs[entry.key] = entry
+        for bucket in self._account(entry, +1):
+            self._buckets.setdefault(bucket, {})[entry.key] = None
 
-    def _account(self, item: KeyValue, change: int) -> tuple[bytes | str, ...]:
-        """Add a job to the bytes of its owner, or take it off. Returns its headings in the index."""
-        record = read_record(item.value) if b"owner" in item.value else None
+    def _account(self, entry: KeyValue, sign: int) -> tuple[bytes | str, ...]:
+        """Add a job to its owner's bytes, or subtract it. Returns the names of the buckets that the job belongs in."""
+        tag = entry.value[:1]
+        record = read_record(entry.value) if b"owner" in entry.value else None  # most jobs have none: skip decoding
         if record is None or not record.owner:
-            return (item.value[:1],)
+            return (tag,)
         if not record.has_ended:
-            self._open_bytes[record.owner] += change << record.weight
-            if not self._open_bytes[record.owner]:
-                del self._open_bytes[record.owner]
-        return item.value[:1], record.owner
+            self._backlog_bytes[record.owner] += sign << record.size_class
+            if not self._backlog_bytes[record.owner]:
+                del self._backlog_bytes[record.owner]
+        return tag, record.owner

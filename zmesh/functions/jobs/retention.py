@@ -1,4 +1,4 @@
-"""``JobRetention``: removes the oldest ended jobs of one function, since the strong store is in memory."""
+"""``JobRetention``: deletes the oldest ended jobs of one function, since the strong store is held in memory."""
 
 from __future__ import annotations
 
@@ -9,25 +9,32 @@ from typing import Final
 
 import msgspec
 
+from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import NetworkError
-from zmesh.functions.jobs.records import EndedJob, JobKeys, at
-from zmesh.functions.jobs.retry import OPERATIONS, delete_all, patiently
+from zmesh.functions.jobs.records import EndedJob, JobKeys, unchanged
+from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, delete_all
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.state.protocol.kv_store import Delete, KeyValue, Operation, Put, Txn, TxnDone
 from zmesh.state.strong.store import StrongStore
 
 logger = logging.getLogger("zmesh.jobs")
-KEPT_JOBS: Final = 10_000
-KEPT_MS: Final = 7 * 24 * 3600 * 1000
-TRIM_JOBS: Final = 1000  # end between two trimmings, each of which reads the list of all ended jobs
-TRIM_SHARE: Final = 16  # of the limit of bytes, likewise
-BATCH: Final = OPERATIONS // 4  # jobs in one transaction
-_read_note: Final = msgspec.msgpack.Decoder(EndedJob).decode
+MAX_RETAINED_JOBS: Final = 10_000
+RETENTION_MS: Final = 7 * 24 * 3600 * 1000
+# Pruning reads the list of all ended jobs. So it waits for this many jobs to end, or for 1/16 of the limit in bytes.
+PRUNE_EVERY_JOBS: Final = 1000
+PRUNE_BYTES_DIVISOR: Final = 16
+BATCH: Final = MAX_TXN_OPERATIONS // 4  # jobs in one transaction, and transactions at a time
+_ONLY_DATA_LEFT: Final = EndedJob("", 0, has_data=True)
+_decode_ended: Final = msgspec.msgpack.Decoder(EndedJob).decode
 
 
 class JobRetention:
-    """Any node that has ended a job may trim, and several may do it at once."""
+    """Keeps the ended jobs of one function within three limits: their number, their age and their total size.
+
+    No node is in charge. Any node that has ended a job may prune, and several may do so at once: each deletion is
+    conditional on the job's entry in the list of ended jobs being unchanged.
+    """
 
     def __init__(self, store: StrongStore, keys: JobKeys, runtime: NodeContext, limit_bytes: int) -> None:
         self._store = store
@@ -35,68 +42,77 @@ class JobRetention:
         self._runtime = runtime
         self._tasks = runtime.tasks
         self._limit_bytes = limit_bytes
-        self._added_bytes = 0
+        self._added_bytes = 0  # of the jobs that this node has ended since it last pruned
         self._is_due = False
-        self._trimming: asyncio.Task[None] | None = None
+        self._prune_task: asyncio.Task[None] | None = None
 
-    def note_end(self, done: TxnDone, size: int) -> None:
-        """This node has carried out ``JobKeys.ending``."""
+    def record_end(self, done: TxnDone, size: int) -> None:
+        """Count a job that this node has ended. ``done`` is the reply to ``JobKeys.end_writes``."""
         self._added_bytes += size
-        number = done.answers[0]
-        if self._added_bytes > self._limit_bytes // TRIM_SHARE or (isinstance(number, int) and not number % TRIM_JOBS):
-            self.trim_soon()
+        ended_count = done.answers[0]
+        is_due_by_count = isinstance(ended_count, int) and ended_count % PRUNE_EVERY_JOBS == 0
+        if is_due_by_count or self._added_bytes > self._limit_bytes // PRUNE_BYTES_DIVISOR:
+            self.prune_soon()
 
-    def trim_soon(self) -> None:
+    def prune_soon(self) -> None:
+        """Prune in the background."""
         self._is_due = True
         self._added_bytes = 0
-        if self._trimming is None or self._trimming.done():
+        if self._prune_task is None or self._prune_task.done():
             with without_deadline():
-                self._trimming = self._tasks.spawn(self._trim(), "removal of ended jobs")
+                self._prune_task = self._tasks.spawn(self._prune(), "removal of ended jobs")
 
-    async def _trim(self) -> None:
+    async def _prune(self) -> None:
         try:
             while self._is_due:
                 self._is_due = False
-                entries, _ = await patiently(self._store.items, self._keys.ended)
-                surplus = self._surplus(entries)
-                batches = [surplus[first : first + BATCH] for first in range(0, len(surplus), BATCH)]
+                entries, _ = await retry_until_available(self._store.items, self._keys.ended, STORE_TIMEOUT_S)
+                expired = self._expired(entries)
+                batches = [expired[first : first + BATCH] for first in range(0, len(expired), BATCH)]
                 for first in range(0, len(batches), BATCH):
-                    removals = map(self._remove, batches[first : first + BATCH])
-                    for error in filter(None, await asyncio.gather(*removals, return_exceptions=True)):
-                        raise error
+                    deletions = map(self._delete, batches[first : first + BATCH])
+                    for error in await asyncio.gather(*deletions, return_exceptions=True):
+                        if error is not None:
+                            raise error
         except NetworkError as error:  # a caller that has cancelled a job may not delete its steps: a worker will
             logger.debug("ended jobs stay for now: %s", error)
 
-    def _surplus(self, entries: Sequence[KeyValue]) -> list[tuple[KeyValue, EndedJob]]:
-        oldest_key = f"{self._keys.ended}{self._runtime.wall_ms() - KEPT_MS:015d}"
-        surplus = []
-        size = 0
-        for number, entry in enumerate(reversed(entries)):
+    def _expired(self, entries: Sequence[KeyValue]) -> list[tuple[KeyValue, EndedJob]]:
+        """The entries that exceed a limit or are half deleted, the oldest first."""
+        oldest_key = f"{self._keys.ended}{self._runtime.wall_ms() - RETENTION_MS:015d}"
+        expired = []
+        total_bytes = 0
+        for newer_jobs, entry in enumerate(reversed(entries)):
             try:
-                note = _read_note(entry.value)
+                job = _decode_ended(entry.value)
             except (msgspec.MsgspecError, ValueError):
-                note = EndedJob("", 0, has_data=True)
-            size += note.size
-            is_too_much = number >= KEPT_JOBS or (number > 0 and size > self._limit_bytes)
-            if is_too_much or entry.key < oldest_key or not note.job_id:
-                surplus.append((entry, note))
-        return surplus[::-1]
+                job = _ONLY_DATA_LEFT
+            total_bytes += job.size
+            is_over_limit = newer_jobs >= MAX_RETAINED_JOBS or (newer_jobs > 0 and total_bytes > self._limit_bytes)
+            if is_over_limit or entry.key < oldest_key or not job.job_id:
+                expired.append((entry, job))
+        return expired[::-1]
 
-    async def _remove(self, batch: Sequence[tuple[KeyValue, EndedJob]]) -> None:
-        """The status goes first, so that the job cannot be retried without its steps. Its entry goes last."""
+    async def _delete(self, batch: Sequence[tuple[KeyValue, EndedJob]]) -> None:
+        """Delete the status first, so that a job cannot be retried without its steps, and the entry last."""
         keys = self._keys
-        writes = list[Operation]()
-        for entry, note in batch:
-            token = entry.key.rpartition(" ")[2]
-            writes.append(Delete(keys.timeline + token))
-            writes += [Delete(prefix + note.job_id) for prefix in (keys.status, keys.result) if note.job_id]
-            left = msgspec.msgpack.encode(EndedJob("", 0, has_data=True))
-            writes.append(Put(entry.key, left) if note.has_data else Delete(entry.key))
-        unchanged = tuple(at(entry.key, entry.mod_revision) for entry, _ in batch)
-        if not (await patiently(self._store.transact, Txn(unchanged, tuple(writes)))).succeeded:
-            self._is_due = True  # a job was retried, or another node trims too
+        writes: list[Operation] = []
+        for entry, job in batch:
+            uid = entry.key.rpartition(" ")[2]
+            writes.append(Delete(keys.timeline + uid))
+            if job.job_id:
+                writes.append(Delete(keys.status + job.job_id))
+                writes.append(Delete(keys.result + job.job_id))
+            if job.has_data:
+                writes.append(Put(entry.key, msgspec.msgpack.encode(_ONLY_DATA_LEFT)))
+            else:
+                writes.append(Delete(entry.key))
+        conditions = tuple(unchanged(entry.key, entry.mod_revision) for entry, _ in batch)
+        done = await retry_until_available(self._store.transact, Txn(conditions, tuple(writes)), STORE_TIMEOUT_S)
+        if not done.succeeded:
+            self._is_due = True  # a job was retried, or another node prunes too
             return
-        for entry, note in batch:
-            if note.has_data:
-                data, _ = await patiently(self._store.items, keys.data_of(entry.key))
-                await delete_all(self._store, [*(each.key for each in data), entry.key])
+        for entry, job in batch:
+            if job.has_data:
+                data, _ = await retry_until_available(self._store.items, keys.data_of(entry.key), STORE_TIMEOUT_S)
+                await delete_all(self._store, [*(item.key for item in data), entry.key])

@@ -1,4 +1,7 @@
-"""Patient ways to use the strong store, for work that must outlast its outages."""
+"""Writes and watches that survive an outage of the strong store or a full disk.
+
+They are built on ``zmesh.coordinator.retry``. A job must not fail only because its step cannot be stored right now.
+"""
 
 from __future__ import annotations
 
@@ -10,121 +13,151 @@ from typing import Final, NoReturn, TypeVar
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.coordinator.retry import QUICK_BACKOFF, StoreRetry, retry_until_available
 from zmesh.errors import MinorityPartition, NetworkError, NotJoined, PeerLost, Refused
-from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, ReadResult, Txn, TxnDone
-from zmesh.state.strong.store import StrongStore, unexpected
+from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, Txn
+from zmesh.state.strong.store import StrongStore
 
 logger = logging.getLogger("zmesh.jobs")
-ANSWER_S: Final = 5.0
-OPERATIONS: Final = 112  # in one transaction; an etcd takes somewhat fewer than the mesh's own store
-PAUSES: Final = Backoff(0.05, 0.5)  # while the store cannot be used
-ROOM_PAUSES: Final = Backoff(5.0, 30.0)  # after a write that does not fit: each try hinders all users of the store
-STALLED_S: Final = 5.0  # for which a write may fail without an incident, as during an election
+STORE_TIMEOUT_S: Final = 5.0  # for one request to the strong store
+MAX_TXN_OPERATIONS: Final = 112  # etcd accepts somewhat fewer than the mesh's own store
+FULL_DISK_BACKOFF: Final = Backoff(5.0, 30.0)  # each write that does not fit disturbs all users of the store
+STALLED_S: Final = 5.0  # for how long a write may fail without an incident, as during an election
 T = TypeVar("T")
 
-
-async def patiently(ask: Callable[..., Awaitable[T]], *args: object) -> T:
-    """``ask(*args, timeout_s)``, until the store answers. A write may take effect more than once."""
-    pause_s = 0.0
-    while True:
-        try:
-            return await ask(*args, ANSWER_S)
-        except MinorityPartition:
-            pause_s = PAUSES.longer(pause_s)
-        await asyncio.sleep(pause_s)
+OnFullDisk = Callable[[MinorityPartition], Awaitable[None]]
 
 
 class StalledWrites:
-    """The writes of one node's jobs that have failed. They are tried until they succeed, and are an incident."""
+    """The writes of this node's jobs that have failed, and are retried until they succeed.
+
+    The incident ``JOBS_STALLED`` of a function stays open until the last of its writes has succeeded. Writes that
+    failed because the store's disks are full share one backoff and are retried one at a time, since each such attempt
+    costs the store its leader for a moment.
+    """
 
     def __init__(self, incidents: IncidentLog) -> None:
         self._incidents = incidents
-        self._jobs: dict[str, list[str]] = {}  # by function: the job of each write
-        self._turn = asyncio.Lock()  # of the writes that do not fit
-        self._pause_s = self._next_at = 0.0  # likewise
+        self._job_ids: dict[str, list[str]] = {}  # by function: the job of each stalled write
+        self._throttle = _FullDiskThrottle()
 
     async def retry_write(
         self,
         function: str,
         job_id: str,
         error: MinorityPartition,
-        write: Callable[[float], Awaitable[T]],
-        explain: Callable[[MinorityPartition], Awaitable[None]] | None = None,
+        write: Callable[[], Awaitable[T]],
+        on_full_disk: OnFullDisk | None = None,
     ) -> T:
-        """Repeat a write that has raised ``error``. ``explain`` is called whenever it did not fit."""
-        clock = asyncio.get_running_loop().time
-        jobs = self._jobs.setdefault(function, [])
-        began = clock()
-        pause_s = 0.0
-        jobs.append(job_id)
+        """Repeat a write that has raised ``error``. ``on_full_disk`` is awaited whenever the write did not fit."""
+        job_ids = self._job_ids.setdefault(function, [])
+        job_ids.append(job_id)
+        retry = _WriteRetry(function, job_id, self._incidents, self._throttle, on_full_disk)
         try:
-            while True:
-                if error.lacks_room or clock() - began >= STALLED_S:
-                    reason = f"jobs of {function}, such as {job_id!r}, wait because they cannot be stored: {error}"
-                    self._incidents.begin(IncidentKind.JOBS_STALLED, source=function, reason=reason)
-                try:
-                    if not error.lacks_room:
-                        await asyncio.sleep(pause_s := PAUSES.longer(pause_s))
-                        return await write(ANSWER_S)
-                    if self._next_at <= clock():
-                        self._pause_s = ROOM_PAUSES.longer(self._pause_s)
-                        self._next_at = clock() + self._pause_s
-                    if explain is not None:
-                        await explain(error)
-                    async with self._turn:
-                        await asyncio.sleep(self._next_at - clock())
-                        return await write(ANSWER_S)
-                except MinorityPartition as later:
-                    error = later
+            return await retry.repeat(write, error)
         finally:
-            jobs.remove(job_id)
-            if not jobs:
-                del self._jobs[function]
+            job_ids.remove(job_id)
+            if not job_ids:
+                del self._job_ids[function]
                 self._incidents.end(IncidentKind.JOBS_STALLED, source=function)
-            if not self._jobs:
-                self._pause_s = self._next_at = 0.0
+            if not self._job_ids:
+                self._throttle.reset()
 
 
-def page(done: TxnDone, index: int) -> ReadResult:
-    found = done.answers[index]
-    if isinstance(found, int):
-        raise unexpected(done)
-    return found
+class _FullDiskThrottle:
+    """Spaces out the attempts of all writes of this node that did not fit on the store's disks."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        self._pause_s = 0.0
+        self._next_attempt_at = 0.0
+
+    def back_off(self) -> None:
+        """Begin a longer pause, unless one is still running."""
+        now = asyncio.get_running_loop().time()
+        if self._next_attempt_at <= now:
+            self._pause_s = FULL_DISK_BACKOFF.longer(self._pause_s)
+            self._next_attempt_at = now + self._pause_s
+
+    async def attempt(self, write: Callable[[], Awaitable[T]]) -> T:
+        async with self._lock:
+            await asyncio.sleep(self._next_attempt_at - asyncio.get_running_loop().time())
+            return await write()
+
+    def reset(self) -> None:
+        self._pause_s = 0.0
+        self._next_attempt_at = 0.0
 
 
-def item(done: TxnDone, index: int) -> KeyValue | None:
-    return next(iter(page(done, index).items), None)
+class _WriteRetry(StoreRetry):
+    """The retry loop of one stalled write."""
+
+    def __init__(
+        self,
+        function: str,
+        job_id: str,
+        incidents: IncidentLog,
+        throttle: _FullDiskThrottle,
+        on_full_disk: OnFullDisk | None,
+    ) -> None:
+        super().__init__(QUICK_BACKOFF)
+        self._function = function
+        self._job_id = job_id
+        self._incidents = incidents
+        self._throttle = throttle
+        self._on_full_disk = on_full_disk
+        self._began_at = asyncio.get_running_loop().time()
+
+    async def try_again(self, request: Callable[[], Awaitable[T]], error: NetworkError) -> T:
+        if isinstance(error, MinorityPartition) and error.lacks_room:
+            self._report(error)
+            self._throttle.back_off()
+            if self._on_full_disk is not None:
+                await self._on_full_disk(error)
+            return await self._throttle.attempt(request)
+        if asyncio.get_running_loop().time() - self._began_at >= STALLED_S:
+            self._report(error)
+        return await super().try_again(request, error)
+
+    def _report(self, error: NetworkError) -> None:
+        reason = f"jobs of {self._function}, such as {self._job_id!r}, wait because they cannot be stored: {error}"
+        self._incidents.begin(IncidentKind.JOBS_STALLED, source=self._function, reason=reason)
 
 
 async def delete_all(store: StrongStore, keys: Sequence[str]) -> None:
-    for first in range(0, len(keys), OPERATIONS):
-        await patiently(store.transact, Txn((), tuple(map(Delete, keys[first : first + OPERATIONS]))))
+    """Delete any number of keys, in as many transactions as that takes."""
+    for first in range(0, len(keys), MAX_TXN_OPERATIONS):
+        deletes = tuple(map(Delete, keys[first : first + MAX_TXN_OPERATIONS]))
+        await retry_until_available(store.transact, Txn((), deletes), STORE_TIMEOUT_S)
 
 
-async def follow(
-    store: StrongStore, prefix: str, begin: Callable[[], Awaitable[None]], take: Callable[[Sequence[KeyValue]], None]
+async def watch_forever(
+    store: StrongStore,
+    prefix: str,
+    reload: Callable[[], Awaitable[None]],
+    apply: Callable[[Sequence[KeyValue]], None],
 ) -> NoReturn:
-    """Pass all changes below a prefix to ``take``. Raises ``Refused``, and ``PeerLost`` when the node leaves.
+    """Pass all changes below a prefix to ``apply``. Raises ``Refused``, and ``PeerLost`` when the node leaves.
 
-    ``begin`` reads what its caller needs of the keys: at first, and whenever changes were missed. The watch runs
-    meanwhile, since the store keeps too few changes for a long reading. So ``take`` may get some that ``begin`` has
-    seen.
+    ``reload`` reads the keys that the caller needs: at the start, and whenever changes were missed. The watch already
+    runs meanwhile, since the store keeps too few past changes for a long read. So ``apply`` may get changes that
+    ``reload`` has seen.
     """
     while True:
         try:
-            done = await patiently(store.read, (Get(prefix),))
-            async with aclosing(store.watch_prefix(prefix, done.revision + 1)) as changes:
-                first = asyncio.ensure_future(anext(changes))
+            done = await retry_until_available(store.read, (Get(prefix),), STORE_TIMEOUT_S)
+            async with aclosing(store.watch_prefix(prefix, done.revision + 1)) as batches:
+                first_batch = asyncio.ensure_future(anext(batches))
                 try:
-                    await begin()
-                    take(await first)
+                    await reload()
+                    apply(await first_batch)
                 finally:
-                    first.cancel()
-                    await asyncio.gather(first, return_exceptions=True)
-                async for news in changes:
-                    take(news)
+                    first_batch.cancel()
+                    await asyncio.gather(first_batch, return_exceptions=True)
+                async for changes in batches:
+                    apply(changes)
         except (Refused, PeerLost, NotJoined):
             raise
         except NetworkError as error:
             logger.debug("%s is read again: %s", prefix, error)
-        await asyncio.sleep(PAUSES.first_s)
+        await asyncio.sleep(QUICK_BACKOFF.first_s)

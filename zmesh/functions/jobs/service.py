@@ -11,6 +11,7 @@ from math import inf
 from typing import Any, Final
 
 from zmesh.base.public import exported_from
+from zmesh.coordinator.coordination import processes_of
 from zmesh.errors import InvalidArguments, Refused, UnknownJob, UsageError
 from zmesh.functions.catalog import Catalog
 from zmesh.functions.decorator import check_durable_name
@@ -19,13 +20,14 @@ from zmesh.functions.jobs.execution import current_scope
 from zmesh.functions.jobs.handle import Job
 from zmesh.functions.jobs.index import JobIndex
 from zmesh.functions.jobs.records import DIRECTORY, JobCounts, JobState, JobStatus, checked_id, checked_size
+from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
 from zmesh.functions.jobs.store import JobStore
 from zmesh.functions.jobs.supervisor import WorkerSupervisor
 from zmesh.functions.node_interface import NodeParts
 from zmesh.functions.server import FunctionServer
 from zmesh.security.policy.rules import Act
 
-MAX_LEDGERS: Final = 1024  # callers of a gateway can name any function
+MAX_STORES: Final = 1024  # cached stores; clients of a gateway can name any function
 MAX_LISTED: Final = 10_000
 MAX_OWNER_CHARS: Final = 200
 MAX_TAG_CHARS: Final = 4096  # of all tags of a job together
@@ -40,21 +42,23 @@ class Jobs:
     """
 
     def __init__(self, node: NodeParts, catalog: Catalog, ledger_of: Callable[[str], Awaitable[JobStore]]) -> None:
-        """``ledger_of`` leads to the network's present node."""
+        # ``ledger_of`` returns a function's store on the network's current node. This object and the handles that it
+        # returns may be kept while the network leaves and joins again. Methods with an underscore are for this package.
         self._node = node
         self._catalog = catalog
-        self._ledger_of = ledger_of
+        self._current_store_of = ledger_of
         self._runtime = node.plane.runtime
-        self._processes = node.coordination._processes
-        self._store = self._processes.store
-        self._ledgers: dict[str, JobStore] = {}
-        self._boards: dict[str, JobIndex] = {}
-        self._crew: WorkerSupervisor | None = None
+        self._processes = processes_of(node.coordination)
+        self._strong = node.state_host.strong.client
+        self._stores: dict[str, JobStore] = {}
+        self._indexes: dict[str, JobIndex] = {}
+        self._supervisor: WorkerSupervisor | None = None
 
     def _serve(self, server: FunctionServer, agent_id: int) -> None:
-        if self._crew is None:
-            self._crew = WorkerSupervisor(self._node)
-        self._crew.add(server, agent_id, self._ledger(server.name))
+        """Start to run the jobs of a function that this node serves."""
+        if self._supervisor is None:
+            self._supervisor = WorkerSupervisor(self._node)
+        self._supervisor.add(server, agent_id, self._store(server.name))
 
     async def spawn(
         self,
@@ -78,53 +82,47 @@ class Jobs:
         if len(owner) > MAX_OWNER_CHARS or sum(map(len, texts[1:])) > MAX_TAG_CHARS:
             raise UsageError(f"a job's owner has up to {MAX_OWNER_CHARS} characters, and its tags {MAX_TAG_CHARS:,}")
         await self._check_with_worker(function, arguments)
-        job_id, is_new = await self._store_job(function, arguments, job_id, owner, tags)
-        return Job(self._ledger_of, function, job_id, read_untyped, is_new=is_new)
+        job_id = _choose_job_id(function, arguments, job_id)
+        store = await self._current_store_of(function)
+        if owner and store.backlog.is_half_full:  # before that, no owner can have reached its quota
+            await self._index(function).check_quota(owner, job_id)
+        job_id, is_new = await store.spawn(job_id, arguments, owner, tags)
+        return Job(self._current_store_of, function, job_id, read_untyped, is_new=is_new)
+
+    async def _enqueue(self, function: str, arguments: bytes, job_id: str | None) -> tuple[str, bool]:
+        """Store a job of ``Remote.spawn``, which has checked the arguments. Returns its id, and whether it is new."""
+        job_id = _choose_job_id(function, arguments, job_id)
+        store = await self._synced_store(function)
+        return await store.spawn(job_id, arguments, owner="", tags={})
 
     async def _check_with_worker(self, function: str, arguments: bytes) -> None:
-        """Check a job of a function that is known by its name alone. Without a worker, the name must have had one."""
+        """Have a worker validate the arguments. If there is none now, the function must have had one before."""
         checked_size(arguments, f"the arguments of {function}")
         await self._node.initial_sync.wait_until_complete()
         if not self._is_visible(function):
             self._runtime.access.check(Act.ASK, function)
-        is_known = self._catalog.workers(function) or function in await self._functions()
+        is_known = self._catalog.workers(function) or function in await self._function_names()
         if not (is_known or await self._catalog.wait_for(function)):
             raise self._catalog.unknown(function)
         if not await self._catalog.check_job(function, arguments):
             _check_is_map(function, arguments)
 
-    async def _store_job(
-        self, function: str, arguments: bytes, job_id: str | None, owner: str = "", tags: Mapping[str, str] = {}
-    ) -> tuple[str, bool]:
-        """A job that spawns another one gives it an id that is the same when it resumes."""
-        checked_size(arguments, f"the arguments of {function}")
-        if job_id is not None:
-            job_id = checked_id(job_id)
-        elif (scope := current_scope()) is not None:
-            values = arguments if is_json(arguments) else read_untyped(arguments)
-            job_id = scope.next_key(write_in_order(("spawn", function, values)))
-        ledger = await self._ledger_of(function)
-        if owner and ledger.is_half_full:
-            await self._board(function).check_share(owner, job_id)
-        with self._runtime.tracing.work(f"spawn {function}"):
-            return await ledger.spawn(job_id, arguments, owner, tags)
-
     def get(self, function: str, job_id: str) -> Job[Any]:
         """The handle of a job, whose result is a plain value. Nothing is looked up yet. Raises ``UsageError``."""
-        return Job(self._ledger_of, check_durable_name(function), job_id, read_untyped)
+        return Job(self._current_store_of, check_durable_name(function), job_id, read_untyped)
 
     async def find(self, job_id: str) -> Job[Any]:
         """The job with this id, of any function. Raises ``UnknownJob``, and ``UsageError`` if there are several."""
         checked_id(job_id)
         found = []
-        for function in await self._functions():
-            ledger = self._ledger(function)
-            if await ledger.value(ledger.keys.status + job_id) is not None:
+        for function in await self._function_names():
+            store = self._store(function)
+            if await store.value(store.keys.status + job_id) is not None:
                 found.append(function)
         if len(found) > 1:
             raise UsageError(f"the functions {', '.join(found)} each have a job {job_id!r}: name the function too")
         if not found:
-            why = "" if self._store.exists else ", or no node that holds the strong store is up"
+            why = "" if self._strong.exists else ", or no node that holds the strong store is up"
             raise UnknownJob(f"no function has a job {job_id!r}{why}")
         return self.get(found[0], job_id)
 
@@ -137,7 +135,7 @@ class Jobs:
         limit: int = 100,
         before: str = "",
     ) -> builtins.list[JobStatus]:
-        """Jobs, the newest first. With the ``cursor`` of the last one as ``before``, the list goes on.
+        """Jobs, the newest first. With the ``cursor`` of the last one as ``before``, the list continues.
 
         This node then keeps a copy of those functions' statuses up to date, until it is unused for some minutes.
         """
@@ -149,30 +147,30 @@ class Jobs:
             raise UsageError(f"a job is {', '.join(JobState)}, not {state!r:.60}")
         if function is not None and not self._is_visible(check_durable_name(function)):
             self._runtime.access.check(Act.ASK, function)
-        wanted = None if state is None else JobState(state)
+        job_state = None if state is None else JobState(state)
         lists = []
-        for name in await self._functions():
+        for name in await self._function_names():
             if function in (None, name):
-                newest = await self._board(name).newest(wanted, owner, int(before) if before else inf)
+                newest = await self._index(name).newest(job_state, owner, int(before) if before else inf)
                 lists.append([*islice(newest, limit)])
         return [*islice(merge(*lists, key=lambda status: -int(status.cursor)), limit)]
 
     async def counts(self) -> builtins.list[JobCounts]:
         """How many jobs each function has in each state. It keeps the same copy as ``list``."""
         found = []
-        for function in await self._functions():
+        for function in await self._function_names():
             try:
-                found.append(await self._board(function).counts())
+                found.append(await self._index(function).counts())
             except Refused:  # the store has a newer policy
                 continue
         return found
 
-    async def _functions(self) -> builtins.list[str]:
-        """Those with jobs or workers, now or earlier, that this node may see. Asking creates no store."""
+    async def _function_names(self) -> builtins.list[str]:
+        """The functions that have ever had a job or a worker, and that this node may see. Creates no strong store."""
         await self._node.initial_sync.wait_until_complete()
-        if not (self._store.exists or self._store.absence):
+        if not (self._strong.exists or self._strong.absence):
             return []
-        items, _ = await self._store.items(DIRECTORY, self._runtime.with_min_wait(5.0))
+        items, _ = await self._strong.items(DIRECTORY, self._runtime.with_min_wait(STORE_TIMEOUT_S))
         names = (each.key.removeprefix(DIRECTORY) for each in items)
         return [name for name in names if name and "/" not in name and self._is_visible(name)]
 
@@ -180,23 +178,38 @@ class Jobs:
         access = self._runtime.access
         return access.allows(Act.ASK, function) or access.allows(Act.OFFER, function)
 
-    def _board(self, function: str) -> JobIndex:
-        if function not in self._boards:
-            self._boards[function] = JobIndex(self._ledger(function))
-        return self._boards[function]
+    def _index(self, function: str) -> JobIndex:
+        if function not in self._indexes:
+            self._indexes[function] = JobIndex(self._store(function))
+        return self._indexes[function]
 
-    def _ledger(self, function: str) -> JobStore:
-        if function not in self._ledgers:
-            if len(self._ledgers) >= MAX_LEDGERS:  # those in use stay with their users
-                self._ledgers.clear()
+    def _store(self, function: str) -> JobStore:
+        if function not in self._stores:
+            if len(self._stores) >= MAX_STORES:  # those in use stay with their users
+                self._stores.clear()
             limit_bytes = self._node.config.durable_limit_bytes
-            self._ledgers[function] = JobStore(function, self._processes, self._runtime, limit_bytes)
-        return self._ledgers[function]
+            self._stores[function] = JobStore(function, self._strong, self._processes, self._runtime, limit_bytes)
+        return self._stores[function]
 
-    async def _ledger_with_news(self, function: str) -> JobStore:
-        if not self._store.exists:  # a node that has just joined must not create a second store
+    async def _synced_store(self, function: str) -> JobStore:
+        if not self._strong.exists:  # a node that has just joined must not create a second strong store
             await self._node.initial_sync.wait_until_complete()
-        return self._ledger(function)
+        return self._store(function)
+
+
+def _choose_job_id(function: str, arguments: bytes, job_id: str | None) -> str | None:
+    """The id of a new job, or None for a random one. Raises ``MessageTooLarge``, ``UsageError``.
+
+    A job that spawns another derives the id from its own, so that it finds the same child when it resumes.
+    """
+    checked_size(arguments, f"the arguments of {function}")
+    if job_id is not None:
+        return checked_id(job_id)
+    scope = current_scope()
+    if scope is None:
+        return None
+    values = arguments if is_json(arguments) else read_untyped(arguments)
+    return scope.next_key(write_in_order(("spawn", function, values)))
 
 
 def _check_is_map(function: str, arguments: bytes) -> None:

@@ -1,4 +1,4 @@
-"""``JobStore``: what a caller does with the jobs of one function in the strong store."""
+"""``JobStore``: the transactions by which callers spawn, read, await and change the jobs of one function."""
 
 from __future__ import annotations
 
@@ -13,31 +13,28 @@ from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import message_sources
-from zmesh.coordinator.coordination import ProcessDirectory
-from zmesh.errors import (
-    BacklogFull,
-    InvalidArguments,
-    MinorityPartition,
-    NetworkError,
-    NotJoined,
-    UnknownJob,
-    WrongJobState,
-)
+from zmesh.coordinator.processes import ProcessDirectory
+from zmesh.coordinator.retry import retry_until_available
+from zmesh.errors import InvalidArguments, MinorityPartition, NetworkError, NotJoined, UnknownJob, WrongJobState
+from zmesh.functions.jobs.backlog import Backlog
 from zmesh.functions.jobs.records import (
-    LEAST_WEIGHT,
-    MOST_WEIGHT,
     JobKeys,
     JobRecord,
     JobState,
     JobStatus,
     JobStep,
     StepRecord,
-    at,
+    absent,
+    item_at,
+    page_at,
     read_record,
-    weight_of,
+    size_class_of,
+    unchanged,
+    without_error,
+    without_worker_fields,
 )
-from zmesh.functions.jobs.retention import KEPT_JOBS, JobRetention
-from zmesh.functions.jobs.retry import ANSWER_S, follow, item, page, patiently
+from zmesh.functions.jobs.retention import MAX_RETAINED_JOBS, JobRetention
+from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, watch_forever
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.state.protocol.kv_store import (
@@ -53,17 +50,18 @@ from zmesh.state.protocol.kv_store import (
     Txn,
 )
 from zmesh.state.strong.access_check import JOB_ANSWER, JOB_ARGUMENTS, JOB_STEP, from_caller
+from zmesh.state.strong.store import StrongStore
 
-BACKLOG_SHARE: Final = 4  # of ``durable_limit_bytes``, since the store is in memory
-GRANT_SHARE: Final = 16  # of the backlog's free room, which jobs of one weight may fill before all are counted again
-REVIEW_S: Final = 2.0  # between two looks at the workers, while somebody waits for a job
-VERDICT_S: Final = 2.0  # for the worker to say whether an answer fits
-TIMELINE_STEPS: Final = 100
-_PUBLIC: Final = JobStatus.__struct_fields__
+# The store is held in memory, so unfinished jobs and ended jobs each get only a quarter of ``durable_limit_bytes``.
+LIMIT_DIVISOR: Final = 4
+WORKER_CHECK_INTERVAL_S: Final = 2.0  # while a caller waits for a job
+VALIDATION_TIMEOUT_S: Final = 2.0  # for the worker to accept or reject an answer
+TIMELINE_STEPS: Final = 100  # the latest steps of a job that ``Job.steps`` lists
+_PUBLIC_FIELDS: Final = JobStatus.__struct_fields__
 
 
 class JobSnapshot(NamedTuple):
-    """A job at one revision of the store."""
+    """A job and its result at one revision of the store."""
 
     record: JobRecord
     status: KeyValue
@@ -71,40 +69,50 @@ class JobSnapshot(NamedTuple):
     revision: int
 
 
-class _Waiter:
-    """The news for one reader of one job."""
+class _StatusWaiter:
+    """What the shared watch has for one caller that waits for one job."""
 
-    __slots__ = ("bell", "item", "must_read")
+    __slots__ = ("must_read", "status", "wakeup")
 
     def __init__(self) -> None:
-        self.bell = asyncio.Event()
-        self.must_read = True
-        self.item: KeyValue | None = None
+        self.wakeup = asyncio.Event()
+        self.must_read = True  # the watch may have missed a change
+        self.status: KeyValue | None = None  # the latest change
 
 
 class JobStore:
-    """The jobs of one function. Methods raise ``MinorityPartition`` and ``Refused``, as the store does."""
+    """The jobs of one function in the strong store, as this node reads and writes them.
 
-    def __init__(self, function: str, processes: ProcessDirectory, runtime: NodeContext, limit_bytes: int) -> None:
-        store = processes.store
-        self._has_ended = processes.has_ended
+    Nothing about a job is cached: each method is a read or a conditional transaction, so any number of nodes can use
+    the same job at once. Only waiting has state. All callers on this node that wait for a job of this function share
+    one watch, since the store limits the watches of a node.
+
+    Methods raise ``MinorityPartition`` and ``Refused``, as the strong store does.
+    """
+
+    def __init__(
+        self, function: str, strong: StrongStore, processes: ProcessDirectory, runtime: NodeContext, limit_bytes: int
+    ) -> None:
         self.function = function
-        self.store = store
-        self.keys = JobKeys(function)
+        self.strong = strong
         self.runtime = runtime
-        self.archive = JobRetention(store, self.keys, runtime, limit_bytes // BACKLOG_SHARE)
-        self.timeout_s = runtime.with_min_wait(ANSWER_S)
-        self.latest = 0  # the revision of the last change of a status that this node has made or seen
+        self.keys = JobKeys(function)
+        self.backlog = Backlog(function, self.keys, limit_bytes // LIMIT_DIVISOR)
+        self.retention = JobRetention(strong, self.keys, runtime, limit_bytes // LIMIT_DIVISOR)
+        self.timeout_s = runtime.with_min_wait(STORE_TIMEOUT_S)
+        self.latest_revision = 0  # of the last change of a status that this node has made or seen
+        self._processes = processes
         self._tasks = runtime.tasks
-        self._limit_bytes = limit_bytes // BACKLOG_SHARE
-        self._room_bytes = self._limit_bytes  # of the backlog, when it was last counted
-        self._below: dict[int, int] = {}  # by weight: a spawn needs a count of jobs that is lower than this
-        self._waiters: dict[str, dict[_Waiter, None]] = {}  # by the key of a status
-        self._feeding: asyncio.Task[None] | None = None
-        self._is_fed = False  # changes are watched
-        self._fed_until = inf  # the revision of the watch's last change, once it has had one
-        self._failure: NetworkError | None = None  # that has ended the watch
         self._workers: frozenset[str] = frozenset()  # as of the last read
+        self._waiters: dict[str, dict[_StatusWaiter, None]] = {}  # by the key of a status
+        self._watch_task: asyncio.Task[None] | None = None
+        self._is_watching = False  # the watch is established
+        self._watch_revision = inf  # of the watch's last change, once it has had one
+        self._watch_error: NetworkError | None = None  # the error that has ended the watch
+
+    def record_revision(self, revision: int) -> None:
+        """Remember a change of a status, so that ``JobIndex`` can wait until it has that change too."""
+        self.latest_revision = max(self.latest_revision, revision)
 
     # -- spawning ------------------------------------------------------------------------------------------------------
 
@@ -112,112 +120,100 @@ class JobStore:
         self, job_id: str | None, arguments: bytes, owner: str, tags: Mapping[str, str]
     ) -> tuple[str, bool]:
         """Store a job, unless there is one with this id. Returns the id, and whether the job is new."""
-        runtime = self.runtime
-        keys = self.keys
-        token = message_sources.get()[1]()
-        job_id = job_id or token
-        now_ms = runtime.wall_ms()
-        weight = weight_of(len(arguments) + sum(len(name) + len(text) for name, text in tags.items()) * 2)
-        record = JobRecord(
-            token=token,
-            weight=weight,
-            caller=runtime.node_id,
+        with self.runtime.tracing.work(f"spawn {self.function}"):
+            record = self._new_record(arguments, owner, tags)
+            job_id = job_id or record.uid
+            return job_id, await self._insert(job_id, record, arguments)
+
+    def _new_record(self, arguments: bytes, owner: str, tags: Mapping[str, str]) -> JobRecord:
+        _, new_id = message_sources.get()
+        uid = new_id()
+        now_ms = self.runtime.wall_ms()
+        tag_chars = sum(len(name) + len(text) for name, text in tags.items())
+        return JobRecord(
+            uid=uid,
+            size_class=size_class_of(len(arguments) + tag_chars * 2),  # the record is stored under two keys
+            caller=self.runtime.node_id,
             owner=owner,
             tags=dict(tags),
             created_ms=now_ms,
             changed_ms=now_ms,
             data_bytes=len(arguments),
-            trace=runtime.tracing.headers() or {},
+            trace=self.runtime.tracing.headers() or {},
         )
-        count = keys.count("in", weight)
-        status = keys.status + job_id
-        stored = Put(keys.data(record) + JOB_ARGUMENTS, from_caller(runtime.node_id, arguments))
-        writes = Put(count, b""), stored, *keys.opening(job_id, record)
+
+    async def _insert(self, job_id: str, record: JobRecord, arguments: bytes) -> bool:
+        """Returns False if the id is taken. Raises ``BacklogFull``."""
+        keys = self.keys
+        status_key = keys.status + job_id
+        writes = (
+            Put(keys.count("in", record.size_class), b""),
+            Put(keys.data(record) + JOB_ARGUMENTS, from_caller(self.runtime.node_id, arguments)),
+            *keys.open_writes(job_id, record),
+        )
         while True:
-            below = self._below.get(weight, 0)
-            has_room = Compare(count, CompareTarget.VERSION, Relation.LESS, below)
-            listing = () if self._below else (Put(keys.entry, b""),)
-            instead: tuple[Operation, ...] = Get(status), Range(keys.counts), *listing
+            conditions = absent(status_key), self.backlog.has_room(record.size_class)
+            otherwise: tuple[Operation, ...] = Get(status_key), Range(keys.counts)
+            if not self.backlog.has_grants:  # the first spawn always fails its condition, and lists the function
+                otherwise += (Put(keys.directory_entry, b""),)
             try:
-                done = await self.store.transact(Txn((at(status, 0), has_room), writes, instead), self.timeout_s)
+                done = await self.strong.transact(Txn(conditions, writes, otherwise), self.timeout_s)
             except MinorityPartition as error:
                 raise MinorityPartition(f"{self.function} cannot get the job {job_id!r}: {error}") from None
             if done.succeeded:
-                self.latest = max(self.latest, done.revision)
-                return job_id, True
-            if item(done, 0) is not None:
-                return job_id, False
-            self._grant(weight, page(done, 1).items)
+                self.record_revision(done.revision)
+                return True
+            if item_at(done, 0) is not None:
+                return False
+            self.backlog.grant(record.size_class, page_at(done, 1).items)
 
-    def _grant(self, weight: int, counts: Sequence[KeyValue]) -> None:
-        """Counts only grow. So spawners need no common sum, which would make them take turns."""
-        ins, waiting = self._count(counts)
-        room = self._room_bytes >> weight
-        if room <= 0:
-            raise BacklogFull(
-                f"{self.function} has {waiting:,} unfinished jobs, which fill the {self._limit_bytes:,} "
-                "bytes for them, so this one was not stored: try again later, start more workers, or raise "
-                "durable_limit_bytes"
-            )
-        self._below[weight] = ins[weight] + max(1, room // GRANT_SHARE)
-
-    def _count(self, counts: Sequence[KeyValue]) -> tuple[dict[int, int], int]:
-        """Note the free room. Returns how many jobs of each weight there have been, and how many are unfinished."""
-        versions = {each.key: each.version for each in counts}
-        ins = {each: versions.get(self.keys.count("in", each), 0) for each in range(LEAST_WEIGHT, MOST_WEIGHT + 1)}
-        waiting = {each: ins[each] - versions.get(self.keys.count("out", each), 0) for each in ins}
-        self._room_bytes = self._limit_bytes - sum(number << each for each, number in waiting.items())
-        return ins, sum(waiting.values())
-
-    @property
-    def is_half_full(self) -> bool:
-        """Whether the backlog was, when it was last counted."""
-        return 2 * self._room_bytes <= self._limit_bytes
-
-    async def count_room(self) -> int:
+    async def count_free_bytes(self) -> int:
         """The free bytes of the backlog."""
-        self._count(page(await self.store.read((Range(self.keys.counts),), self.timeout_s), 0).items)
-        return self._room_bytes
+        done = await self.strong.read((Range(self.keys.counts),), self.timeout_s)
+        self.backlog.update(page_at(done, 0).items)
+        return self.backlog.free_bytes
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
     async def read(self, job_id: str, timeout_s: float = 0.0) -> tuple[JobRecord, KeyValue]:
-        """A job's record, and its key. Raises ``UnknownJob``."""
+        """A job's record, and the entry that it was decoded from. Raises ``UnknownJob``."""
         reads = Get(self.keys.status + job_id), Range(self.keys.worker)
-        done = await self.store.read(reads, timeout_s or self.timeout_s)
-        self._note_workers(page(done, 1).items)
-        return self.checked(job_id, item(done, 0))
+        done = await self.strong.read(reads, timeout_s or self.timeout_s)
+        self._update_workers(page_at(done, 1).items)
+        return self._decode(job_id, item_at(done, 0))
 
-    async def look(self, job_id: str, timeout_s: float) -> JobSnapshot:
-        """Raises ``UnknownJob``."""
-        done = await self.store.read((Get(self.keys.status + job_id), Get(self.keys.result + job_id)), timeout_s)
-        return JobSnapshot(*self.checked(job_id, item(done, 0)), item(done, 1), done.revision)
+    async def snapshot(self, job_id: str, timeout_s: float) -> JobSnapshot:
+        """Read a job together with its result. Raises ``UnknownJob``."""
+        done = await self.strong.read((Get(self.keys.status + job_id), Get(self.keys.result + job_id)), timeout_s)
+        record, status = self._decode(job_id, item_at(done, 0))
+        return JobSnapshot(record, status, item_at(done, 1), done.revision)
 
-    def checked(self, job_id: str, found: KeyValue | None) -> tuple[JobRecord, KeyValue]:
-        if found is None or (record := read_record(found.value)) is None:
+    def _decode(self, job_id: str, status: KeyValue | None) -> tuple[JobRecord, KeyValue]:
+        record = None if status is None else read_record(status.value)
+        if status is None or record is None:
             raise UnknownJob(
-                f"{self.function} has no job {job_id!r}: of those that have ended, the last {KEPT_JOBS:,} are kept "
-                "for a week"
+                f"{self.function} has no job {job_id!r}: of those that have ended, the last {MAX_RETAINED_JOBS:,} are "
+                "kept for a week"
             )
-        self.latest = max(self.latest, found.mod_revision)
-        return record, found
+        self.record_revision(status.mod_revision)
+        return record, status
 
     async def count_workers(self) -> int:
-        done = await self.store.read((Range(self.keys.worker),), self.timeout_s)
-        self._note_workers(page(done, 0).items)
+        done = await self.strong.read((Range(self.keys.worker),), self.timeout_s)
+        self._update_workers(page_at(done, 0).items)
         return len(self._workers)
 
-    def _note_workers(self, items: Sequence[KeyValue]) -> None:
-        """Workers end the leases of dead ones. That of the last stays until it expires, and must not count."""
+    def _update_workers(self, entries: Sequence[KeyValue]) -> None:
+        """Workers revoke the leases of dead workers. The last one stays listed until its lease expires: skip it."""
         had_workers = bool(self._workers)
-        names = (each.key.removeprefix(self.keys.worker) for each in items)
-        self._workers = frozenset(name for name in names if not self._has_ended(name.rpartition(" ")[0]))
-        if had_workers != bool(self._workers) and self._is_fed:
-            self._ring_all()
+        names = (entry.key.removeprefix(self.keys.worker) for entry in entries)
+        self._workers = frozenset(name for name in names if not self._processes.has_ended(name.rpartition(" ")[0]))
+        if had_workers != bool(self._workers) and self._is_watching:
+            self._wake_waiters()
 
     @property
-    def obstacle(self) -> str:
-        """As of the last read."""
+    def blocked_reason(self) -> str:
+        """Why no job can run, as of the last read; "" if there is a worker."""
         if self._workers:
             return ""
         return (
@@ -225,213 +221,218 @@ class JobStore:
             "is drained or cut off, its function is not marked durable=True, or the policy does not let it offer that"
         )
 
-    def status_of(self, record: JobRecord, found: KeyValue) -> JobStatus:
-        fields = {name: getattr(record, name) for name in _PUBLIC}
-        fields.update(function=self.function, id=found.key.removeprefix(self.keys.status))
-        fields.update(cursor=str(found.create_revision), trace_id=record.trace.get("traceparent", "")[3:35])
-        fields["obstacle"] = "" if record.has_ended else self.obstacle or record.obstacle
-        if self.obstacle and record.state is JobState.RUNNING:
+    def status_of(self, record: JobRecord, status: KeyValue) -> JobStatus:
+        """The public form of a record. Without any worker, a job that is stored as running counts as queued."""
+        fields = {name: getattr(record, name) for name in _PUBLIC_FIELDS}
+        fields["function"] = self.function
+        fields["id"] = status.key.removeprefix(self.keys.status)
+        fields["cursor"] = str(status.create_revision)
+        fields["trace_id"] = record.trace.get("traceparent", "")[3:35]
+        fields["obstacle"] = "" if record.has_ended else self.blocked_reason or record.obstacle
+        if self.blocked_reason and record.state is JobState.RUNNING:
             fields["state"] = JobState.QUEUED
         return JobStatus(**fields)
 
     async def value(self, key: str) -> bytes | None:
-        found = await self.store.value(key, self.timeout_s)
-        return None if found is None else found.value
+        entry = await self.strong.value(key, self.timeout_s)
+        return None if entry is None else entry.value
 
     async def steps(self, job_id: str) -> list[JobStep]:
+        """See ``Job.steps``."""
         record, _ = await self.read(job_id)
         steps: list[JobStep] = []
         if record.state is not JobState.DONE:
-            items, _ = await self.store.items(self.keys.data(record) + JOB_STEP, self.timeout_s)
-            items.sort(key=lambda each: each.create_revision)
-            steps = [msgspec.msgpack.decode(each.value, type=StepRecord).step for each in items[-TIMELINE_STEPS:]]
-        if (kept := await self.value(self.keys.timeline + record.token)) is not None:  # it may have ended meanwhile
-            steps = msgspec.msgpack.decode(kept, type=list[JobStep])
+            entries, _ = await self.strong.items(self.keys.data(record) + JOB_STEP, self.timeout_s)
+            entries.sort(key=lambda entry: entry.create_revision)
+            steps = [msgspec.msgpack.decode(entry.value, type=StepRecord).step for entry in entries[-TIMELINE_STEPS:]]
+        timeline = await self.value(self.keys.timeline + record.uid)  # the job may have ended meanwhile
+        if timeline is not None:
+            steps = msgspec.msgpack.decode(timeline, type=list[JobStep])
         return sorted(steps, key=lambda step: step.began_ms)
 
     # -- waiting -------------------------------------------------------------------------------------------------------
 
     async def changes(self, job_id: str, seen: JobSnapshot | None = None) -> AsyncGenerator[tuple[JobRecord, KeyValue]]:
-        """A job now, and again whenever it or ``obstacle`` may have changed. It waits out outages of the store.
+        """Yield a job now, and whenever it or ``blocked_reason`` may have changed. Survives outages of the store.
 
-        A slow reader gets the latest state. All readers share one watch, since the store limits the watches of a node.
-        ``seen`` saves the first read, unless the watch has passed a later change on already.
+        A slow reader gets the latest state. ``seen`` saves the first read, unless the watch has already delivered a
+        later change.
         """
-        with self._waiting(self.keys.status + job_id) as waiter:
+        with self._waiting_for(self.keys.status + job_id) as waiter:
             revision = 0
-            last = None
-            if seen is not None and self._is_fed and self._fed_until <= seen.revision and self._workers:
+            latest = None
+            if seen is not None and self._is_watching and self._watch_revision <= seen.revision and self._workers:
                 waiter.must_read = False
                 revision = seen.status.mod_revision
-                last = (seen.record, seen.status)
+                latest = seen.record, seen.status
             while True:
-                await waiter.bell.wait()
-                waiter.bell.clear()
-                if self._failure is not None:
-                    raise type(self._failure)(*self._failure.args)
+                await waiter.wakeup.wait()
+                waiter.wakeup.clear()
+                if self._watch_error is not None:
+                    raise type(self._watch_error)(*self._watch_error.args)
                 if waiter.must_read:
                     waiter.must_read = False
-                    last = await patiently(self.read, job_id)
-                    revision = last[1].mod_revision
-                if waiter.item is not None and waiter.item.mod_revision > revision:
-                    revision = waiter.item.mod_revision
-                    last = self.checked(job_id, waiter.item if waiter.item.version else None)
-                if last is not None:
-                    yield last
+                    record, status = await retry_until_available(self.read, job_id, STORE_TIMEOUT_S)
+                    revision = status.mod_revision
+                    latest = record, status
+                if waiter.status is not None and waiter.status.mod_revision > revision:
+                    revision = waiter.status.mod_revision
+                    is_deleted = not waiter.status.version
+                    latest = self._decode(job_id, None if is_deleted else waiter.status)
+                if latest is not None:
+                    yield latest
 
     @contextmanager
-    def _waiting(self, key: str) -> Iterator[_Waiter]:
-        waiter = _Waiter()
-        self._waiters.setdefault(key, {})[waiter] = None
-        if self._feeding is None:
-            self._failure = None
+    def _waiting_for(self, status_key: str) -> Iterator[_StatusWaiter]:
+        waiter = _StatusWaiter()
+        self._waiters.setdefault(status_key, {})[waiter] = None
+        if self._watch_task is None:
+            self._watch_error = None
             with without_deadline():
-                self._feeding = self._tasks.supervise("watch of jobs", self._feed)
-        if self._is_fed:
-            waiter.bell.set()
+                self._watch_task = self._tasks.supervise("watch of jobs", self._watch_loop)
+        if self._is_watching:
+            waiter.wakeup.set()
         try:
             yield waiter
         finally:
-            del self._waiters[key][waiter]
-            if not self._waiters[key]:
-                del self._waiters[key]
+            del self._waiters[status_key][waiter]
+            if not self._waiters[status_key]:
+                del self._waiters[status_key]
 
-    async def _feed(self) -> None:
-        """Watch for as long as somebody waits, and a moment longer."""
-        watching = asyncio.ensure_future(follow(self.store, self.keys.status, self._begin_anew, self._take))
-        incidents = self.runtime.incidents
+    async def _watch_loop(self) -> None:
+        """Watch all statuses for as long as a caller waits, and a moment longer."""
+        watch = asyncio.ensure_future(watch_forever(self.strong, self.keys.status, self._restart, self._apply))
         try:
-            while not (await asyncio.wait([watching], timeout=REVIEW_S))[0]:
-                if self._waiters:
-                    await self._review_workers()
-                else:
-                    self._feeding = None
-                    self._is_fed = False
+            while True:
+                finished, _ = await asyncio.wait([watch], timeout=WORKER_CHECK_INTERVAL_S)
+                if finished:
+                    break
+                if not self._waiters:
+                    self._watch_task = None
+                    self._is_watching = False
                     return
+                await self._check_workers()
             try:
-                watching.result()
+                watch.result()
             except NetworkError as error:
-                self._fail_all(error)
+                self._fail_waiters(error)
         except asyncio.CancelledError:
-            self._fail_all(NotJoined("this node has left the mesh, and the job goes on without it"))
+            self._fail_waiters(NotJoined("this node has left the mesh, and the job goes on without it"))
             raise
         finally:
-            incidents.end(IncidentKind.JOBS_WAITING, source=self.function)
-            watching.cancel()
-            await asyncio.gather(watching, return_exceptions=True)
+            self.runtime.incidents.end(IncidentKind.JOBS_WAITING, source=self.function)
+            watch.cancel()
+            await asyncio.gather(watch, return_exceptions=True)
 
-    async def _review_workers(self) -> None:
-        """Tell the waiters, and the operator, whether there is a worker."""
-        with suppress(NetworkError):  # an absent store has an incident of its own
+    async def _check_workers(self) -> None:
+        """Let the waiters and the operator know whether there is a worker."""
+        with suppress(NetworkError):  # an unavailable store has an incident of its own
             await self.count_workers()
         incidents = self.runtime.incidents
-        if self.obstacle and self._waiters:
-            incidents.begin(IncidentKind.JOBS_WAITING, source=self.function, reason=self.obstacle)
+        if self.blocked_reason and self._waiters:
+            incidents.begin(IncidentKind.JOBS_WAITING, source=self.function, reason=self.blocked_reason)
         else:
             incidents.end(IncidentKind.JOBS_WAITING, source=self.function)
 
-    async def _begin_anew(self) -> None:
-        self._is_fed = True
-        self._fed_until = inf
-        self._ring_all(must_read=True)
+    async def _restart(self) -> None:
+        """The watch has started, or has missed changes: every waiter must read its job."""
+        self._is_watching = True
+        self._watch_revision = inf
+        self._wake_waiters(must_read=True)
 
-    def _ring_all(self, *, must_read: bool = False) -> None:
+    def _wake_waiters(self, *, must_read: bool = False) -> None:
         for waiters in self._waiters.values():
             for waiter in waiters:
-                waiter.must_read |= must_read
-                waiter.bell.set()
+                if must_read:
+                    waiter.must_read = True
+                waiter.wakeup.set()
 
-    def _take(self, news: Sequence[KeyValue]) -> None:
-        for each in news:
-            self._fed_until = each.mod_revision
-            for waiter in self._waiters.get(each.key, ()):
-                waiter.item = each
-                waiter.must_read |= not self._workers  # a job that moves may have found its first worker
-                waiter.bell.set()
+    def _apply(self, changes: Sequence[KeyValue]) -> None:
+        for status in changes:
+            self._watch_revision = status.mod_revision
+            for waiter in self._waiters.get(status.key, ()):
+                waiter.status = status
+                if not self._workers:  # a job that changes may have found its first worker
+                    waiter.must_read = True
+                waiter.wakeup.set()
 
-    def _fail_all(self, error: NetworkError) -> None:
-        self._failure = error
-        self._feeding = None
-        self._is_fed = False
-        self._ring_all()
+    def _fail_waiters(self, error: NetworkError) -> None:
+        self._watch_error = error
+        self._watch_task = None
+        self._is_watching = False
+        self._wake_waiters()
 
     # -- changing ------------------------------------------------------------------------------------------------------
 
     async def answer(self, job_id: str, data: bytes, question_id: str | None) -> None:
-        """Store an answer. Only a worker can check it, so this waits a moment for its verdict."""
-        record, found = await self.read(job_id)
-        asked = record.question_id
+        """Store an answer. Only a worker can validate it, so this waits a moment for the worker's verdict."""
+        record, status = await self.read(job_id)
+        open_question_id = record.question_id
         has_workers = bool(self._workers)
-        key = f"{self.keys.data(record)}{JOB_ANSWER}{asked}"
+        answer_key = f"{self.keys.data(record)}{JOB_ANSWER}{open_question_id}"
         while True:
-            if record.state is not JobState.ASKING or record.question_id != asked:
+            if record.state is not JobState.ASKING or record.question_id != open_question_id:
                 raise WrongJobState(f"the job {job_id!r} is {record.state}, and has no such open question")
-            if question_id not in (None, asked):
+            if question_id not in (None, open_question_id):
                 raise WrongJobState(f"the job {job_id!r} asks another question now: {record.question!r:.200}")
-            writes = Put(key, data), Put(self.keys.bell, job_id.encode())
-            txn = Txn((at(found.key, found.mod_revision), at(key, 0)), writes, (Get(found.key), Get(key)))
-            done = await self.store.transact(txn, self.timeout_s)
+            conditions = unchanged(status.key, status.mod_revision), absent(answer_key)
+            writes = Put(answer_key, data), Put(self.keys.answered, job_id.encode())
+            otherwise = Get(status.key), Get(answer_key)
+            done = await self.strong.transact(Txn(conditions, writes, otherwise), self.timeout_s)
             if done.succeeded:
                 break
-            if item(done, 1) is not None:
+            if item_at(done, 1) is not None:
                 raise WrongJobState(f"the question of the job {job_id!r} has an answer already")
-            record, found = self.checked(job_id, item(done, 0))
+            record, status = self._decode(job_id, item_at(done, 0))
+        timeout_s = self.runtime.with_min_wait(VALIDATION_TIMEOUT_S) if has_workers else 0.0
         with suppress(TimeoutError, UnknownJob):
-            async with (
-                asyncio.timeout(self.runtime.with_min_wait(VERDICT_S) if has_workers else 0.0),
-                aclosing(self.changes(job_id)) as changes,
-            ):
-                async for record, found in changes:
-                    if record.question_id != asked:
+            async with asyncio.timeout(timeout_s), aclosing(self.changes(job_id)) as changes:
+                async for record, status in changes:
+                    if record.question_id != open_question_id:
                         return
-                    if record.complaint and found.mod_revision > done.revision and await self._is_refused(job_id, key):
+                    is_newer = status.mod_revision > done.revision
+                    if record.complaint and is_newer and await self._is_rejected(job_id, answer_key):
                         raise InvalidArguments(f"the answer does not fit, so the job asks again: {record.complaint}")
 
-    async def _is_refused(self, job_id: str, key: str) -> bool:
-        """A complaint may be that about an earlier answer, and the answer may have been taken since."""
-        done = await patiently(self.store.read, (Get(self.keys.status + job_id), Get(key)))
-        record, _ = self.checked(job_id, item(done, 0))
-        return item(done, 1) is None and bool(record.question_id) and key.endswith(record.question_id)
+    async def _is_rejected(self, job_id: str, answer_key: str) -> bool:
+        """A validation error may concern an earlier answer, and this answer may have been accepted since."""
+        reads = Get(self.keys.status + job_id), Get(answer_key)
+        done = await retry_until_available(self.strong.read, reads, STORE_TIMEOUT_S)
+        record, _ = self._decode(job_id, item_at(done, 0))
+        return item_at(done, 1) is None and bool(record.question_id) and answer_key.endswith(record.question_id)
 
     async def cancel(self, job_id: str) -> bool:
+        """See ``Job.cancel``. Deleting the job's open key breaks the fence of its worker."""
         while True:
-            record, found = await self.read(job_id)
+            record, status = await self.read(job_id)
             if record.has_ended:
                 return False
             ended = replace(without_worker_fields(record), state=JobState.CANCELLED, changed_ms=self.runtime.wall_ms())
-            is_same = Compare(found.key, CompareTarget.CREATE_REVISION, Relation.EQUAL, found.create_revision)
+            is_same = Compare(status.key, CompareTarget.CREATE_REVISION, Relation.EQUAL, status.create_revision)
             is_open = Compare(self.keys.open + job_id, CompareTarget.VERSION, Relation.GREATER, 0)
-            writes = self.keys.ending(job_id, ended, record.data_bytes, has_data=True)
-            done = await self.store.transact(Txn((is_same, is_open), writes, (Get(found.key),)), self.timeout_s)
+            writes = self.keys.end_writes(job_id, ended, record.data_bytes, has_data=True)
+            done = await self.strong.transact(Txn((is_same, is_open), writes, (Get(status.key),)), self.timeout_s)
             if done.succeeded:
-                self.latest = max(self.latest, done.revision)
-                self.archive.note_end(done, record.data_bytes)
+                self.record_revision(done.revision)
+                self.retention.record_end(done, record.data_bytes)
                 return True
-            if item(done, 0) == found:  # no worker writes such a status
+            if item_at(done, 0) == status:  # no worker writes such a status
                 raise WrongJobState(f"the job {job_id!r} is {record.state}, but is not in the queue")
 
     async def retry(self, job_id: str) -> None:
+        """See ``Job.retry``."""
         while True:
-            record, found = await self.read(job_id)
+            record, status = await self.read(job_id)
             if record.state not in (JobState.FAILED, JobState.CANCELLED):
                 raise WrongJobState(f"the job {job_id!r} is {record.state}: only a failed or cancelled one is retried")
-            fresh = replace(record, state=JobState.QUEUED, changed_ms=self.runtime.wall_ms(), losses=0, failures=0)
+            queued = replace(record, state=JobState.QUEUED, changed_ms=self.runtime.wall_ms(), crashes=0, failures=0)
             writes = (
-                Put(self.keys.count("in", record.weight), b""),
+                Put(self.keys.count("in", record.size_class), b""),
                 Delete(self.keys.end_key(record)),
-                *self.keys.opening(job_id, without_error(fresh)),
+                *self.keys.open_writes(job_id, without_error(queued)),
             )
-            done = await self.store.transact(Txn((at(found.key, found.mod_revision),), writes), self.timeout_s)
+            condition = unchanged(status.key, status.mod_revision)
+            done = await self.strong.transact(Txn((condition,), writes), self.timeout_s)
             if done.succeeded:
-                self.latest = max(self.latest, done.revision)
+                self.record_revision(done.revision)
                 return
-
-
-def without_worker_fields(record: JobRecord) -> JobRecord:
-    """A record without what only holds while a worker has the job."""
-    record = replace(record, question="", question_id="", schema=None, complaint="")
-    return replace(record, worker="", is_parked=False, wakes_ms=0, obstacle="")
-
-
-def without_error(record: JobRecord) -> JobRecord:
-    return replace(record, error_type="", error_text="", details=None)

@@ -1,4 +1,4 @@
-"""``WorkerSupervisor``: keeps a worker for each durable function that this node serves, except while the node rests."""
+"""``WorkerSupervisor``: keeps a worker for each durable function that this node serves, unless the node is drained."""
 
 from __future__ import annotations
 
@@ -10,145 +10,164 @@ from typing import Final
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.tasks import Tasks
+from zmesh.coordinator.coordination import add_drainable, processes_of
 from zmesh.errors import NetworkError, NotJoined, PeerLost
-from zmesh.functions.jobs.execution import STEP_S, WorkerContext
+from zmesh.functions.jobs.execution import STEP_GRACE_S, WorkerContext
 from zmesh.functions.jobs.retry import StalledWrites
 from zmesh.functions.jobs.store import JobStore
-from zmesh.functions.jobs.worker import Worker, source_of
+from zmesh.functions.jobs.worker import Worker, incident_source
 from zmesh.functions.node_interface import NodeParts
 from zmesh.functions.server import DEFAULT_THREADS, FunctionServer
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.messaging.rpc.slots import Slots
 
 logger = logging.getLogger("zmesh.jobs")
-CANCELLED_S: Final = 1.0  # for cancelled jobs to clean up, before their node leaves
-CANCELLED_WAITS: Final = 10  # parts of that time: cancelling thousands of jobs takes a few long turns of the loop
+CLEANUP_S: Final = 1.0  # for cancelled jobs to clean up, before their node leaves
+CLEANUP_WAITS: Final = 10  # that time is waited in parts: cancelling thousands of jobs blocks the loop a few times
 
 
 class WorkerSupervisor:
-    """A ``Drainable`` of ``Coordination``."""
+    """Starts, restarts and stops the job workers of one node.
+
+    Each served durable function has an agent, and gets one ``Worker`` for as long as that agent exists. A worker that
+    fails is replaced. The supervisor is a ``Drainable``: when the node is drained or leaves, ``Coordination`` has it
+    hand all jobs over to other nodes.
+    """
 
     def __init__(self, node: NodeParts) -> None:
         self._node = node
         self._runtime = node.plane.runtime
-        self._processes = node.coordination._processes
-        self._tasks = Tasks(self._runtime.incidents)  # not the node's: nothing waits for a job that hangs
-        self._benches: dict[int, WorkerContext] = {}  # by the function's agent
-        self._shifts: dict[int, asyncio.Task[None]] = {}  # likewise, while it is to have a worker
+        self._processes = processes_of(node.coordination)
+        self._tasks = Tasks(self._runtime.incidents)  # not the node's: leaving must not wait for a job that hangs
+
+        # By the id of the function's agent.
+        self._contexts: dict[int, WorkerContext] = {}
+        self._worker_tasks: dict[int, asyncio.Task[None]] = {}  # empty while the node is drained
         self._workers: dict[int, Worker] = {}  # likewise
-        self._leaving: dict[Worker, asyncio.Task[None]] = {}
-        self._numbers = count(1)
-        self._suspects = asyncio.Lock()
-        self._stalls = StalledWrites(self._runtime.incidents)
-        self._is_following = False
+
+        self._hand_overs: dict[Worker, asyncio.Task[None]] = {}  # of workers that are stopping
+        self._worker_numbers = count(1)
+        self._isolation = asyncio.Lock()  # held by the poison candidate that runs on this node
+        self._stalled_writes = StalledWrites(self._runtime.incidents)
+        self._is_watching_agents = False
         self._runtime.access.on_policy.append(self.nodes_changed)
-        self._is_resting = node.coordination._place(self)
+        self._is_draining = add_drainable(node.coordination, self)
 
-    def add(self, server: FunctionServer, agent_id: int, ledger: JobStore) -> None:
-        """Take jobs until the function's agent is closed."""
-        places = server.places or Slots(DEFAULT_THREADS, self._runtime.clock)
-        attempts = self._node.config.durable_attempts
-        self._benches[agent_id] = WorkerContext(ledger, server, places, self._tasks, self._stalls, attempts)
+    def add(self, server: FunctionServer, agent_id: int, store: JobStore) -> None:
+        """Run jobs of a function until its agent is closed."""
+        slots = server.slots or Slots(DEFAULT_THREADS, self._runtime.clock)
+        max_crashes = self._node.config.durable_attempts
+        self._contexts[agent_id] = WorkerContext(store, server, slots, self._tasks, self._stalled_writes, max_crashes)
         with without_deadline():
-            if not self._is_following:
-                self._is_following = True
-                self._runtime.tasks.supervise("agents that take jobs", self._follow_agents)
-            self._begin_shifts()
+            if not self._is_watching_agents:
+                self._is_watching_agents = True
+                self._runtime.tasks.supervise("agents that take jobs", self._watch_agents)
+            self._start_workers()
 
-    def _begin_shifts(self) -> None:
-        for agent_id in self._benches:
-            if agent_id not in self._shifts and not self._is_resting:
-                self._shifts[agent_id] = self._tasks.supervise("worker of jobs", partial(self._work, agent_id))
+    def _start_workers(self) -> None:
+        for agent_id in self._contexts:
+            if agent_id not in self._worker_tasks and not self._is_draining:
+                self._worker_tasks[agent_id] = self._tasks.supervise(
+                    "worker of jobs", partial(self._supervise, agent_id)
+                )
 
-    async def _work(self, agent_id: int) -> None:
-        bench = self._benches[agent_id]
-        incidents = self._runtime.incidents
+    async def _supervise(self, agent_id: int) -> None:
+        """Run one worker after another for a function."""
+        context = self._contexts[agent_id]
+        function = context.server.name
         waited_s = 0.0
         while True:
-            name = f"{self._processes.own()} {next(self._numbers)}"
-            worker = self._workers[agent_id] = Worker(
-                name, bench, self._processes, lambda: self._is_well(agent_id), self._suspects
-            )
+            name = f"{self._processes.own()} {next(self._worker_numbers)}"
+            worker = Worker(name, context, self._processes, partial(self._is_healthy, agent_id), self._isolation)
+            self._workers[agent_id] = worker
             try:
-                await worker.work()
+                await worker.run()
             except (PeerLost, NotJoined):  # the node has left
                 return
             except NetworkError as error:
-                reason = f"this node takes no jobs of {bench.server.name}: {error}"
-                incidents.begin(IncidentKind.JOBS_WAITING, source=source_of(bench.server.name), reason=reason)
-            else:
+                reason = f"this node takes no jobs of {function}: {error}"
+                self._runtime.incidents.begin(
+                    IncidentKind.JOBS_WAITING, source=incident_source(function), reason=reason
+                )
+            else:  # the node has a new incarnation
                 continue
             finally:
-                if worker not in self._leaving:
+                if worker not in self._hand_overs:
                     worker.close()
-            waited_s = await bench.ledger.store.wait_after_refusal(waited_s)
-            worker.close()  # the end of its lease was refused too
+            waited_s = await context.store.strong.wait_after_refusal(waited_s)
+            worker.close()  # revoking its lease was refused too
 
-    def _is_well(self, agent_id: int) -> bool:
+    def _is_healthy(self, agent_id: int) -> bool:
         return agent_id in self._node.plane.mailboxes and self._node.agent_manager.health.is_well(agent_id)
 
-    async def _follow_agents(self) -> None:
+    async def _watch_agents(self) -> None:
+        """Stop the worker of each function whose agent is closed."""
         async for event in self._node.registry.watch():
             if event.node.is_self:
-                for agent_id in [each for each in self._benches if each not in self._node.plane.mailboxes]:
-                    self._end_shift(agent_id)
-                    del self._benches[agent_id]
+                closed = [agent_id for agent_id in self._contexts if agent_id not in self._node.plane.mailboxes]
+                for agent_id in closed:
+                    self._stop_worker(agent_id)
+                    del self._contexts[agent_id]
                 self.nodes_changed()
 
-    def _end_shift(self, agent_id: int) -> None:
-        shift = self._shifts.pop(agent_id, None)
+    def _stop_worker(self, agent_id: int) -> None:
+        worker_task = self._worker_tasks.pop(agent_id, None)
         worker = self._workers.pop(agent_id, None)
-        self._runtime.incidents.end(IncidentKind.JOBS_WAITING, source=source_of(self._benches[agent_id].server.name))
-        if shift is not None and worker is not None:
-            worker.stop_claiming()
-            self._leaving[worker] = self._tasks.spawn(self._hand_over(worker, shift), "handing over of jobs")
-        elif shift is not None:
-            shift.cancel()
+        function = self._contexts[agent_id].server.name
+        self._runtime.incidents.end(IncidentKind.JOBS_WAITING, source=incident_source(function))
+        if worker_task is None:
+            return
+        if worker is None:
+            worker_task.cancel()
+            return
+        worker.stop_claiming()
+        self._hand_overs[worker] = self._tasks.spawn(self._hand_over(worker, worker_task), "handing over of jobs")
 
-    async def _hand_over(self, worker: Worker, shift: asyncio.Task[None]) -> None:
-        """The worker watches meanwhile, so that its jobs can still be cancelled."""
+    async def _hand_over(self, worker: Worker, worker_task: asyncio.Task[None]) -> None:
+        """The worker keeps watching the store meanwhile, so that its jobs can still be cancelled."""
         try:
-            await worker.hand_over(STEP_S, waits_for_threads=True)
+            await worker.hand_over(STEP_GRACE_S, waits_for_threads=True)
         finally:
-            shift.cancel()
+            worker_task.cancel()
             worker.close()
-            del self._leaving[worker]
+            del self._hand_overs[worker]
 
-    # -- for the coordinator -------------------------------------------------------------------------------------------
+    # -- Drainable -----------------------------------------------------------------------------------------------------
 
     def nodes_changed(self) -> None:
         for worker in self._workers.values():
-            worker.review()
+            worker.prune_dead_workers()
 
     @property
     def unfinished(self) -> int:
-        return sum(max(1, each.unfinished) for each in self._leaving) + sum(
-            each.unfinished for each in self._workers.values()
-        )
+        """The number of jobs on this node. A stopping worker counts as at least one, until it has unregistered."""
+        stopping = sum(max(1, worker.unfinished) for worker in self._hand_overs)
+        running = sum(worker.unfinished for worker in self._workers.values())
+        return stopping + running
 
-    def rest(self) -> None:
-        self._is_resting = True
-        for agent_id in list(self._shifts):
-            self._end_shift(agent_id)
+    def drain(self) -> None:
+        self._is_draining = True
+        for agent_id in list(self._worker_tasks):
+            self._stop_worker(agent_id)
 
     def resume(self) -> None:
-        self._is_resting = False
-        self._begin_shifts()
+        self._is_draining = False
+        self._start_workers()
 
     async def leave(self, timeout_s: float) -> None:
-        """A thread cannot be stopped, but its process is about to end: its job goes to another node."""
-        self.rest()
-        self._benches.clear()
-        leaving = dict(self._leaving)
-        hurried = [self._tasks.spawn(each.hand_over(STEP_S, waits_for_threads=False)) for each in leaving]
+        """Hand all jobs over, even those in threads: a thread cannot be stopped, but its process is about to end."""
+        self.drain()
+        self._contexts.clear()
+        workers = list(self._hand_overs)
+        hand_overs = [self._tasks.spawn(worker.hand_over(STEP_GRACE_S, waits_for_threads=False)) for worker in workers]
         try:
-            if hurried:
-                await asyncio.wait(hurried, timeout=timeout_s)
+            if hand_overs:
+                await asyncio.wait(hand_overs, timeout=timeout_s)
         finally:
-            for worker in leaving:
+            for worker in workers:
                 worker.close()
             closing = Tasks(self._runtime.incidents).spawn(self._tasks.close())
-        for _ in range(CANCELLED_WAITS):
-            await asyncio.wait([closing], timeout=self._runtime.with_min_wait(CANCELLED_S) / CANCELLED_WAITS)
+        for _ in range(CLEANUP_WAITS):
+            await asyncio.wait([closing], timeout=self._runtime.with_min_wait(CLEANUP_S) / CLEANUP_WAITS)
         if not closing.done():
             logger.warning("this node leaves although a job ignores its cancellation: it records nothing any more")

@@ -1,92 +1,114 @@
-"""``Worker``: claims the jobs of one function for this node, and hands them over when the node rests.
-
-A worker is a key under a lease. A job is free if no such key stands behind its claim. The claim itself has no lease, so
-an outage of the store cancels nothing. Taking a worker for dead by mistake costs a repeated step, and never a result.
-"""
+"""``Worker``: claims the jobs of one function for this node, and hands them over when the node is drained."""
 
 from __future__ import annotations
 
 import asyncio
-import zlib
-from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, NoReturn
+from typing import Final, NamedTuple, NoReturn
 
 from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
-from zmesh.coordinator.coordination import ProcessDirectory
+from zmesh.coordinator.processes import ProcessDirectory
+from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import LeaseGone, MinorityPartition, NetworkError
 from zmesh.functions.jobs.execution import Execution, WorkerContext
-from zmesh.functions.jobs.records import JobRecord, JobState, at, read_record
-from zmesh.functions.jobs.retry import ANSWER_S, follow, item, page, patiently
+from zmesh.functions.jobs.ready_queue import STEAL_AFTER_S, ReadyQueue
+from zmesh.functions.jobs.records import JobRecord, JobState, absent, item_at, page_at, read_record, unchanged
+from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, watch_forever
 from zmesh.state.protocol.kv_store import Get, KeyValue, Put, Range, Txn
 
-LEASE_S: Final = 60.0  # for which an event loop may be blocked; others end the lease of a dead worker at once
-UNHEARD_S: Final = 5.0  # until a worker counts as dead whose node this one has never heard of
-OFFER_S: Final = 0.02  # for which a job is left to the worker that its id points to, so that claims seldom collide
-OVERTAKING_S: Final = 1.0  # by which a worker's own share of the jobs may overtake those of a busy worker
-SUSPECT_LOSSES: Final = 2  # from then on, a job does not share its node with another such job, which may be innocent
-SUSPECT_S: Final = 30.0  # for which that holds at most
-TRIM_S: Final = 3600.0
-SLICE: Final = 5000  # jobs that are filed without a turn of the loop
+LEASE_S: Final = 60.0  # for how long an event loop may be blocked; others revoke the lease of a dead worker at once
+UNKNOWN_NODE_GRACE_S: Final = 5.0  # until a worker counts as dead whose node this node has never heard of
+POISON_CRASHES: Final = 2  # after so many crashes, a job does not share its node with another poison candidate
+MAX_ISOLATION_S: Final = 30.0  # for how long one poison candidate keeps the next one waiting
+PRUNE_INTERVAL_S: Final = 3600.0
+LOAD_BATCH: Final = 5000  # jobs that are loaded without yielding to the event loop
 
 
-def source_of(function: str) -> str:
-    """That of the incident of a node that cannot be a worker."""
+def incident_source(function: str) -> str:
+    """The source of the incident that says why this node cannot be a worker."""
     return f"worker of {function}"
 
 
+class _RegisteredWorker(NamedTuple):
+    lease: int
+    seen_at: float  # when this node first saw the registration, by the loop's clock
+
+
 class Worker:
-    """It works once, from ``work`` to ``hand_over``. A node that resumes makes another one, with another name."""
+    """Takes the jobs of one function from the strong store, and runs each in an ``Execution``.
+
+    A worker registers itself as a key under a lease, watches all workers and unfinished jobs, and claims a free job
+    whenever it has a free concurrency slot. A job is free if nobody has claimed it, or if the worker that has is no
+    longer registered. The claim itself has no lease, so an outage of the store cancels nothing. Wrongly presuming a
+    worker dead costs a repeated step, and never a result.
+
+    A worker is used once, from ``run`` to ``hand_over``. A node that resumes makes a new one, with another name.
+    """
 
     def __init__(
         self,
         name: str,
-        bench: WorkerContext,
+        context: WorkerContext,
         processes: ProcessDirectory,
-        is_well: Callable[[], bool],
-        suspects: asyncio.Lock,
+        is_healthy: Callable[[], bool],
+        isolation: asyncio.Lock,
     ) -> None:
-        """``name`` begins with the node's name and incarnation. Only while ``is_well`` are jobs claimed."""
+        """``name`` is "NODE INCARNATION NUMBER". Jobs are claimed only while ``is_healthy()``.
+
+        All workers of a node share the lock ``isolation``, which lets one poison candidate run at a time.
+        """
         self._name = name
-        self._bench = bench
+        self._context = context
         self._processes = processes
-        self._is_well = is_well
-        self._suspects = suspects
-        self._ledger = bench.ledger
-        self._store = bench.ledger.store
-        self._keys = bench.ledger.keys
+        self._is_healthy = is_healthy
+        self._isolation = isolation
+        self._store = context.store
+        self._strong = context.store.strong
+        self._keys = context.store.keys
+        self._runtime = context.store.runtime
         self._loop = asyncio.get_running_loop()
-        self._workers: dict[str, tuple[int, float]] = {}  # their leases, and since when they are known
-        self._share = 0, 1  # this worker's position among them, and their number
-        self._jobs: dict[str, KeyValue] = {}  # all open ones, by id
-        self._claims: dict[str, dict[str, None]] = {}  # ids, by worker
-        self._claimed_by: dict[str, str] = {}
-        self._free = OrderedDict[str, float](), OrderedDict[str, float]()  # its share, and the others, with their times
-        self._taken: dict[str, asyncio.Task[None]] = {}  # that it claims or runs
-        self._runs: dict[str, Execution] = {}
-        self._news = asyncio.Event()
-        self._failed = self._loop.create_future()
+
+        # What the watch has delivered.
+        self._workers: dict[str, _RegisteredWorker] = {}  # by name
+        self._open_jobs: dict[str, KeyValue] = {}  # by id
+        self._jobs_by_worker: dict[str, dict[str, None]] = {}
+        self._worker_by_job: dict[str, str] = {}
+        self._ready = ReadyQueue(self._loop.time)
+
+        # The jobs of this worker, by id.
+        self._job_tasks: dict[str, asyncio.Task[None]] = {}  # from the start of the claim
+        self._executions: dict[str, Execution] = {}  # from its success
+
+        self._wakeup = asyncio.Event()  # of the claim loop
+        self._store_error = self._loop.create_future()  # gets the first error of a job's task as its result
         self._lease = 0
-        self._lost = asyncio.Event()
-        self._is_leaving = self._has_left = False
-        self._review_timer: asyncio.TimerHandle | None = None
+        self._lease_lost = asyncio.Event()
+        self._is_leaving = False  # it claims no more jobs
+        self._has_left = False  # it does not register again
+        self._prune_timer: asyncio.TimerHandle | None = None
 
     @property
     def unfinished(self) -> int:
-        return len(self._taken)
+        """The number of jobs that this worker claims or runs."""
+        return len(self._job_tasks)
 
-    async def work(self) -> None:
-        """Run until cancelled, or until the node has another incarnation. Raises the store's errors."""
-        parts = self._be_listed(), follow(self._store, self._keys.live, self._load, self._take), self._claim_on()
-        tasks = [asyncio.ensure_future(each) for each in parts]
+    async def run(self) -> None:
+        """Work until cancelled, or until the node has a new incarnation. Raises the store's errors."""
+        loops = (
+            self._keep_registered(),
+            watch_forever(self._strong, self._keys.live, self._load, self._apply),
+            self._claim_loop(),
+        )
+        tasks = [asyncio.ensure_future(loop) for loop in loops]
         try:
-            ended, _ = await asyncio.wait([*tasks, self._failed], return_when=asyncio.FIRST_COMPLETED)
-            for each in [*tasks, self._failed]:
-                if each in ended and (error := each.result()) is not None:
+            ended, _ = await asyncio.wait([*tasks, self._store_error], return_when=asyncio.FIRST_COMPLETED)
+            for future in [*tasks, self._store_error]:
+                error = future.result() if future in ended else None
+                if error is not None:
                     raise error
         finally:
             for task in tasks:
@@ -96,317 +118,347 @@ class Worker:
     def stop_claiming(self) -> None:
         self._is_leaving = True
 
-    async def hand_over(self, patience_s: float, *, waits_for_threads: bool) -> None:
-        """Give all jobs back, and leave the list of workers. Call ``stop_claiming`` first."""
-        for job_id, task in self._taken.items():
-            if job_id not in self._runs:
-                task.cancel()  # if its claim arrives, the job is free again when the lease has ended
-        if not (waits_for_threads and any(run.has_threads for run in self._runs.values())):
-            for run in self._runs.values():
-                if run.is_parked:  # the end of the lease frees it soon, without a write for each
-                    run.lose()
-        open_runs = [run for run in self._runs.values() if not run.is_settled]
-        runs = [run.hand_over(patience_s, waits_for_threads=waits_for_threads) for run in open_runs]
-        await asyncio.gather(*runs, return_exceptions=True)
-        if ending := [self._taken[job_id] for job_id, run in self._runs.items() if not run.is_settled]:
+    async def hand_over(self, grace_s: float, *, waits_for_threads: bool) -> None:
+        """Requeue all jobs, and unregister. Running steps get ``grace_s`` to finish. Call ``stop_claiming`` first."""
+        for job_id, task in self._job_tasks.items():
+            if job_id not in self._executions:
+                task.cancel()  # if its claim still arrives, the job is free again when the lease has ended
+        executions = self._executions.values()
+        if not (waits_for_threads and any(execution.has_threads for execution in executions)):
+            for execution in executions:
+                if execution.is_suspended:  # the end of the lease frees it soon, without a write for each
+                    execution.abandon()
+        hand_overs = [
+            execution.hand_over(grace_s, waits_for_threads=waits_for_threads)
+            for execution in executions
+            if not execution.is_settled
+        ]
+        await asyncio.gather(*hand_overs, return_exceptions=True)
+        ending = [self._job_tasks[execution.job_id] for execution in executions if not execution.is_settled]
+        if ending:
             await asyncio.wait(ending)
         self._has_left = True
         if self._lease:
             with suppress(NetworkError):
-                await self._store.revoke(self._lease, self._ledger.timeout_s)
+                await self._strong.revoke(self._lease, self._store.timeout_s)
                 self._lease = 0
 
     def close(self) -> None:
-        """Stop all runs without a word to the store. Their jobs are free when the lease has ended."""
-        self._is_leaving = self._has_left = True
-        for run in self._runs.values():
-            run.stop()
-        for task in self._taken.values():
+        """Stop all executions without writing to the store. Their jobs are free when the lease has ended."""
+        self._is_leaving = True
+        self._has_left = True
+        for execution in self._executions.values():
+            execution.stop()
+        for task in self._job_tasks.values():
             if not task.cancelling():
                 task.cancel()
-        if self._review_timer is not None:
-            self._review_timer.cancel()
+        if self._prune_timer is not None:
+            self._prune_timer.cancel()
         if self._lease:
-            self._store.held_leases.end_soon(self._lease)
+            self._strong.held_leases.end_soon(self._lease)
 
-    # -- the list of workers -------------------------------------------------------------------------------------------
+    # -- the registered workers ----------------------------------------------------------------------------------------
 
-    async def _be_listed(self) -> None:
-        """A lost lease stops no job: only the claim of another worker does."""
-        store = self._store
-        keys = self._keys
-        while self._is_to_be_listed():
-            lost = self._lost = asyncio.Event()
-            self._lease = (await patiently(partial(store.grant, LEASE_S, lost=lost.set))).lease_id
+    async def _keep_registered(self) -> None:
+        """Register again whenever the lease is lost. That stops no job: only another worker's claim does."""
+        strong = self._strong
+        while self._should_be_registered():
+            lease_lost = asyncio.Event()
+            self._lease_lost = lease_lost
+            grant = partial(strong.grant, LEASE_S, lost=lease_lost.set)
+            self._lease = (await retry_until_available(grant, STORE_TIMEOUT_S)).lease_id
             if self._has_left:  # meanwhile: a key under a lease that is renewed would keep its jobs for ever
-                store.held_leases.end_soon(self._lease)
+                strong.held_leases.end_soon(self._lease)
                 break
             with suppress(LeaseGone):
-                entries = Put(keys.worker + self._name, b"", self._lease), Put(keys.entry, b"")
-                await patiently(store.transact, Txn((), entries))
-                self._ledger.runtime.incidents.end(IncidentKind.JOBS_WAITING, source=source_of(self._ledger.function))
-                while not lost.is_set():
-                    self._ledger.archive.trim_soon()
+                writes = Put(self._keys.worker + self._name, b"", self._lease), Put(self._keys.directory_entry, b"")
+                await retry_until_available(strong.transact, Txn((), writes), STORE_TIMEOUT_S)
+                self._runtime.incidents.end(IncidentKind.JOBS_WAITING, source=incident_source(self._store.function))
+                while not lease_lost.is_set():
+                    self._store.retention.prune_soon()
                     with suppress(TimeoutError):
-                        async with asyncio.timeout(TRIM_S):
-                            await lost.wait()
+                        async with asyncio.timeout(PRUNE_INTERVAL_S):
+                            await lease_lost.wait()
             if self._lease:
-                store.held_leases.end_soon(self._lease)
+                strong.held_leases.end_soon(self._lease)
         if self._has_left:
-            await asyncio.Event().wait()  # until it is cancelled: a return would ask for a new worker
+            await asyncio.Event().wait()  # until cancelled: after a return, the supervisor would start a new worker
 
-    def _is_to_be_listed(self) -> bool:
+    def _should_be_registered(self) -> bool:
         return self._name.startswith(f"{self._processes.own()} ") and not self._has_left
 
-    def review(self) -> None:
-        """End the leases of workers that are gone. Call this when nodes, the policy or ``is_well`` have changed."""
-        self._news.set()
+    def prune_dead_workers(self) -> None:
+        """Revoke the leases of workers that are gone. Call this when nodes, the policy or the health have changed."""
+        self._wakeup.set()
         now = self._loop.time()
-        patience_s = self._ledger.runtime.with_min_wait(UNHEARD_S)
-        if self._review_timer is not None:
-            self._review_timer.cancel()
-        unheard = []
-        for name, (lease, since) in self._workers.items():
-            process = name.rpartition(" ")[0]
+        grace_s = self._runtime.with_min_wait(UNKNOWN_NODE_GRACE_S)
+        if self._prune_timer is not None:
+            self._prune_timer.cancel()
+        is_undecided = False
+        for name, worker in self._workers.items():
             if name == self._name or self._is_leaving:
                 continue
+            node_id = name.partition(" ")[0]
+            process = name.rpartition(" ")[0]
+            is_overdue = now - worker.seen_at >= grace_s
             if self._processes.is_up(process):
-                if not self._ledger.runtime.access.may_offer(name.partition(" ")[0], self._ledger.function):
-                    self._store.held_leases.end_soon(lease)  # it may not even do that itself
-            elif self._processes.has_ended(process) or (
-                now - since >= patience_s and self._processes.is_unheard(process)
-            ):
-                self._store.held_leases.end_soon(lease)
+                if not self._runtime.access.may_offer(node_id, self._store.function):
+                    self._strong.held_leases.end_soon(worker.lease)  # the policy keeps it from even doing that itself
+            elif self._processes.has_ended(process) or (is_overdue and self._processes.is_unknown(process)):
+                self._strong.held_leases.end_soon(worker.lease)
             else:
-                unheard.append(name)
-        self._review_timer = self._loop.call_later(patience_s, self.review) if unheard else None
+                is_undecided = True
+        self._prune_timer = self._loop.call_later(grace_s, self.prune_dead_workers) if is_undecided else None
 
-    def _take_worker(self, name: str, entry: KeyValue) -> None:
+    def _apply_worker(self, name: str, entry: KeyValue) -> None:
         known = self._workers.pop(name, None)
         if entry.version:
-            self._workers[name] = entry.lease, self._loop.time()
+            self._workers[name] = _RegisteredWorker(entry.lease, self._loop.time())
         elif name == self._name:
-            if known is not None and known[0] == self._lease:  # another worker has taken this one for dead
-                self._lost.set()
+            if known is not None and known.lease == self._lease:  # another worker has presumed this one dead
+                self._lease_lost.set()
         else:
-            for job_id in reversed(list(self._claims.get(name, ()))):
-                self._file(job_id)
-        self._share = sum(other < self._name for other in self._workers), max(1, len(self._workers))
-        self.review()
+            for job_id in reversed(list(self._jobs_by_worker.get(name, ()))):  # each goes to the front
+                self._enqueue_if_free(job_id)
+        earlier_workers = [other for other in self._workers if other < self._name]
+        self._ready.set_position(len(earlier_workers), len(self._workers))
+        self.prune_dead_workers()
 
-    # -- the open jobs -------------------------------------------------------------------------------------------------
+    # -- the unfinished jobs -------------------------------------------------------------------------------------------
 
     async def _load(self) -> None:
-        items, revision = await self._store.items(self._keys.live, self._ledger.timeout_s)
-        known = [*(self._keys.worker + name for name in self._workers), *(each.key for each in self._jobs.values())]
-        there = {each.key for each in items}
-        self._take([KeyValue(key, b"", 0, revision, 0, 0) for key in known if key not in there])
-        items.sort(key=lambda each: (each.key.startswith(self._keys.open), each.create_revision))
-        for first in range(0, len(items), SLICE):
-            self._take(items[first : first + SLICE])
+        """Read all workers and unfinished jobs, because the watch has just started or has missed changes."""
+        entries, revision = await self._strong.items(self._keys.live, self._store.timeout_s)
+        known_keys = [self._keys.worker + name for name in self._workers]
+        known_keys += [entry.key for entry in self._open_jobs.values()]
+        present_keys = {entry.key for entry in entries}
+        deletions = [KeyValue(key, b"", 0, revision, 0, 0) for key in known_keys if key not in present_keys]
+        self._apply(deletions)
+        entries.sort(key=lambda entry: (entry.key.startswith(self._keys.open), entry.create_revision))  # workers first
+        for first in range(0, len(entries), LOAD_BATCH):
+            self._apply(entries[first : first + LOAD_BATCH])
             await asyncio.sleep(0)
-        for job_id, run in list(self._runs.items()):
-            run.bell.set()
-            if job_id not in self._jobs and run.revision <= revision:
-                run.lose()
+        for job_id, execution in list(self._executions.items()):
+            execution.answer_wakeup.set()
+            if job_id not in self._open_jobs and execution.revision <= revision:
+                execution.abandon()
 
-    def _take(self, news: Sequence[KeyValue]) -> None:
+    def _apply(self, changes: Sequence[KeyValue]) -> None:
         keys = self._keys
-        for each in news:
-            if each.key.startswith(keys.open):
-                self._take_job(each.key[len(keys.open) :], each)
-            elif each.key.startswith(keys.worker):
-                self._take_worker(each.key.removeprefix(keys.worker), each)
-            elif run := self._runs.get(each.value.decode(errors="replace")):
-                run.bell.set()
+        for entry in changes:
+            if entry.key.startswith(keys.open):
+                self._apply_job(entry.key.removeprefix(keys.open), entry)
+            elif entry.key.startswith(keys.worker):
+                self._apply_worker(entry.key.removeprefix(keys.worker), entry)
+            else:  # ``keys.answered``
+                execution = self._executions.get(entry.value.decode(errors="replace"))
+                if execution is not None:
+                    execution.answer_wakeup.set()
 
-    def _take_job(self, job_id: str, entry: KeyValue) -> None:
-        known = self._jobs.get(job_id)
+    def _apply_job(self, job_id: str, entry: KeyValue) -> None:
+        known = self._open_jobs.get(job_id)
         if known is not None and known.mod_revision >= entry.mod_revision:
             return
-        if (run := self._runs.get(job_id)) is not None and run.revision < entry.mod_revision:
-            run.lose()
+        execution = self._executions.get(job_id)
+        if execution is not None and execution.revision < entry.mod_revision:
+            execution.abandon()
         if entry.version:
-            self._jobs[job_id] = entry
+            self._open_jobs[job_id] = entry
         else:
-            self._jobs.pop(job_id, None)
-        self._file(job_id)
+            self._open_jobs.pop(job_id, None)
+        self._enqueue_if_free(job_id)
 
-    def _file(self, job_id: str, *, is_dropped: bool = False) -> None:
-        """Note who has a job, and queue it if it is free. ``is_dropped``: its run here has ended without a word."""
-        for queue in self._free:
-            queue.pop(job_id, None)
-        if (former := self._claimed_by.pop(job_id, None)) is not None:
-            del self._claims[former][job_id]
-            if not self._claims[former]:
-                del self._claims[former]
-        entry = self._jobs.get(job_id)
-        if entry is None or (record := read_record(entry.value)) is None:
+    def _enqueue_if_free(self, job_id: str, *, is_dropped: bool = False) -> None:
+        """Record which worker has a job, and put the job into the ready queue if none has.
+
+        ``is_dropped`` means that this worker's execution has ended without releasing its claim in the store.
+        """
+        self._ready.discard(job_id)
+        self._forget_claim(job_id)
+        entry = self._open_jobs.get(job_id)
+        if entry is None:
+            return
+        record = read_record(entry.value)
+        if record is None:
             return
         if record.worker:
-            self._claimed_by[job_id] = record.worker
-            self._claims.setdefault(record.worker, {})[job_id] = None
+            self._worker_by_job[job_id] = record.worker
+            self._jobs_by_worker.setdefault(record.worker, {})[job_id] = None
             is_held = not is_dropped if record.worker == self._name else record.worker in self._workers
             if is_held:
                 return
-        elif record.wakes_ms and (left_ms := record.wakes_ms - self._ledger.runtime.wall_ms()) > 0:
-            self._loop.call_later(min(left_ms / 1000 + 0.001, LEASE_S), self._file_again, job_id, entry)
-            return
-        if job_id not in self._taken:
-            position, number = self._share
-            queue = self._free[number > 1 and zlib.crc32(job_id.encode()) % number != position]
-            queue[job_id] = self._loop.time()
-            if record.starts:
-                queue.move_to_end(job_id, last=False)
-            self._news.set()
+        elif record.wakes_ms:
+            backoff_ms = record.wakes_ms - self._runtime.wall_ms()
+            if backoff_ms > 0:
+                delay_s = min(backoff_ms / 1000 + 0.001, LEASE_S)
+                self._loop.call_later(delay_s, self._enqueue_if_unchanged, job_id, entry)
+                return
+        if job_id not in self._job_tasks:
+            self._ready.add(job_id, at_front=record.starts > 0)  # a job that has started once goes before new ones
+            self._wakeup.set()
 
-    def _file_again(self, job_id: str, entry: KeyValue) -> None:
-        if self._jobs.get(job_id) is entry and not self._is_leaving:
-            self._file(job_id)
+    def _enqueue_if_unchanged(self, job_id: str, entry: KeyValue) -> None:
+        if self._open_jobs.get(job_id) is entry and not self._is_leaving:
+            self._enqueue_if_free(job_id)
+
+    def _forget_claim(self, job_id: str) -> None:
+        worker = self._worker_by_job.pop(job_id, None)
+        if worker is not None:
+            del self._jobs_by_worker[worker][job_id]
+            if not self._jobs_by_worker[worker]:
+                del self._jobs_by_worker[worker]
 
     # -- claiming ------------------------------------------------------------------------------------------------------
 
-    async def _claim_on(self) -> NoReturn:
-        places = self._bench.places
+    async def _claim_loop(self) -> NoReturn:
+        """Start a claim whenever there is both a ready job and a free concurrency slot."""
+        slots = self._context.slots
         while True:
-            self._news.clear()
-            queue, wait_s = self._next_queue()
-            if queue is None:
+            self._wakeup.clear()
+            delay_s = self._claim_delay_s()
+            if delay_s != 0:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(wait_s):
-                        await self._news.wait()
+                    async with asyncio.timeout(delay_s):
+                        await self._wakeup.wait()
                 continue
-            await places.take()
-            queue, _ = self._next_queue()
-            if queue is None:
-                places.leave()
-            else:
-                self._begin(queue.popitem(last=False)[0])
+            await slots.take()
+            if self._claim_delay_s() == 0:
+                self._start_job(self._ready.pop())
+            else:  # another worker has claimed the job meanwhile
+                slots.leave()
 
-    def _next_queue(self) -> tuple[OrderedDict[str, float] | None, float | None]:
-        """The queue whose first job is next. If there is none: how long until there may be one without news."""
-        own, others = self._free
-        if self._is_leaving or self._name not in self._workers or not (own or others) or not self._is_well():
-            return None, None
-        if not others:
-            return own, None
-        since = next(iter(others.values()))
-        if own:
-            return (others if since + OVERTAKING_S < next(iter(own.values())) else own), None
-        wait_s = since + OFFER_S - self._loop.time()
-        return (None, max(wait_s, 0.001)) if wait_s > 0 else (others, None)
+    def _claim_delay_s(self) -> float | None:
+        """How long until a job can be claimed: 0 for now, None for not before the next wakeup."""
+        if self._is_leaving or self._name not in self._workers or not self._ready or not self._is_healthy():
+            return None
+        return self._ready.delay_s()
 
-    def _begin(self, job_id: str) -> None:
-        """The place that was taken goes with the job."""
-        attempt = _Attempt(self._jobs[job_id])
-        task = self._taken[job_id] = self._bench.tasks.spawn(self._claim_and_run(job_id, attempt), "job")
-        task.add_done_callback(partial(self._ended, job_id, attempt))
+    def _start_job(self, job_id: str) -> None:
+        """Claim and run a job in a task of its own. The job now owns the slot that the claim loop has taken."""
+        claim = _Claim(self._open_jobs[job_id])
+        task = self._context.tasks.spawn(self._claim_and_run(job_id, claim), "job")
+        self._job_tasks[job_id] = task
+        task.add_done_callback(partial(self._on_job_task_done, job_id, claim))
 
-    def _ended(self, job_id: str, attempt: _Attempt, _task: object) -> None:
-        del self._taken[job_id]
-        run = self._runs.pop(job_id, None)
-        entry = self._jobs.get(job_id)
-        attempt.prove()
-        if run is not None:
-            run.close()
-        elif attempt.has_place:
-            self._bench.places.leave()
+    def _on_job_task_done(self, job_id: str, claim: _Claim, _task: object) -> None:
+        del self._job_tasks[job_id]
+        execution = self._executions.pop(job_id, None)
+        entry = self._open_jobs.get(job_id)
+        claim.release_isolation()
+        if execution is not None:
+            execution.close()
+        elif claim.has_slot:
+            self._context.slots.leave()
         if entry is None or self._is_leaving:
             return
-        if run is not None and not run.is_settled:
-            self._jobs[job_id] = entry if entry.mod_revision >= run.revision else attempt.entry
-            self._file(job_id, is_dropped=True)
-        elif entry.mod_revision > attempt.entry.mod_revision or attempt.is_held_elsewhere:
-            self._loop.call_later(OFFER_S * attempt.is_held_elsewhere, self._file_again, job_id, entry)
+        if execution is not None and not execution.is_settled:
+            self._open_jobs[job_id] = entry if entry.mod_revision >= execution.revision else claim.entry
+            self._enqueue_if_free(job_id, is_dropped=True)
+        elif claim.is_held_elsewhere:
+            self._loop.call_later(STEAL_AFTER_S, self._enqueue_if_unchanged, job_id, entry)
+        elif entry.mod_revision > claim.entry.mod_revision:
+            self._loop.call_later(0.0, self._enqueue_if_unchanged, job_id, entry)
 
-    async def _claim_and_run(self, job_id: str, attempt: _Attempt) -> None:
+    async def _claim_and_run(self, job_id: str, claim: _Claim) -> None:
         try:
-            record = await self._claim_for(job_id, attempt)
-            if (data := await self._claim(job_id, attempt, record)) is not None:
-                await self._runs[job_id].run(data)
+            record = await self._claimed_record(job_id, claim)
+            data = await self._write_claim(job_id, claim, record)
+            if data is not None:
+                await self._executions[job_id].run(data)
         except NetworkError as error:  # a refusal, or a full etcd
-            if not self._failed.done():
-                self._failed.set_result(error)
+            if not self._store_error.done():
+                self._store_error.set_result(error)
 
-    async def _claim_for(self, job_id: str, attempt: _Attempt) -> JobRecord:
-        """The record with which to claim a job. That of a lost worker is the last status that it has written."""
-        record = attempt.record
+    async def _claimed_record(self, job_id: str, claim: _Claim) -> JobRecord:
+        """The record that assigns a job to this worker. A job of a dead worker continues from its last status."""
+        record = claim.record
         if record.worker:
-            status = await patiently(self._store.value, self._keys.status + job_id)
-            last = (status and read_record(status.value)) or record
-            record = replace(last if last.token == record.token else record, losses=last.losses + (not last.is_parked))
-            if record.losses >= SUSPECT_LOSSES and not last.is_parked:
-                await self._be_only_suspect(attempt)
+            status = await retry_until_available(self._strong.value, self._keys.status + job_id, STORE_TIMEOUT_S)
+            stored = None if status is None else read_record(status.value)
+            last = stored or record
+            crashes = last.crashes if last.is_suspended else last.crashes + 1
+            record = replace(last if last.uid == record.uid else record, crashes=crashes)
+            if record.crashes >= POISON_CRASHES and not last.is_suspended:
+                await self._isolate_poison_candidate(claim)
+        will_start = record.crashes < self._context.max_crashes  # else the execution only fails the job
         return replace(
             record,
             state=JobState.ASKING if record.question_id else JobState.RUNNING,
             worker=self._name,
-            node=self._ledger.runtime.node_id,
-            starts=record.starts + (record.losses < self._bench.attempts),
-            changed_ms=self._ledger.runtime.wall_ms(),
-            is_parked=False,
+            node=self._runtime.node_id,
+            starts=record.starts + 1 if will_start else record.starts,
+            changed_ms=self._runtime.wall_ms(),
+            is_suspended=False,
             wakes_ms=0,
             obstacle="",
         )
 
-    async def _be_only_suspect(self, attempt: _Attempt) -> None:
-        attempt.has_place = False
-        self._bench.places.leave()
-        await self._suspects.acquire()
-        attempt.suspicion = self._suspects, self._loop.call_later(SUSPECT_S, attempt.prove)
-        await self._bench.places.take()
-        attempt.has_place = True
+    async def _isolate_poison_candidate(self, claim: _Claim) -> None:
+        """Wait, without a slot, until no other job that may crash its node runs here. So the innocent ones finish."""
+        claim.has_slot = False
+        self._context.slots.leave()
+        await self._isolation.acquire()
+        claim.isolation = self._isolation, self._loop.call_later(MAX_ISOLATION_S, claim.release_isolation)
+        await self._context.slots.take()
+        claim.has_slot = True
 
-    async def _claim(self, job_id: str, attempt: _Attempt, record: JobRecord) -> Sequence[KeyValue] | None:
-        """Make a run, and return the job's data. Returns None if another worker was faster."""
+    async def _write_claim(self, job_id: str, claim: _Claim, record: JobRecord) -> Sequence[KeyValue] | None:
+        """Claim a job and create its execution. Returns the job's data, or None if another worker was faster."""
         keys = self._keys
-        entry = attempt.entry
-        former = attempt.record.worker
-        is_free = [at(entry.key, entry.mod_revision)]
-        if former not in ("", self._name):
-            is_free.append(at(keys.worker + former, 0))
-        writes = keys.opening(job_id, record)
-        data = keys.data(record)
-        write = partial(self._store.transact, Txn(tuple(is_free), (Range(data), *writes), (Get(entry.key),)))
+        entry = claim.entry
+        previous_worker = claim.record.worker
+        conditions = [unchanged(entry.key, entry.mod_revision)]
+        if previous_worker not in ("", self._name):
+            conditions.append(absent(keys.worker + previous_worker))
+        put_open, put_status = keys.open_writes(job_id, record)
+        data_prefix = keys.data(record)
+        txn = Txn(tuple(conditions), (Range(data_prefix), put_open, put_status), (Get(entry.key),))
+        write = partial(self._strong.transact, txn, STORE_TIMEOUT_S)
         try:
-            done = await write(ANSWER_S)
+            done = await write()
         except MinorityPartition as error:
-            done = await self._bench.stalls.retry_write(self._ledger.function, job_id, error, write)
-        claim = replace(entry, value=writes[0].value, mod_revision=done.revision) if done.succeeded else item(done, 0)
-        if claim is None or claim.value != writes[0].value:  # else an attempt without an answer has succeeded
-            attempt.is_held_elsewhere = claim is not None and claim.mod_revision == entry.mod_revision
+            done = await self._context.stalled_writes.retry_write(self._store.function, job_id, error, write)
+
+        # A failed transaction that finds this very claim is the retry of one that succeeded without a reply.
+        stored = (
+            replace(entry, value=put_open.value, mod_revision=done.revision) if done.succeeded else item_at(done, 0)
+        )
+        if stored is None or stored.value != put_open.value:
+            claim.is_held_elsewhere = stored is not None and stored.mod_revision == entry.mod_revision
             return None
-        attempt.entry = claim
-        run = self._runs[job_id] = Execution(self._bench, job_id, record, claim.mod_revision, attempt.prove)
-        if done.succeeded and not page(done, 0).more:
-            items: Sequence[KeyValue] = page(done, 0).items
+        claim.entry = stored
+        execution = Execution(self._context, job_id, record, stored.mod_revision, claim.release_isolation)
+        self._executions[job_id] = execution
+
+        if done.succeeded and not page_at(done, 0).more:
+            data: Sequence[KeyValue] = page_at(done, 0).items
         else:
-            items, _ = await patiently(self._store.items, data)
-        known = self._jobs.get(job_id)
-        if known is None or known.mod_revision > run.revision:  # the watch was faster than the answer
-            run.lose()
-        return None if run.is_stopped else items
+            data, _ = await retry_until_available(self._strong.items, data_prefix, STORE_TIMEOUT_S)
+        known = self._open_jobs.get(job_id)
+        if known is None or known.mod_revision > execution.revision:  # the watch was faster than the reply
+            execution.abandon()
+        return None if execution.is_stopped else data
 
 
-class _Attempt:
-    """A job that a worker claims or runs."""
+class _Claim:
+    """A worker's hold on one job, from the decision to claim it until its task has ended."""
 
-    __slots__ = ("entry", "has_place", "is_held_elsewhere", "record", "suspicion")
+    __slots__ = ("entry", "has_slot", "is_held_elsewhere", "isolation", "record")
 
     def __init__(self, entry: KeyValue) -> None:
         record = read_record(entry.value)
         if record is None:
-            raise LookupError(entry.key)  # never: only records are queued
-        self.entry = entry
-        self.record = record
-        self.has_place = True  # until a run has it
-        self.is_held_elsewhere = False  # its worker is listed again, which the watch has not told yet
-        self.suspicion: tuple[asyncio.Lock, asyncio.TimerHandle] | None = None
+            raise LookupError(entry.key)  # unreachable: only valid records are queued
+        self.entry = entry  # the job's open key: as it was queued, and then as it was claimed
+        self.record = record  # as it was queued
+        self.has_slot = True  # meaningless once an execution owns the slot
+        self.is_held_elsewhere = False  # the previous worker has registered again, and the watch is behind
+        self.isolation: tuple[asyncio.Lock, asyncio.TimerHandle] | None = None  # of a poison candidate
 
-    def prove(self) -> None:
-        """Let the next suspect run."""
-        if self.suspicion is not None:
-            (lock, timer) = self.suspicion
-            self.suspicion = None
+    def release_isolation(self) -> None:
+        """Let the next poison candidate run."""
+        if self.isolation is not None:
+            lock, timer = self.isolation
+            self.isolation = None
             timer.cancel()
             lock.release()

@@ -1,0 +1,77 @@
+"""``ProcessDirectory``: which processes of the mesh are alive, for work that must take over from the dead ones."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from zmesh.coordinator.partitions import CHECK_INTERVAL_S, Partitions
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.registry.registry import Registry
+
+
+class ProcessDirectory:
+    """Answers whether a process is alive. A process is named by the string "NODE INCARNATION".
+
+    Singletons, keyed agents and jobs store the name of their process under a long lease. For a quick failover, other
+    nodes revoke that lease as soon as the process seems dead. The answers here may be wrong, which costs time and
+    never safety: all such work is fenced.
+    """
+
+    def __init__(
+        self, plane: DataPlane, registry: Registry, partitions: Partitions, on_healed: Callable[[], None]
+    ) -> None:
+        """``on_healed`` is called when ``has_ended`` can answer again, after it has had to withhold an answer."""
+        self._runtime = plane.runtime
+        self._links = plane.links
+        self._registry = registry
+        self._partitions = partitions
+        self._on_healed = on_healed
+        self._is_healing = False
+
+    def own(self) -> str:
+        """The name of this process."""
+        return f"{self._runtime.node_id} {self._runtime.incarnation}"
+
+    def is_gone(self, process: str) -> bool:
+        """Whether a process counts as dead, or its node has restarted.
+
+        The mesh needs some time to declare a node dead. A node that is suspected, and whose connection to this one has
+        closed, has most likely ended. It does no harm if it has not.
+        """
+        name, _, incarnation = process.partition(" ")
+        current = self._registry.incarnation_of(name)
+        if not current or str(current) != incarnation:
+            return bool(current)
+        link = self._links.get(name)
+        is_cut = link is not None and link.is_seeking and self._registry.table.is_suspected(name)
+        return is_cut or not self._registry.is_alive(name)
+
+    def is_up(self, process: str) -> bool:
+        """Whether a process is known to be alive. One that this node has never heard of is neither up nor gone."""
+        return self._knows_node_of(process) and not self.is_gone(process)
+
+    def is_unknown(self, process: str) -> bool:
+        """Whether this node has never heard of the process's node, although it is not cut off."""
+        return not self._knows_node_of(process) and self._partitions.is_liveness_reliable()
+
+    def has_ended(self, process: str) -> bool:
+        """Whether this node may revoke the leases of a process. Just after a partition, that needs a restart."""
+        if not self.is_gone(process):
+            return False
+        name, _, incarnation = process.partition(" ")
+        if self._partitions.is_liveness_reliable() or str(self._registry.incarnation_of(name)) != incarnation:
+            return True
+        if not self._is_healing:
+            self._is_healing = True
+            self._runtime.tasks.spawn(self._notify_when_healed())
+        return False
+
+    def _knows_node_of(self, process: str) -> bool:
+        return bool(self._registry.incarnation_of(process.partition(" ")[0]))
+
+    async def _notify_when_healed(self) -> None:
+        while not self._partitions.is_liveness_reliable():  # noqa: ASYNC110  # no event marks the end of the healing
+            await asyncio.sleep(CHECK_INTERVAL_S)
+        self._is_healing = False
+        self._on_healed()

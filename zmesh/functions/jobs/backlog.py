@@ -1,0 +1,69 @@
+"""``Backlog``: limits the total size of one function's unfinished jobs, without a shared counter."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from zmesh.errors import BacklogFull
+from zmesh.functions.jobs.records import MAX_SIZE_CLASS, MIN_SIZE_CLASS, JobKeys
+from zmesh.state.protocol.kv_store import Compare, CompareTarget, KeyValue, Relation
+
+GRANT_DIVISOR: Final = 16  # jobs of one size class may fill 1/16 of the free bytes before all are counted again
+
+
+class Backlog:
+    """One node's view of the space that a function's unfinished jobs take in the strong store.
+
+    A shared sum would serialize all spawners. Instead, each spawn puts the key ``count/in/SIZE_CLASS`` and each end
+    puts ``count/out/SIZE_CLASS``, so the versions of these keys are counters that only grow. A spawner reads them,
+    grants itself a part of the free space, and makes each spawn conditional on the counter being below that mark.
+    When the condition fails, the spawner reads the counters again. This class only computes: ``JobStore`` does the I/O.
+    """
+
+    def __init__(self, function: str, keys: JobKeys, limit_bytes: int) -> None:
+        self._function = function
+        self._keys = keys
+        self._limit_bytes = limit_bytes
+        self.free_bytes = limit_bytes  # as of the last ``update``
+        self._granted: dict[int, int] = {}  # by size class: a spawn needs an "in" counter below this
+
+    @property
+    def is_half_full(self) -> bool:
+        """As of the last ``update``."""
+        return 2 * self.free_bytes <= self._limit_bytes
+
+    @property
+    def has_grants(self) -> bool:
+        """False until this node's first spawn has read the counters."""
+        return bool(self._granted)
+
+    def has_room(self, size_class: int) -> Compare:
+        """The condition under which a job of this size class may be stored."""
+        counter = self._keys.count("in", size_class)
+        return Compare(counter, CompareTarget.VERSION, Relation.LESS, self._granted.get(size_class, 0))
+
+    def grant(self, size_class: int, counters: Sequence[KeyValue]) -> None:
+        """Allow further jobs of a size class, given the current counters. Raises ``BacklogFull``."""
+        spawned, unfinished = self.update(counters)
+        fitting = self.free_bytes >> size_class
+        if fitting <= 0:
+            raise BacklogFull(
+                f"{self._function} has {unfinished:,} unfinished jobs, which fill the {self._limit_bytes:,} "
+                "bytes for them, so this one was not stored: try again later, start more workers, or raise "
+                "durable_limit_bytes"
+            )
+        self._granted[size_class] = spawned[size_class] + max(1, fitting // GRANT_DIVISOR)
+
+    def update(self, counters: Sequence[KeyValue]) -> tuple[dict[int, int], int]:
+        """Compute ``free_bytes``. Returns the jobs ever spawned, by size class, and the number of unfinished jobs."""
+        versions = {counter.key: counter.version for counter in counters}
+        spawned = {}
+        unfinished = 0
+        self.free_bytes = self._limit_bytes
+        for size_class in range(MIN_SIZE_CLASS, MAX_SIZE_CLASS + 1):
+            spawned[size_class] = versions.get(self._keys.count("in", size_class), 0)
+            count = spawned[size_class] - versions.get(self._keys.count("out", size_class), 0)
+            unfinished += count
+            self.free_bytes -= count << size_class
+        return spawned, unfinished
