@@ -1,5 +1,29 @@
 """ZeroMQ's reliable patterns, for programs without a mesh. docs/patterns/README.md says which pattern is for what.
 
+Each pattern is a small protocol on plain ZeroMQ sockets, most of them from the ZeroMQ Guide, in one module. That has
+the protocol as a state machine without I/O, and thin public classes that run it: a blocking one, and one for asyncio
+whose name begins with ``Async``. Read ``machine`` first, and then ``lazy_pirate`` as the simplest example.
+
+- ``machine``: the base of all state machines, and the drivers that run them on sockets.
+- ``lazy_pirate``: a client that retries when no reply comes.
+- ``paranoid_pirate``: workers behind a queue, with heartbeats in both directions.
+- ``majordomo``: named services behind a broker.
+- ``titanic``: requests that wait on disk until a service can answer them.
+- ``freelance``: a client with several servers and no broker.
+- ``binary_star``: an active server and a standby that takes over.
+- ``shared_client``: one client for many threads, with many requests in flight.
+- ``pipeline``: tasks fanned out to workers, and their results as they come.
+- ``transfer``: large data in chunks, with credit-based flow control.
+- ``gap_detection``: numbered messages, so that subscribers notice what they miss.
+- ``last_value``: a cache that gives late subscribers the last message of each topic.
+- ``clone``: a key-value map that is replicated to every client.
+- ``suicidal_snail``: a subscriber that stops when it falls too far behind.
+- ``black_box``: one subscriber that distributes its messages to several workers.
+- ``proxy``: a fixed address between changing clients and servers, or publishers and subscribers.
+- ``espresso``: a publish-subscribe proxy that lets you observe its traffic.
+- ``ironhouse``: CURVE encryption and authentication.
+- ``peers``: waiting until the peers of a plain socket are connected or have subscribed.
+
 The directory is ``patterns/`` at the top of the repository, and can only be imported as ``zmesh.patterns``: it must not
 shadow a ``patterns`` module of the user's.
 """

@@ -164,7 +164,7 @@ class AsyncBinaryStarClient(_BinaryStarClient, AsyncLazyPirateClient):
     """``BinaryStarClient`` for asyncio. Tasks that share it take turns."""
 
 
-# -- what the servers tell each other ----------------------------------------------------------------------------------
+# -- what the servers send each other ----------------------------------------------------------------------------------
 
 
 class BinaryStarState(enum.Enum):
@@ -360,7 +360,9 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
             return self._resolve_same_role(now, status)
         if self._claims and self._is_claimed_by(status) and max(status.token, self.token) % 2 != self._number % 2:
             # Both were suspended while active, and the peer was so last. A new number takes back this server's claim.
-            self._claims, self._number, self.token = False, self._next_number(now), max(status.token, self.token)
+            self._claims = False
+            self._number = self._next_number(now)
+            self.token = max(status.token, self.token)
             return self._send_status(now)
         event = self._event_for(status)
         if status.token > self.token:
@@ -387,7 +389,10 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         return self._peer_claim == _CLAIM.pack(b"C", peer.number)
 
     def _resolve_same_role(self, now: float, peer: ServerStatus) -> list[Effect[BinaryStarRequest]]:
-        """Both servers were started in the same role. The active one with the later token goes on; the other fails."""
+        """Both servers were started in the same role.
+
+        The active one with the later token continues; the other fails.
+        """
         if self.state is BinaryStarState.ACTIVE:
             if peer.state is not BinaryStarState.ACTIVE or peer.token < self.token:
                 return []
@@ -432,4 +437,5 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         """Above all that were seen. The primary's numbers are even, the other server's odd."""
         elapsed_ms = int((now - self._started_at) * 1000)
         number = max(self._started_at_ms + elapsed_ms, self._number + 1, self.token + 1)
-        return number + (number + (not self._is_primary)) % 2
+        parity = 0 if self._is_primary else 1
+        return number if number % 2 == parity else number + 1

@@ -690,7 +690,7 @@ class CloneServerMachine(PatternMachine[Any]):
 
     def next_deadline(self) -> float:
         if self._snapshots:
-            return 0.0  # go on with them at once
+            return 0.0  # continue with them at once
         return min(self._heartbeat_at, self._expiries[0][0] if self._expiries else math.inf)
 
     def _start_snapshot(self, now: float, frames: Frames) -> list[Effect[Any]]:

@@ -166,7 +166,7 @@ class AsyncFreelanceServer(_FreelanceServer, AsyncHandle[FreelanceRequest]):
                     frames = reply_frames(await awaited(handle(list(request.body))), self._max_frame_bytes)
                 self._driver.act(self._machine.reply, request, frames)
 
-        # No TaskGroup: that would go on without a task whose ``handle`` has raised CancelledError.
+        # No TaskGroup: that would continue without a task whose ``handle`` has raised CancelledError.
         handlers = [asyncio.create_task(serve_one_by_one()) for _ in range(at_once)]
         try:
             await asyncio.gather(*handlers)

@@ -404,7 +404,8 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
             return []
         if header.kind is HeaderKind.END:
             return self._end_page(now, frames[0], header.number, frames[1:])
-        self._page_topics += header.kind is HeaderKind.BEGIN
+        if header.kind is HeaderKind.BEGIN:
+            self._page_topics += 1
         return self._receive_topic(now, frames[0], header, frames[1:])
 
     def _join(self, now: float, run: int) -> SubscriberEffects:
@@ -470,7 +471,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         return self._carry_out(topic, effects)
 
     def _carry_out(self, topic: bytes, effects: Iterable[SubscriberEffect[Published]]) -> SubscriberEffects:
-        """Translate a topic's effects into this machine's, and note the topic's deadline."""
+        """Translate a topic's effects into this machine's, and record the topic's deadline."""
         subscriber = self._topics[topic]
         translated = SubscriberEffects()
         for effect in effects:
@@ -615,7 +616,7 @@ class NumberedPublisherMachine(PatternMachine[Any]):
         for topic, entry in islice(self._topics.items(), query.number, query.number + PAGE):
             if topic.startswith(query.name):
                 count += 1
-                begin = entry.next_number - (entry.last is not None)
+                begin = entry.next_number if entry.last is None else entry.next_number - 1
                 effects.append(self._answer(private, HeaderKind.BEGIN, begin, topic))
                 if entry.last is not None:
                     effects.append(self._answer(private, HeaderKind.MESSAGE, begin, topic, *entry.last.frames))

@@ -268,7 +268,7 @@ class ZapMachine(PatternMachine[None]):
 
 
 def _ask(decide: Decide, visitor: Visitor) -> str | None:
-    """A bug in the user's function must not open the door, nor end its thread."""
+    """A bug in the user's function must neither admit the client nor end this thread."""
     try:
         name = decide(visitor)
         return str(name) if name else None

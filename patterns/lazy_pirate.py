@@ -149,7 +149,9 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
         self.check_idle()
         self._change_state(LazyPirateEvent.REQUEST)
         self._number = (self._number + 1) % 2**32
-        self._ticket, self._message, self._tries_left = ticket, (*self._request_envelope(), *frames), self._tries
+        self._message = (*self._request_envelope(), *frames)
+        self._ticket = ticket
+        self._tries_left = self._tries
         return self._try(now)
 
     def cancel(self, now: float, ticket: int) -> list[Effect[list[bytes]]]:

@@ -436,7 +436,7 @@ Result = TypeVar("Result")
 
 
 async def until_free(is_busy: Callable[[], bool]) -> None:
-    """Let asyncio close the generator of an ``async for`` loop that was left, which it does some turns later."""
+    """Let asyncio close the generator of an ``async for`` loop that was left, which it does some ticks later."""
     for _ in range(3):
         if is_busy():
             await asyncio.sleep(0)
@@ -538,7 +538,7 @@ NOBLOCK: Final = int(zmq.NOBLOCK)
 SNDMORE_NOBLOCK: Final = int(zmq.SNDMORE) | NOBLOCK
 
 UNDELIVERABLE: Final = (int(zmq.EAGAIN), int(zmq.EHOSTUNREACH))
-MESSAGES_PER_TURN: Final = 1000  # read from one socket before other sockets and deadlines get their turn
+MESSAGES_PER_BATCH: Final = 1000  # read from one socket before other sockets and deadlines get their turn
 LOG_AGAIN_S: Final = 60.0  # strangers must not fill the log
 CLOSED: Final = "it was closed meanwhile"
 
@@ -716,7 +716,7 @@ class Driver(ABC, Generic[Item]):
 
     def _read_all(self, name: str) -> bool:
         """Receive what has arrived on a socket; whether there may be more."""
-        return all(self._read_one(name) for _ in range(MESSAGES_PER_TURN))
+        return all(self._read_one(name) for _ in range(MESSAGES_PER_BATCH))
 
     def _read_one(self, name: str) -> bool:
         """Receive a message; False if there is none. Polling the socket first would cost a system call a message."""
@@ -728,12 +728,12 @@ class Driver(ABC, Generic[Item]):
         except zmq.Again:
             return False
         except MessageTooLarge as error:
-            self._tell_of_too_long(name, error)
+            self._report_too_long(name, error)
             return True
         self.perform(self._machine.receive(self._now(), name, message))
         return True
 
-    def _tell_of_too_long(self, name: str, error: MessageTooLarge) -> None:
+    def _report_too_long(self, name: str, error: MessageTooLarge) -> None:
         self._too_long += 1
         now = self._now()
         if now < self._log_at:
@@ -748,18 +748,18 @@ class Driver(ABC, Generic[Item]):
         return self._last_ticket
 
 
-MAX_WAIT_S: Final = 0.1  # how long one wait lasts before it looks whether another thread wants something
+MAX_WAIT_S: Final = 0.1  # how long one wait lasts before it checks whether another thread wants something
 SHARED_WAIT_S: Final = 0.001  # the same, if one has wanted something in the last ``SHARED_S``
 SHARED_S: Final = 1.0
 CATCH_UP_S: Final = 0.05  # how often ``catch_up`` does its work, so that heartbeats are sent and answered in time
 
 
-class _Turns:
+class _SocketLock:
     """A lock for the sockets, since ZeroMQ aborts the process when two threads use one at the same time."""
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        self._owner = 0  # the thread whose turn it is
+        self._owner = 0  # the thread that holds the lock
         self._depth = 0  # of its ``with`` blocks
         self._waiting: set[int] = set()  # threads
         self._shared_until = 0.0
@@ -778,14 +778,14 @@ class _Turns:
 
     def __exit__(self, *error: object) -> None:
         if self._owner != threading.get_ident():
-            return  # Ctrl-C came while others had their turn
+            return  # Ctrl-C came while another thread held the lock
         self._depth -= 1
         if not self._depth:
             self._owner = 0
         self._lock.release()
 
     def give_way(self) -> None:
-        """Let others have their turn, if any waits for it, unless something larger is under way."""
+        """Release the lock for a moment if another thread waits for it, unless this is a nested use."""
         if self._waiting and self._depth == 1:
             self.__exit__()
             time.sleep(SHARED_WAIT_S)
@@ -813,7 +813,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self._names: dict[Socket, str] = {}
         self._outcomes: dict[int, DeliverItem[Item] | ReportError] = {}
         self._arrived: deque[DeliverItem[Item] | ReportError] = deque()
-        self._turns = _Turns()
+        self._socket_lock = _SocketLock()
         self.lock = threading.Lock()  # for threads that wait for the same item
         self._is_stopped = self._is_closing = False
         self._caught_up_at = 0.0
@@ -821,10 +821,10 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self._receive_timeout: tuple[Socket | None, int] = (None, 0)  # the last one set, in ms
         self._open()
 
-    def turn(self) -> _Turns:
+    def turn(self) -> _SocketLock:
         """For a ``with`` block, during which no other thread uses this."""
         self._check_open()  # first: in a forked process the lock may never be free
-        return self._turns
+        return self._socket_lock
 
     def act(
         self, step: Callable[Concatenate[float, P], Iterable[Effect[Item]]], *arguments: P.args, **keywords: P.kwargs
@@ -845,7 +845,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         """
         self._check_open()
         ticket = self._new_ticket()
-        with self._turns:
+        with self._socket_lock:
             try:
                 self.perform(begin(self._now(), ticket, *arguments, **keywords))
                 while ticket not in self._outcomes:
@@ -862,7 +862,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         """The next item that arrives; None after ``timeout_s``, or once ``stop`` was called."""
         self._check_open()
         until = self.end_of(timeout_s)
-        with self._turns:
+        with self._socket_lock:
             if self._arrived:
                 self.catch_up()
             while not self._is_stopped:
@@ -871,7 +871,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
                 if self._now() >= until:
                     return None
                 self._wait(until)
-                self._turns.give_way()
+                self._socket_lock.give_way()
             return None
 
     def expect(self) -> Item | None:
@@ -889,18 +889,18 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         """Run the machine for so many seconds, or until ``stop`` is called. Raises the errors that it reports."""
         self._check_open()
         until = self.end_of(for_s)
-        with self._turns:
+        with self._socket_lock:
             while not self._is_stopped and self._now() < until:
                 self._wait(until)
                 if self._arrived and isinstance(self._arrived[0], ReportError):
                     _item_of(self._arrived.popleft())
-                self._turns.give_way()
+                self._socket_lock.give_way()
 
     def catch_up(self) -> None:
         """Receive what has arrived and do what is due, without waiting. Most of many calls in a row do nothing."""
         self._check_open()
         if self._now() >= self._caught_up_at + CATCH_UP_S:
-            with self._turns:
+            with self._socket_lock:
                 self._process_all()
 
     def stop(self) -> None:
@@ -915,7 +915,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         if not self.is_open:
             return
         self._is_stopped = self._is_closing = True
-        with self._turns:
+        with self._socket_lock:
             if self.is_open:
                 if farewell is not None:
                     self.act(farewell)
@@ -937,7 +937,9 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         if deadline is not None and now >= deadline:
             self._process_all()
             return
-        wait_s = min(self._turns.longest_wait_s(now), until - now, math.inf if deadline is None else deadline - now)
+        wait_s = min(
+            self._socket_lock.longest_wait_s(now), until - now, math.inf if deadline is None else deadline - now
+        )
         wait_ms = max(math.ceil(wait_s * 1000), 0)
         if len(self._names) == 1:
             self._wait_in_socket(wait_ms)
@@ -963,12 +965,12 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         except zmq.Again:
             return
         except MessageTooLarge as error:
-            self._tell_of_too_long(name, error)
+            self._report_too_long(name, error)
             return
         self.perform(self._machine.receive(self._now(), name, message))
 
     def _poll(self, wait_ms: int) -> None:
-        """Receive one message of each socket, so that the call that waits for it goes on before more are read."""
+        """Receive one message of each socket, so that the call that waits for it continues before more are read."""
         if self._more_to_read:
             names = self._more_to_read
             self._more_to_read = {}
@@ -1051,7 +1053,10 @@ class AsyncDriver(Driver[Item], Generic[Item]):
         self._set_timer()
 
     async def close(self) -> None:
-        """Close the sockets. Unsent messages have ``SocketConfig.linger_ms`` to leave; the loop goes on meanwhile."""
+        """Close the sockets.
+
+        Unsent messages have ``SocketConfig.linger_ms`` to leave; the loop keeps running meanwhile.
+        """
         if not self.is_open:
             return
         for ticket in (0, *self._waiting):
@@ -1137,7 +1142,7 @@ class AsyncDriver(Driver[Item], Generic[Item]):
         self._arrived.put_nowait(ReportError(error))
 
     def _readable(self, name: str) -> None:
-        """Receive one message, so that the task that waits for it goes on before more are read."""
+        """Receive one message, so that the task that waits for it continues before more are read."""
         if self._read_one(name):
             self._read_later(name)
 

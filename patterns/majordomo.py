@@ -332,8 +332,8 @@ class MajordomoBrokerMachine(QueueMachine):
         return [effect for queue in self._versions.values() for effect in queue.start(now)]
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
-        place = 2 if frames[1:2] == [b""] else 1
-        receive = self._receivers.get(frames[place]) if len(frames) > place else None
+        header_at = 2 if frames[1:2] == [b""] else 1
+        receive = self._receivers.get(frames[header_at]) if len(frames) > header_at else None
         if receive is None:
             self._refused += 1
             return []

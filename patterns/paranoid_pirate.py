@@ -374,7 +374,8 @@ class WorkerMachine(PatternMachine[list[bytes]]):
     def receive(self, now: float, socket: str, frames: Frames) -> WorkerEffects:
         message = self._codec.decode(frames)
         if message is None or self.state not in (WorkerState.IDLE, WorkerState.WORKING):
-            self.refused += message is None
+            if message is None:
+                self.refused += 1
             return []
         if message.command is WorkerCommand.DISCONNECT:
             return self._obey_disconnect(now)

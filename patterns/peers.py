@@ -25,7 +25,7 @@ from zmesh.errors import RequestTimeout, UsageError
 from zmesh.patterns.machine import Socket, check_counts, check_times, topics_of
 
 TIMEOUT_S: Final = 10.0
-LOOK_AGAIN_S: Final = 0.005  # in the classes for asyncio
+POLL_INTERVAL_S: Final = 0.005  # in the classes for asyncio
 
 FAILURES: Final = (
     zmq.Event.HANDSHAKE_FAILED_NO_DETAIL | zmq.Event.HANDSHAKE_FAILED_PROTOCOL | zmq.Event.HANDSHAKE_FAILED_AUTH
@@ -58,13 +58,13 @@ class _Watch(ABC):
 
         A peer may come, be served and leave within moments, and whoever waits for it must not miss it.
         """
-        most = 0
+        peak = 0
         with contextlib.suppress(zmq.Again):
             while True:
                 before = counted()
                 self._read_one()
-                most = max(most, counted()) if counted() > before else most
-        return max(most, counted())
+                peak = max(peak, counted()) if counted() > before else peak
+        return max(peak, counted())
 
     def _wait(self, counted: Callable[[], int], count: int, timeout_s: float, what: str) -> None:
         until = _end_of(count, timeout_s)
@@ -79,7 +79,7 @@ class _Watch(ABC):
         while (there := self._reached(counted)) < count:
             if time.monotonic() >= until:
                 raise _too_few(there, count, timeout_s, what)
-            await asyncio.sleep(LOOK_AGAIN_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
 
 def _end_of(count: int, timeout_s: float) -> float:
@@ -136,7 +136,7 @@ class ConnectedPeers(_ConnectedPeers):
     """Counts the peers of a socket, of any kind but over ``inproc``. Make it before the socket binds or connects."""
 
     def wait(self, count: int = 1, timeout_s: float = TIMEOUT_S) -> None:
-        """Wait until so many peers are connected, or have been since the last look. Raises ``RequestTimeout``."""
+        """Wait until so many peers are connected, or have been since the last call. Raises ``RequestTimeout``."""
         self._wait(self._counted, count, timeout_s, "peers are connected")
 
     def __enter__(self) -> Self:

@@ -117,7 +117,10 @@ class Pipeline(_Pipeline, StoppableHandle[TaskDone]):
         self._begin()
         source = iter(tasks)
         try:
-            while self._add(source) and (done := self._driver.expect()) is not None:
+            while self._add(source):
+                done = self._driver.expect()
+                if done is None:
+                    break
                 if done.number in self._open:
                     yield self._open.pop(done.number), done.answer
         finally:
@@ -148,7 +151,7 @@ class PipelineMachine(WorkerQueueMachine):
     def __init__(self, pulse: Pulse | None, limits: Limits) -> None:
         super().__init__(ParanoidPirateCodec(WorkerCommand.REPLY), pulse, limits)
         self._number = 0
-        self._first_wanted = 1
+        self._first_current = 1
 
     def next_number(self) -> bytes:
         self._number += 1
@@ -159,7 +162,7 @@ class PipelineMachine(WorkerQueueMachine):
 
     def drop_waiting(self, now: float) -> list[Effect[Any]]:
         """Nobody wants the results any more. Workers end what they have begun."""
-        self._first_wanted = self._number + 1
+        self._first_current = self._number + 1
         self.forget_waiting(b"")
         return []
 
@@ -171,7 +174,7 @@ class PipelineMachine(WorkerQueueMachine):
 
     def give_up(self, request: QueuedRequest) -> list[Effect[Any]]:
         effects = super().give_up(request)
-        if int.from_bytes(request.address[0], "big") < self._first_wanted:
+        if int.from_bytes(request.address[0], "big") < self._first_current:
             return effects
         lost = f"{request.tries} workers were lost while they worked on the task {list(request.body)!r:.200}"
         advice = "the task itself may crash them: check it before you send it again"

@@ -1,4 +1,4 @@
-"""Proxy: a fixed address between programs that come and go on both sides (docs/patterns/proxy.md).
+"""Proxy: a fixed address between programs that start and stop on both sides (docs/patterns/proxy.md).
 
 Both sides connect to it, and none has to know the other. It does what ``zmq_proxy`` does, and can be stopped and asked
 for its counters. (P. Hintjens, The ZeroMQ Guide, chapter 2, "Shared Queue" and "The Dynamic Discovery Problem".)
@@ -92,7 +92,8 @@ class PublicationProxyMachine(PatternMachine[None]):
         if socket == PUBLISHERS:
             self.published += 1
             return [SendMessage(SUBSCRIBERS, frames)]
-        self.subscriptions += bool(frames) and frames[0][:1] in (b"\0", b"\1")
+        if frames and frames[0][:1] in (b"\0", b"\1"):
+            self.subscriptions += 1
         return [SendMessage(PUBLISHERS, frames)]
 
 
@@ -146,7 +147,7 @@ class AsyncRequestProxy(_RequestProxy, AsyncHandle[None]):
     """``RequestProxy`` for asyncio: it works for as long as its ``async with`` block lasts."""
 
 
-LOOK_AGAIN_S: Final = 0.05  # ZeroMQ does not tell when a server has come
+POLL_INTERVAL_S: Final = 0.05  # ZeroMQ does not signal when a server has connected
 
 
 class RequestProxyMachine(PatternMachine[None]):
@@ -185,7 +186,7 @@ class RequestProxyMachine(PatternMachine[None]):
             self._dropped += 1
         else:
             self._waiting.appendleft((self._sent_until, frames))
-            self._try_at = now + LOOK_AGAIN_S
+            self._try_at = now + POLL_INTERVAL_S
         return []
 
     def handle_timeout(self, now: float) -> list[Effect[None]]:

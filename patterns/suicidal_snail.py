@@ -1,4 +1,4 @@
-"""Suicidal Snail: a subscriber that gives up instead of acting on old news (docs/patterns/suicidal-snail.md).
+"""Suicidal Snail: a subscriber that gives up instead of acting on stale messages (docs/patterns/suicidal-snail.md).
 
 Messages carry the publisher's time. A subscriber that takes one too late raises ``TooSlow`` from then on. (P. Hintjens,
 The ZeroMQ Guide, chapter 5, "Slow Subscriber Detection".) In the Guide all clocks must agree; here they need not.
@@ -175,7 +175,7 @@ STATES: Final = StateTable(
 )
 
 MAX_CLOCKS: Final = 1000  # of publishers that are remembered
-DRIFT: Final = 0.0002  # how far two clocks of 100 ppm may drift apart, in seconds a second
+DRIFT: Final = 0.0002  # how far two clocks of 100 ppm may drift apart, in seconds per second
 
 
 class PublisherClock:
@@ -185,22 +185,24 @@ class PublisherClock:
     as slowly as clocks drift, so that a queue that grows for hours is noticed too.
     """
 
-    __slots__ = ("_least_s", "_seen_at")
+    __slots__ = ("_min_offset_s", "_seen_at")
 
     def __init__(self) -> None:
-        self._least_s = math.inf  # the least difference of arrival, by our clock, and departure, by the publisher's
+        self._min_offset_s = (
+            math.inf
+        )  # the smallest difference of arrival, by our clock, and departure, by the publisher's
         self._seen_at = 0.0
 
     def learn(self, now: float, sent_at: float) -> None:
         """A message has arrived."""
-        drifted_s = self._least_s + DRIFT * (now - self._seen_at)
+        drifted_s = self._min_offset_s + DRIFT * (now - self._seen_at)
         taken_s = now - sent_at
-        self._least_s = drifted_s if drifted_s < taken_s else taken_s
+        self._min_offset_s = drifted_s if drifted_s < taken_s else taken_s
         self._seen_at = now
 
     def delay_s(self, now: float, sent_at: float) -> float:
         """How much later than the quickest message this one is now."""
-        return now - sent_at - self._least_s
+        return now - sent_at - self._min_offset_s
 
 
 class SnailSubscriberMachine(PatternMachine[TimedMessage]):

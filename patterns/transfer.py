@@ -1,6 +1,6 @@
 """Transfer: something large in chunks, no faster than the receiver takes them (docs/patterns/transfer.md).
 
-The client grants the server credit, in chunks and bytes, and after an interruption goes on where it was. (P. Hintjens,
+The client grants the server credit, in chunks and bytes, and after an interruption resumes where it was. (P. Hintjens,
 The ZeroMQ Guide, chapter 7, "Transferring Files"; credit as in H. T. Kung, T. Blackwell and A. Chapman, Credit-based
 flow control for ATM networks, 1994.)
 """
@@ -159,7 +159,7 @@ class _TransferServer(Listener[ChunkRequest]):
     ) -> None:
         self._machine = TransferServerMachine(idle_s=idle_s, transfers=transfers)
         self._max_frame_bytes = max_frame_bytes
-        # ZeroMQ notes in steps of half a queue what has left it: a whole window must fit into the other half.
+        # ZeroMQ counts in steps of half a queue what has left it: a whole window must fit into the other half.
         defaults: Options = {zmq.SNDHWM: 2 * MAX_WINDOW + 2}
         config = SocketConfig(
             zmq.ROUTER, bind=[endpoint], options=options, defaults=defaults, max_frame_bytes=max_frame_bytes
@@ -484,8 +484,10 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
 
     def handle_timeout(self, now: float) -> list[Effect[ChunkRequest]]:
         """Forget clients that were idle for long. A client that comes back asks for the rest."""
-        while (deadline := self.next_deadline()) is not None and deadline <= now:
+        deadline = self.next_deadline()
+        while deadline is not None and deadline <= now:
             del self._transfers[next(iter(self._transfers))]
+            deadline = self.next_deadline()
         return []
 
     def next_deadline(self) -> float | None:
