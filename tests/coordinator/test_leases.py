@@ -11,11 +11,11 @@ from zmesh.state.protocol.kv_store import GRACE, KeyValue
 pytestmark = pytest.mark.computes
 
 TRIP_S = 0.5
-NOTES = "~work/account//trust/node/"
+VALIDITIES = "~work/account//trust/node/"
 
 
 class DistantStore:
-    """Each answer takes ``TRIP_S``. Ten holders have notes, and all but the last have ended."""
+    """Each answer takes ``TRIP_S``. Ten holders have a stored validity, and all but the last have ended."""
 
     def __init__(self):
         self.clock = asyncio.get_running_loop().time
@@ -23,7 +23,7 @@ class DistantStore:
 
     async def items(self, _prefix, _timeout_s):
         await asyncio.sleep(TRIP_S)
-        return [KeyValue(f"{NOTES}{number}", b"%d" % number, 1, 1, 1, 0) for number in range(10)], 1
+        return [KeyValue(f"{VALIDITIES}{number}", b"%d" % number, 1, 1, 1, 0) for number in range(10)], 1
 
     async def value(self, key, _timeout_s):
         await asyncio.sleep(TRIP_S)
@@ -35,8 +35,8 @@ class DistantStore:
 
 
 @directed
-async def test_a_take_over_waits_for_the_longest_note_and_not_for_their_number(mesh):
+async def test_a_take_over_waits_for_the_longest_validity_and_not_for_their_number(mesh):
     store, began = DistantStore(), mesh.now
     await LeaseValidityTable("account", store).wait_for_expiry(0.6)
     assert mesh.now - began == pytest.approx(8 * GRACE + 3 * TRIP_S, abs=0.01)
-    assert store.deleted == [f"{NOTES}{number}" for number in range(9)]
+    assert store.deleted == [f"{VALIDITIES}{number}" for number in range(9)]

@@ -1,4 +1,4 @@
-"""How nodes that are cut off are told from nodes that have died; and what would be told without each rule."""
+"""How nodes that are cut off are distinguished from nodes that have died; and the result without each rule."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_the_nodes_of_one_machine_have_lost_their_power() -> None:
     assert missing((1.0, "a"), (1.0, "a2"), are_others_heard=False) == ["a", "a2"]
 
 
-def test_who_hears_nobody_any_more_may_be_cut_off_itself() -> None:
+def test_a_node_that_hears_nobody_any_more_may_be_cut_off_itself() -> None:
     detector = PartitionDetector()
     for now, name, are_others_heard in ((1.0, "b", True), (60.0, "c", False)):
         detector.add_silent(now, name, MACHINES[name], 0)

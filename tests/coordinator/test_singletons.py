@@ -13,7 +13,7 @@ from zmesh.coordinator.singletons import VALIDITY_S, validity_s_of, with_term
 pytestmark = pytest.mark.computes
 
 STEP_S = 0.05
-TRUSTING = zmesh.Timings(dead_after_s=20.0)  # such a node relies on its lease for 6 s after each renewal
+LONG_VALIDITY = zmesh.Timings(dead_after_s=20.0)  # such a node relies on its lease for 6 s after each renewal
 
 
 async def hub_of(mesh, **settings):
@@ -67,7 +67,7 @@ async def holder_and_next(mesh, work, **settings):
 @directed
 async def test_the_next_holder_waits_as_long_as_the_last_one_relies_on_its_lease(mesh):
     work = Work(mesh)
-    await holder_and_next(mesh, work, timings=TRUSTING)
+    await holder_and_next(mesh, work, timings=LONG_VALIDITY)
     await asyncio.sleep(0.5)
     cut_at = mesh.now
     mesh.cut("first")
@@ -90,7 +90,7 @@ async def test_work_of_a_process_that_has_ended_is_taken_over_before_its_lease_r
 
 
 @directed
-async def test_a_node_that_offers_work_later_clears_the_place_of_a_dead_holder(mesh):
+async def test_a_node_that_offers_work_later_clears_the_entry_of_a_dead_holder(mesh):
     work, hub, first = Work(mesh), await hub_of(mesh), await mesh.node("first")
     await work.offer(first)
     await work.until_begun("first")
@@ -121,7 +121,7 @@ async def test_a_node_that_ends_while_it_waits_for_work_holds_up_nobody_behind_i
 
 @pytest.mark.slow
 @directed
-async def test_the_place_of_a_dead_holder_is_cleared_once_the_store_answers_again(mesh):
+async def test_the_entry_of_a_dead_holder_is_cleared_once_the_store_answers_again(mesh):
     work, hub = Work(mesh), await hub_of(mesh)
     for name in ("first", "second"):
         await work.offer(await mesh.node(name, voter=False), ttl_s=50.0)
@@ -158,12 +158,12 @@ async def test_stopped_work_moves_on_as_soon_as_it_has_ended_and_no_sooner(mesh)
 
 
 @directed
-async def test_work_pauses_while_its_lease_is_not_renewed_and_then_goes_on(mesh):
+async def test_work_pauses_while_its_lease_is_not_renewed_and_then_continues(mesh):
     work = Work(mesh)
     await hub_of(mesh)
     await work.offer(await mesh.node("first"))
     await work.until_begun("first")
-    for _ in range(4):  # together the pauses are longer than the node's patience
+    for _ in range(4):  # together the pauses are longer than the node tolerates
         await asyncio.sleep(1.5)
         assert mesh.now - work.stepped_at["first"] < 2 * STEP_S
         with mesh.paused("hub"):
@@ -189,7 +189,7 @@ async def holder_under_a_slow_leader(mesh, work):
 
 
 @directed
-async def test_work_goes_on_under_a_slow_leader_and_the_next_holder_waits_longer(mesh):
+async def test_work_continues_under_a_slow_leader_and_the_next_holder_waits_longer(mesh):
     work = Work(mesh)
     first = await holder_under_a_slow_leader(mesh, work)
     before = len(work.steps)
@@ -228,7 +228,7 @@ async def test_two_outages_in_a_row_delay_a_take_over_only_as_long_as_the_holder
 
 
 @directed
-async def test_work_survives_an_event_loop_that_stands_still(mesh):
+async def test_work_survives_a_blocked_event_loop(mesh):
     work = Work(mesh)
     await holder_and_next(mesh, work)
     with mesh.paused("first"):
@@ -284,7 +284,7 @@ async def test_work_that_outlasts_its_lease_is_reported_once(mesh):
 
 
 @directed
-async def test_work_that_has_returned_is_done_while_its_node_is_there(mesh):
+async def test_work_that_has_returned_is_done_while_its_node_is_up(mesh):
     hub, first, done = await hub_of(mesh), await mesh.node("first"), []
     for node in (first, hub):
         await node.call(node.coordinator.singleton, "work", lambda name=node.name: done.append(name))
@@ -295,7 +295,7 @@ async def test_work_that_has_returned_is_done_while_its_node_is_there(mesh):
 
 
 @directed
-async def test_work_that_fails_is_begun_again_later_each_time(mesh):
+async def test_work_that_fails_is_restarted_with_backoff(mesh):
     hub, times = await hub_of(mesh), []
 
     def fail():
@@ -347,7 +347,7 @@ async def test_a_lock_that_is_lost_is_named_and_one_that_is_released_is_not(mesh
     assert "the lock 'door'" in reason
 
 
-def test_the_time_of_trust_grows_with_the_patience_of_the_mesh():
+def test_the_validity_of_a_renewal_grows_with_the_failure_timeout_of_the_mesh():
     assert [validity_s_of(dead_after_s) for dead_after_s in (1.0, 2.0, 8.0)] == pytest.approx([0.6, 0.6, 2.4])
 
 
@@ -426,7 +426,7 @@ class Runs(list):
 
 
 @directed
-async def test_runs_keep_their_beat_and_those_that_are_missed_are_left_out_and_counted(mesh):
+async def test_runs_keep_their_schedule_and_missed_ones_are_skipped_and_counted(mesh):
     hub = await hub_of(mesh)
     runs = Runs(mesh, 0.5, 2.5)
     await hub.call(hub.coordinator.every, "1s", runs.run)
@@ -451,7 +451,7 @@ async def test_a_run_that_fails_is_reported_and_the_next_one_is_in_time(mesh):
 
 @pytest.mark.parametrize(("leaves_at_s", "times_s"), [(2.7, (2.0, 4.0, 6.0)), (2.3, (2.0, 2.4, 4.0))])
 @directed
-async def test_the_next_node_keeps_the_beat_and_repeats_only_a_run_that_was_broken_off(mesh, leaves_at_s, times_s):
+async def test_the_next_node_keeps_the_schedule_and_repeats_only_an_interrupted_run(mesh, leaves_at_s, times_s):
     hub, first = await hub_of(mesh), await mesh.node("first")
     await first.call(first.network.state.strong("key").get)  # it has found the store
     runs = Runs(mesh, 0.5)
@@ -500,7 +500,7 @@ async def offer(node, kind, function, interval_s=1.0, **options):
 
 @pytest.mark.parametrize("kind", ["singleton", "every"])
 @directed
-async def test_work_that_ends_its_process_is_put_off_and_named(mesh, kind):
+async def test_work_that_crashes_its_process_is_delayed_and_named(mesh, kind):
     await hub_of(mesh)
     node, begun = await mesh.node("first"), []
 
@@ -583,7 +583,7 @@ async def test_work_that_has_ended_is_done_although_it_blocked_beyond_its_lease(
 
 
 @directed
-async def test_work_that_blocks_beyond_its_lease_and_never_ends_is_put_off(mesh):
+async def test_work_that_blocks_beyond_its_lease_and_never_ends_is_delayed(mesh):
     hub = await hub_of(mesh)
 
     async def compute():
@@ -596,7 +596,7 @@ async def test_work_that_blocks_beyond_its_lease_and_never_ends_is_put_off(mesh)
 
 @directed
 async def test_the_next_node_waits_for_a_run_that_blocks_its_node_and_says_so(mesh):
-    hub, first = await hub_of(mesh, timings=TRUSTING), await mesh.node("first", timings=TRUSTING)
+    hub, first = await hub_of(mesh, timings=LONG_VALIDITY), await mesh.node("first", timings=LONG_VALIDITY)
     runs = Runs(mesh, 0.5)
     for node in (first, hub):
         await node.call(node.coordinator.every, 8.0, runs.run, ttl_s=1.0)

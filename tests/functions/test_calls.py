@@ -322,7 +322,7 @@ async def test_a_function_calls_with_the_rights_of_its_capability(mesh):
 
 
 @directed
-async def test_a_stream_that_is_left_stops_its_generator_and_frees_its_place(mesh):
+async def test_a_stream_that_is_left_stops_its_generator_and_frees_its_slot(mesh):
     ended = []
 
     @zmesh.function(concurrency=1)
@@ -344,7 +344,7 @@ async def test_a_stream_that_is_left_stops_its_generator_and_frees_its_place(mes
 
 
 @directed
-async def test_a_resumable_stream_goes_on_at_another_worker(mesh):
+async def test_a_resumable_stream_continues_at_another_worker(mesh):
     @zmesh.resumable
     async def slowly(context: zmesh.Context) -> AsyncIterator[tuple[int, str]]:
         for number in range(4):
@@ -386,7 +386,7 @@ async def test_map_keeps_the_order_stays_near_its_reader_and_cancels_the_rest(me
 
 
 @directed
-async def test_map_yields_while_its_source_waits_and_raises_errors_in_their_place(mesh):
+async def test_map_yields_while_its_source_waits_and_raises_errors_at_their_position(mesh):
     async def source():
         yield 1
         await asyncio.sleep(1.0)

@@ -109,7 +109,7 @@ def test_default_that_json_has_left_out_is_sent_on():
     assert zmesh.unpack(zmesh.pack(zmesh.unpack(b"[{}]", list[Paint]))) == [{"colour": None, "coats": 2}]
 
 
-def test_lookalikes_of_plain_values_travel_as_plain_values():
+def test_lookalikes_of_plain_values_are_sent_as_plain_values():
     safe = type("Safe", (str,), {})("text")
     sent = [safe, np.float64(0.5), np.int8(3), np.True_, range(2), collections.deque([1]), {"a": 1}.keys()]
     assert zmesh.unpack(zmesh.pack(sent)) == ["text", 0.5, 3, True, [0, 1], [1], ["a"]]
@@ -195,7 +195,7 @@ def packed(dtype, shape, data):
     ],
     ids=lambda value: "" if isinstance(value, bytes) else None,
 )
-def test_payload_that_does_not_fit_is_refused_with_the_place_and_the_value(kind, payload, said):
+def test_payload_that_does_not_fit_is_refused_with_the_path_and_the_value(kind, payload, said):
     with pytest.raises(zmesh.UsageError, match=said):
         zmesh.unpack(payload, kind)
 
@@ -217,7 +217,7 @@ def circle():
     ],
     ids=["function", "endless", "circle", "huge", "objects", "masked"],
 )
-def test_value_that_cannot_travel_is_refused_and_not_pickled(value, said):
+def test_value_that_cannot_be_serialized_is_refused_and_not_pickled(value, said):
     with pytest.raises(zmesh.UsageError, match=said):
         zmesh.pack(value)
 

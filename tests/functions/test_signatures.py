@@ -29,7 +29,7 @@ def summarize(text: Annotated[str, "what to shorten"], max_words: int = 50, *, s
     """Shorten a text."""
 
 
-def test_only_passed_arguments_travel_and_the_server_adds_its_defaults():
+def test_only_passed_arguments_are_sent_and_the_server_adds_its_defaults():
     signature = Signature(summarize)
     payload = signature.pack_arguments(("a",), {})
     assert zmesh.unpack(payload) == {"text": "a"}
@@ -138,7 +138,7 @@ def with_bad_result() -> socket.socket: ...
         ("summarize", "is not a function"),
     ],
 )
-def test_signature_that_cannot_travel_names_its_parameter(function, said):
+def test_signature_that_cannot_be_serialized_names_its_parameter(function, said):
     with pytest.raises(zmesh.UsageError, match=said):
         Signature(function)
 

@@ -8,16 +8,16 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 
 class Cable:
-    """What is sent while the cable is cut arrives when it is mended, as after a network failure."""
+    """What is sent while the cable is cut arrives when it is repaired, as after a network failure."""
 
     def __init__(self) -> None:
         self._is_whole = asyncio.Event()
-        self.mend()
+        self.repair()
 
     def cut(self) -> None:
         self._is_whole.clear()
 
-    def mend(self) -> None:
+    def repair(self) -> None:
         self._is_whole.set()
 
     async def join(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, port: int) -> None:

@@ -1,6 +1,6 @@
 """Runs the patterns' machines on simulated hosts, with sockets that behave like ZeroMQ's.
 
-A socket that connects is a DEALER, one that does not a ROUTER. As with the real ones, a connection that is made anew
+A socket that connects is a DEALER, one that does not a ROUTER. As with the real ones, a connection that is made again
 has another routing id, what is for an old one cannot be sent, and a message keeps its place among those of its
 connection. What is sent on a published socket goes to each of its subscribers. Unlike there, messages can get lost and
 come twice: worse than TCP, as full queues and retries are.

@@ -1,4 +1,4 @@
-"""Handlers that fail, loops that are left, and what is closed and opened again: it all goes on."""
+"""Handlers that fail, loops that are left, and what is closed and opened again: it all keeps working."""
 
 from __future__ import annotations
 

@@ -397,7 +397,7 @@ class ActsAtOnce(BinaryStarMachine):
 
 
 class StartsFromZero(BinaryStarMachine):
-    """Its tokens begin anew with each start."""
+    """Its tokens restart with each start."""
 
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings | {"started_at_ms": 0})
@@ -426,7 +426,7 @@ def test_the_simulation_notices_when_a_rule_is_missing(
     assert any(fails(seed) for seed in range(SEEDS))
 
 
-def test_a_server_connects_anew_to_a_silent_peer_and_after_a_suspension() -> None:
+def test_a_server_reconnects_to_a_silent_peer_and_after_a_suspension() -> None:
     """The peer's system may have ended the connection, and then nothing arrives on it any more."""
     server = BinaryStarMachine(is_primary=True, started_at_ms=1)
     server.start(0.0)

@@ -244,7 +244,7 @@ def test_a_suspended_server_does_not_give_way_to_a_peer_without_the_map(peer: st
         _exchange_statuses(holder, empty, 4.0)
         assert empty.star.state is BinaryStarState.PASSIVE
 
-    for now in (10.0, 10.1, 10.2):  # both have stood still
+    for now in (10.0, 10.1, 10.2):  # both were suspended
         _exchange_statuses(holder, empty, now)
     (active,) = (each for each in (holder, empty) if each.is_active)
     assert active.server.values == ({b"k": b"v"} if holds_data else {})
@@ -421,7 +421,7 @@ def test_a_client_that_was_disconnected_catches_up() -> None:
                 with pytest.raises(RequestTimeout, match="no server"):
                     await late.get(b"new")
             assert await bob.items() == {b"old": b"1"}
-            between.mend()
+            between.repair()
             await setting
             assert await bob.items() == {b"new": b"2", b"bob": b"3"}
             while await ann.items() != await bob.items():

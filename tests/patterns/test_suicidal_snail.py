@@ -118,7 +118,7 @@ class Publishing(PatternProcess):
 
 
 class Acting(PatternProcess):
-    """Takes one message after the other, and is sometimes too slow. When it has given up it begins anew."""
+    """Takes one message after the other, and is sometimes too slow. When it has given up it restarts."""
 
     machine_class: ClassVar[type[SnailSubscriberMachine]] = SnailSubscriberMachine
 

@@ -151,7 +151,7 @@ class JobsSubject(WorkSubject):
     settings: ClassVar[Settings] = replace(
         WorkSubject.settings,
         subject="jobs",
-        settle_s=90.0,  # a job waits for the lease of a worker that nobody can take for dead
+        settle_s=90.0,  # a job waits for the lease of a worker that nobody can declare dead
         draws=(*WorkSubject.settings.draws, Draw("empty_disk", 1, (0.1, 4.0)), Draw("pause", 1, (8.0, 14.0))),
     )
 

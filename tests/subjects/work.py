@@ -44,7 +44,7 @@ class Shift(Struct, eq=False):
 
     @property
     def goes_on(self) -> bool:
-        """Whether it may take a step now, or when its process goes on."""
+        """Whether it may take a step now, or when its process resumes."""
         return self.host.run == self.run and self.host.is_up and self.term.is_held
 
 
@@ -95,7 +95,7 @@ class Book(Struct):
 
 
 class Leaver(CoroutineProcess):
-    """A node that can be told to leave, or to rest."""
+    """A node that can be made to leave, or be drained."""
 
     def __init__(self, host: Host, main: Main) -> None:
         super().__init__(host, main)
@@ -104,7 +104,7 @@ class Leaver(CoroutineProcess):
 
 
 class WorkProcess(Leaver):
-    """A node that offers all work, until it is told to leave."""
+    """A node that offers all work, until it is made to leave."""
 
     def __init__(self, host: Host, book: Book) -> None:
         super().__init__(host, self._offer)
@@ -164,7 +164,7 @@ def _set_maintenance(process: Leaver, is_on: bool) -> None:
 
 
 def _leave(world: World, fault: Fault) -> Callable[[], None]:
-    """A node leaves in order, and comes back."""
+    """A node shuts down gracefully, and comes back."""
     host, process = world.host(fault.hosts[0]), _process(world, fault)
     if process is not None:
         host.call(lambda _now: process.leaving.set())
@@ -253,7 +253,7 @@ class Account:
     def _step(self) -> None:
         latest = self._ledger.latest.get(self._key, 0)
         if self._number < latest:
-            self._host.world.fail(self._host, f"{self._key} goes on here after it has begun elsewhere")
+            self._host.world.fail(self._host, f"{self._key} still runs here after it has begun elsewhere")
         self._ledger.latest[self._key] = self._number
 
     async def handle(self, _message: AgentMessage) -> bytes:
@@ -270,7 +270,7 @@ class Account:
 
 
 class AccountsProcess(Leaver):
-    """A node that offers the accounts, and pays into them, until it is told to leave."""
+    """A node that offers the accounts, and pays into them, until it is made to leave."""
 
     def __init__(self, host: Host, ledger: Ledger) -> None:
         super().__init__(host, self._serve)

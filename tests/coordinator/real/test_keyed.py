@@ -43,7 +43,7 @@ async def accounts_on(*nodes: zmesh.AgentNetwork) -> list[KeyedAgents]:
 
 
 @in_loop
-async def test_they_start_on_demand_and_move_with_their_state_when_nodes_come_and_go(home: Path) -> None:
+async def test_agents_start_on_demand_and_move_with_their_state_when_nodes_join_and_leave(home: Path) -> None:
     keys = [f"k{number}" for number in range(8)]
     async with Mesh(home) as mesh:
         a, b = await mesh.pair(timings=QUICK)
@@ -67,7 +67,7 @@ async def test_they_start_on_demand_and_move_with_their_state_when_nodes_come_an
 
 @pytest.mark.slow
 @in_loop
-async def test_one_that_has_moved_can_write_no_other_keys_with_its_fence(home: Path) -> None:
+async def test_an_agent_that_has_moved_can_write_no_other_keys_with_its_fence(home: Path) -> None:
     states: list[StrongValue] = []
     async with Mesh(home) as mesh:
         a, b = await mesh.pair(timings=QUICK)
@@ -93,7 +93,7 @@ async def test_one_that_has_moved_can_write_no_other_keys_with_its_fence(home: P
 
 @pytest.mark.slow
 @in_loop
-async def test_one_that_is_not_used_is_put_to_rest(home: Path) -> None:
+async def test_an_idle_agent_is_stopped(home: Path) -> None:
     Account.stopped.clear()
     async with Mesh(home) as mesh:
         a = await mesh.node("a", timings=QUICK)
@@ -112,7 +112,7 @@ class Text:
 
 
 @in_loop
-async def test_bad_use_is_told(home: Path) -> None:
+async def test_misuse_raises_an_error(home: Path) -> None:
     async with Mesh(home) as mesh:
         a = await mesh.node("a", timings=QUICK)
         accounts = await a.coordinator.keyed("nobody")

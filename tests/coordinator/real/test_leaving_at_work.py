@@ -44,7 +44,7 @@ async def other(network: zmesh.AgentNetwork) -> None:
 
 
 @in_loop
-async def test_what_a_leaving_node_had_in_hand_goes_to_another(home: Path, loop: str) -> None:
+async def test_what_a_leaving_node_was_handling_goes_to_another(home: Path, loop: str) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         got = await at_work(b)
@@ -68,7 +68,7 @@ async def test_what_a_leaving_node_had_in_hand_goes_to_another(home: Path, loop:
 
 
 @in_loop
-async def test_it_is_lost_with_its_agent_and_not_by_its_handler(
+async def test_a_message_in_flight_is_lost_with_its_agent_and_not_by_its_handler(
     home: Path, loop: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with Mesh(home) as mesh:

@@ -134,7 +134,7 @@ async def test_what_cannot_work_is_refused_at_once(home: Path) -> None:
 
 
 @in_loop
-async def test_who_has_left_is_told_so_at_once(home: Path) -> None:
+async def test_a_node_that_has_left_gets_an_error_at_once(home: Path) -> None:
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
         offer, state = a.coordinator, a.state
@@ -159,7 +159,7 @@ async def test_who_has_left_is_told_so_at_once(home: Path) -> None:
 
 
 @in_loop
-async def test_who_may_not_offer_work_or_agents_is_told_so_each_time(
+async def test_a_node_that_may_not_offer_work_or_agents_is_refused_each_time(
     home: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with Mesh(home) as mesh:
@@ -176,7 +176,7 @@ async def test_who_may_not_offer_work_or_agents_is_told_so_each_time(
 
 
 @in_loop
-async def test_periodic_work_runs_once_in_the_mesh_and_goes_on_elsewhere(home: Path, strong: str | None) -> None:
+async def test_periodic_work_runs_once_in_the_mesh_and_continues_elsewhere(home: Path, strong: str | None) -> None:
     runs: list[str] = []
 
     def on(name: str) -> object:
@@ -193,5 +193,5 @@ async def test_periodic_work_runs_once_in_the_mesh_and_goes_on_elsewhere(home: P
         await until(lambda: len(runs) >= 3, "it runs again and again")
         assert set(runs) == {"a"}
         await first.stop()
-        await until(lambda: runs[-1] == "b", "the other node goes on")
+        await until(lambda: runs[-1] == "b", "the other node continues")
         assert runs == sorted(runs)

@@ -1,4 +1,4 @@
-"""Cuts, as ``network.coordinator`` tells them: who is missing, since when, and who can still agree on strong keys."""
+"""Partitions, as ``network.coordinator`` reports them: who is missing, since when, and who has the majority."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Coroutine
 import pytest
 
 import zmesh
-from zmesh.coordinator import member_events as coordinator
+from zmesh.node import peer_cache
 from zmesh.node.peer_cache import SAVE_INTERVAL_S
 from zmesh.testing import Place, Simulation, direct
 from zmesh.testing import environment as planes
@@ -20,7 +20,7 @@ NODES = 5
 
 
 class Mesh:
-    """Nodes n0, n1 ..., and what each has been told of cuts."""
+    """Nodes n0, n1 ..., and the partitions that each has reported."""
 
     def __init__(self, simulation: Simulation, count: int = NODES) -> None:
         self.simulation = simulation
@@ -70,7 +70,7 @@ def run(scenario: Coroutine[None, None, None], simulation: Simulation) -> None:
         simulation.close()
 
 
-def test_both_sides_of_a_cut_are_told_and_which_one_can_go_on() -> None:
+def test_both_sides_of_a_partition_report_it_and_which_one_has_the_majority() -> None:
     simulation = Simulation(1)
     mesh = Mesh(simulation)
 
@@ -114,7 +114,7 @@ def test_nodes_that_leave_or_end_or_lose_their_power_one_by_one_are_no_cut() -> 
         await asyncio.sleep(20.0)
         assert [status.is_whole for name in ("n0", "n1") for status in mesh.told[name] if not status.is_whole] == []
         simulation.power_off("n1")
-        await mesh.until_missing({"n0": ["n1"]})  # it hears nobody any more: its own line may be the one that is cut
+        await mesh.until_missing({"n0": ["n1"]})  # it hears nobody any more: its own link may be the one that is cut
 
     run(scenario(), simulation)
 
@@ -212,7 +212,7 @@ def test_halves_that_have_forgotten_each_other_find_each_other(monkeypatch: pyte
 
 
 @pytest.mark.slow
-def test_without_a_look_at_earlier_addresses_they_never_do(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(coordinator, "MAX_REMEMBERED", 0)
+def test_without_cached_addresses_the_halves_never_find_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peer_cache, "MAX_REMEMBERED", 0)
     with pytest.raises(LivenessFailure):
         whole_again_after_s(monkeypatch)

@@ -57,7 +57,7 @@ async def test_renumbered_node_queues_for_a_singleton_under_its_new_number(mesh)
     await a.call(a.network.state.strong("key").put, b"")
     await _start_in_the_past(mesh, b, offer)
     await asyncio.sleep(2.0)
-    other = await offer(a)  # it removes the place with the old number
+    other = await offer(a)  # it removes the entry with the old number
     await mesh.until(lambda: len(terms) == 2, 5)
     await a.call(other.stop)
     await mesh.until(lambda: len(terms) == 3, 5)

@@ -36,14 +36,14 @@ TTL_S = 10.0
 INTERVAL_S = 10.0
 
 
-def test_there_are_never_two_at_work_and_it_goes_on_after_every_fault() -> None:
+def test_two_nodes_never_work_at_once_and_work_continues_after_every_fault() -> None:
     outcome = run_trial(draw_scenario(WorkSubject.settings, 0), WorkSubject)  # `make soak` runs more seeds
     assert not outcome.is_failure, outcome.failure
 
 
 # In the last, a lost lease is replaced before the table shows it.
 @pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.slow), 900144])
-def test_nor_two_agents_for_a_key_and_no_payment_is_lost(seed: int) -> None:
+def test_a_key_never_has_two_agents_and_no_payment_is_lost(seed: int) -> None:
     outcome = run_trial(draw_scenario(KeyedSubject.settings, seed), KeyedSubject)
     assert not outcome.is_failure, outcome.failure
 
@@ -103,7 +103,7 @@ asked: list[asyncio.Task[AgentMessage]] = []
 
 
 def steps_of_a_node_that_is_taken_for_dead(offer: Offer) -> list[str]:
-    """n1 does the work, and is cut off. n2 wrongly takes it for dead at once, and takes over. Who took which step."""
+    """n1 does the work, and is cut off. n2 wrongly presumes it dead at once, and takes over. Who took which step."""
     steps: list[str] = []
     is_cut = asyncio.Event()
 
@@ -197,7 +197,7 @@ def test_after_a_cut_without_any_majority_nobody_waits_for_leases_of_before() ->
         await asyncio.sleep(1.5 * TTL_S)
         steps.clear()
         simulation.heal()
-        await simulation.until(lambda: steps, TTL_S / 2, "the work goes on")
+        await simulation.until(lambda: steps, TTL_S / 2, "the work continues")
 
     simulation = Simulation(0)
     try:
@@ -242,11 +242,11 @@ def steps_over_long_lines(preset: PresetName) -> int:
 
 
 @pytest.mark.slow
-def test_work_goes_on_over_long_lines_even_without_their_preset() -> None:
+def test_work_continues_over_high_latency_links_even_without_their_preset() -> None:
     assert steps_over_long_lines("lan") >= 999
 
 
-def test_a_run_that_was_broken_off_is_made_again_and_those_left_out_are_told() -> None:
+def test_an_interrupted_run_is_repeated_and_skipped_runs_are_reported() -> None:
     begun: list[tuple[str, float]] = []
     left_out: list[str] = []
 
@@ -298,7 +298,7 @@ def report_of(file: str) -> Callable[[], None]:
 @pytest.mark.parametrize(
     ("other", "kind"), [((2, report), "interval_differs"), ((1, report_of("stock.py")), "shared_work_name")]
 )
-def test_other_work_of_the_same_name_is_told_where_it_does_not_run(
+def test_other_work_of_the_same_name_is_reported_where_it_does_not_run(
     other: tuple[float, Callable[[], None]], kind: str
 ) -> None:
     told: list[tuple[str, str]] = []
@@ -510,13 +510,13 @@ RETURN_SEEDS = (1, 2, 3)  # the two hosts race to end each other's leases, so a 
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", RETURN_SEEDS)
-def test_a_node_that_returns_takes_no_work_from_one_that_it_still_takes_for_dead(seed: int) -> None:
+def test_a_node_that_returns_takes_no_work_from_one_that_it_still_presumes_dead(seed: int) -> None:
     mesh = play(return_to_the_store_first, seed)
     assert (mesh.holders, mesh.has_dropped_agents("steady")) == (["back", "steady"], False)
 
 
 @pytest.mark.slow
-def test_it_would_if_it_trusted_its_view_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_returning_node_would_take_work_if_it_trusted_its_view_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Partitions, "is_liveness_reliable", lambda _self: True)
     assert any(len(play(return_to_the_store_first, seed).holders) > 2 for seed in RETURN_SEEDS)
 
@@ -559,7 +559,7 @@ def test_work_moves_away_from_a_node_that_a_new_policy_forbids_to_do_it(caplog: 
 
 
 @pytest.mark.slow
-def test_it_would_stay_if_its_leases_were_renewed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_forbidden_work_would_stay_if_its_leases_were_renewed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(StrongAccessCheck, "renewable", lambda _self, _node_id, message: message)
     with pytest.raises(LivenessFailure):
         play(forbid_the_first_host)

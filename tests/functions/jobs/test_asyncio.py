@@ -49,7 +49,7 @@ async def test_a_step_that_has_succeeded_at_its_second_try_does_not_run_again(me
     await asyncio.sleep(0.5)
     await restart(a, order)
     assert await store.call(job.result) == [2, 3]
-    assert 3.0 < mesh.now - times[0] < 3.4, "the long sleep was taken for the pause, or began anew"
+    assert 3.0 < mesh.now - times[0] < 3.4, "the long sleep was taken for the pause, or restarted"
     assert len(keys) == 3
     assert not a.incidents("job_steps_unused")
 
@@ -146,6 +146,6 @@ class Box:
 
 @pytest.mark.parametrize("kind", [dict.fromkeys, lambda members: {None, *members}])
 def test_a_step_is_the_same_in_any_order_of_a_dict_or_set_that_cannot_be_sorted(kind):
-    """The order of a set of texts differs in each process. These numbers collide, so theirs is that of insertion."""
+    """The order of a set of strings differs in each process. These numbers collide, so theirs is that of insertion."""
     first, same, other = (Step(print, ([Box(kind(each))],), {}).identity for each in ([0, 64], [64, 0], [0, 65]))
     assert first == same != other

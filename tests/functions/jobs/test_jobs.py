@@ -157,7 +157,7 @@ async def test_a_question_takes_the_first_answer_that_fits(mesh):
 
 
 @simulated
-async def test_jobs_that_wait_hold_no_place_and_take_turns_when_they_go_on(mesh):
+async def test_suspended_jobs_use_no_slot_and_queue_for_one_when_they_resume(mesh):
     running = []
 
     @zmesh.function(durable=True, concurrency=1)
@@ -176,7 +176,7 @@ async def test_jobs_that_wait_hold_no_place_and_take_turns_when_they_go_on(mesh)
 
 
 @simulated
-async def test_a_job_that_waits_for_its_children_leaves_them_its_place(mesh):
+async def test_a_job_that_waits_for_its_children_leaves_them_its_slot(mesh):
     @zmesh.function(durable=True, concurrency=1)
     async def leaves(context: zmesh.Context, depth: int) -> int:
         children = [await context.network.remote(leaves).spawn(depth - 1) for _ in range(2 if depth else 0)]
@@ -186,7 +186,7 @@ async def test_a_job_that_waits_for_its_children_leaves_them_its_place(mesh):
 
 
 @simulated
-async def test_errors_are_retried_with_pauses_and_retry_goes_on_from_the_steps(mesh):
+async def test_errors_are_retried_with_backoff_and_retry_continues_from_the_steps(mesh):
     steps, starts = [], []
 
     def fetch() -> int:
@@ -286,7 +286,7 @@ async def test_work_goes_to_whoever_is_free(mesh):
 async def test_jobs_are_listed_counted_and_found(mesh):
     node = await mesh.node("worker")
     assert (await node.jobs.list(), await node.jobs.counts()) == ([], [])
-    assert not (await node.state.strong_status()).voters  # looking creates no store
+    assert not (await node.state.strong_status()).voters  # reading creates no store
     await node.serve(approve)
     asking = await node.jobs.spawn("approve", b'{"what": "tea"}', owner="anna", tags={"chat": "7"})
     await until(asking, JobState.ASKING)
@@ -354,7 +354,7 @@ async def test_the_oldest_ended_jobs_are_removed_whole(mesh):
 
 
 @simulated
-async def test_a_waiter_is_told_when_its_node_leaves(mesh):
+async def test_a_waiter_gets_an_error_when_its_node_leaves(mesh):
     node = await mesh.node("worker")
     waiting = asyncio.create_task((await node.remote(keep).spawn(b"")).result())
     await asyncio.sleep(1.0)
@@ -364,7 +364,7 @@ async def test_a_waiter_is_told_when_its_node_leaves(mesh):
 
 
 @simulated
-async def test_a_wait_misses_no_end_that_has_come_since_its_first_look(mesh, monkeypatch):
+async def test_a_wait_misses_no_end_that_has_come_since_its_first_read(mesh, monkeypatch):
     node = await serving(mesh, approve)
     job = await node.remote(approve).spawn("tea")
     await until(job, JobState.ASKING)  # the watch outlasts this

@@ -117,7 +117,7 @@ def test_the_first_job_of_the_manual_runs(tmp_path):
     assert (done.stdout.splitlines()[-1], done.stderr) == ("A report on tides", "")
 
 
-def test_a_cancelled_plain_job_keeps_its_place_until_its_thread_ends(tmp_path):
+def test_a_cancelled_plain_job_keeps_its_slot_until_its_thread_ends(tmp_path):
     began, may_end = threading.Semaphore(0), threading.Event()
 
     @zmesh.function(durable=True, concurrency=1)
@@ -136,7 +136,7 @@ def test_a_cancelled_plain_job_keeps_its_place_until_its_thread_ends(tmp_path):
             assert await asyncio.to_thread(began.acquire, timeout=PATIENCE_S)
             await first.cancel()
             second = await network.remote(slow).spawn()
-            for _ in range(5):  # each is a turn through the store, in which the worker would claim it
+            for _ in range(5):  # each is a round trip to the store, in which the worker would claim it
                 await network.state.strong("turn").put(b"")
             assert (await second.status()).state == "queued"
             may_end.set()

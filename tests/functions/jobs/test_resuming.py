@@ -42,7 +42,7 @@ async def until(node, job, state):
 
 
 class Counting:
-    """A job of three steps that take a second each."""
+    """A job of three steps of one second each."""
 
     def __init__(self):
         self.begun, self.keys = [], set()
@@ -70,7 +70,7 @@ async def counting_on(mesh, store, first, second):
 
 
 @directed
-async def test_a_killed_job_goes_on_without_repeating_a_recorded_step(mesh):
+async def test_a_killed_job_resumes_without_repeating_a_recorded_step(mesh):
     store, a, b = await nodes_of(mesh, "a", "b")
     counting, job = await counting_on(mesh, store, a, b)
     mesh.kill("a")
@@ -96,7 +96,7 @@ async def test_a_frozen_worker_records_nothing_after_another_has_taken_its_job(m
 
 @pytest.mark.parametrize("write", ["step", "end"])
 @directed
-async def test_a_worker_that_has_not_heard_of_its_loss_records_nothing(mesh, write):
+async def test_a_worker_that_has_not_heard_that_it_lost_its_claim_records_nothing(mesh, write):
     store, a = await nodes_of(mesh, "a")
     begun = []
 
@@ -137,7 +137,7 @@ async def test_a_node_hands_its_job_over_between_two_steps(mesh, way):
 
 
 @directed
-async def test_a_drained_worker_is_not_listed_again_when_it_sees_its_own_end_early(mesh, monkeypatch):
+async def test_a_drained_worker_does_not_register_again_when_it_sees_its_own_end_early(mesh, monkeypatch):
     revoke = StrongClient.revoke
 
     async def answered_late(client, lease, timeout_s):
@@ -294,7 +294,7 @@ async def jobs_that_do_not_fit(mesh, is_step):
 
 @pytest.mark.parametrize("is_step", [True, False])
 @directed
-async def test_a_job_that_does_not_fit_on_the_disk_says_so_and_goes_on_when_there_is_room(mesh, is_step):
+async def test_a_job_that_does_not_fit_on_the_disk_says_so_and_continues_when_there_is_room(mesh, is_step):
     store, a, jobs = await jobs_that_do_not_fit(mesh, is_step)
     status = await store.call(jobs[0].status)
     assert (status.state, "waits for room" in status.obstacle) == (JobState.RUNNING, True)

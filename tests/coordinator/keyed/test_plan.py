@@ -21,7 +21,9 @@ def hosts(count: int, resting: set[int]) -> list[Host]:
     resting=st.sets(st.integers(1, 6)),
     owners=st.lists(st.integers(0, 8), min_size=SLOTS, max_size=SLOTS),
 )
-def test_all_have_equally_many_and_as_few_as_possible_move(count: int, resting: set[int], owners: list[int]) -> None:
+def test_all_hosts_have_equally_many_slots_and_as_few_as_possible_move(
+    count: int, resting: set[int], owners: list[int]
+) -> None:
     there = hosts(count, resting)
     able = [number for number in range(1, count + 1) if number not in resting]
     moves = plan(there, owners)
@@ -37,8 +39,8 @@ def test_all_have_equally_many_and_as_few_as_possible_move(count: int, resting: 
     assert len(moves) == SLOTS - kept
 
 
-def test_a_node_with_a_second_place_gets_no_more_than_others() -> None:
-    """It was cut off, and its earlier place has not ended yet."""
+def test_a_node_with_a_second_entry_gets_no_more_than_others() -> None:
+    """It was cut off, and its earlier entry has not ended yet."""
     there = hosts(3, set())
     again = Host(there[0].entry, 0, 9)
     assert plan([*there, again], [0] * SLOTS) == plan(there, [0] * SLOTS)

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import zmesh
-from tests.coordinator.test_singletons import TRUSTING, hub_of
+from tests.coordinator.test_singletons import LONG_VALIDITY, hub_of
 from tests.support.directed import directed
 from zmesh.coordinator.keyed.table import SLOTS
 from zmesh.coordinator.singletons import VALIDITY_S
@@ -82,7 +82,7 @@ async def test_a_plain_handler_runs_only_while_its_node_relies_on_its_lease(mesh
 @directed
 async def test_the_next_owner_waits_as_long_as_the_last_one_relies_on_its_lease(mesh):
     clerks = Clerks(mesh)
-    first, theirs, hub, ours, key = await first_has_the_key(mesh, clerks, timings=TRUSTING)
+    first, theirs, hub, ours, key = await first_has_the_key(mesh, clerks, timings=LONG_VALIDITY)
 
     async def keep_asking():
         while True:

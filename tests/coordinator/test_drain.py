@@ -26,7 +26,7 @@ def status_of(node):
 
 
 @directed
-async def test_only_who_administers_the_mesh_drains_another_node_or_ends_that(mesh):
+async def test_only_an_administrator_drains_another_node_or_ends_that(mesh):
     a, b = await mesh.node("a"), await mesh.node("b")
     await a.call(a.network.apply_policy, POLICY)
     with pytest.raises(zmesh.Refused, match="does not let b"):
@@ -47,7 +47,7 @@ def test_any_kind_of_unfinished_work_is_unfinished(kind):
 
 
 @directed
-async def test_who_drains_another_node_is_told_what_is_left_there_after_its_time(mesh):
+async def test_draining_another_node_returns_what_is_left_there_after_the_timeout(mesh):
     a, b = await mesh.node("a"), await mesh.node("b")
     agent = await b.agent(9)
     await b.call(agent.send, 9, b"unread")
@@ -58,7 +58,7 @@ async def test_who_drains_another_node_is_told_what_is_left_there_after_its_time
 
 
 @directed
-async def test_who_drains_a_node_that_does_not_answer_learns_that_it_may_still_happen(mesh):
+async def test_draining_a_node_that_does_not_answer_says_that_it_may_still_happen(mesh):
     a, b = await mesh.node("a"), await mesh.node("b")
     with mesh.paused("b"), pytest.raises(zmesh.RequestTimeout, match="'zmesh drain b --end' puts it back"):
         await a.call(a.network.drain, 0.1, node_id="b")

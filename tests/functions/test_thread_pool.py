@@ -22,7 +22,7 @@ def alone(home):
     return zmesh.AgentNetwork(zmesh.NetworkConfig(home=home, listen="127.0.0.1", mdns=False))
 
 
-def test_jobs_that_block_get_a_thread_each_and_have_their_context():
+def test_calls_that_block_get_a_thread_each_and_have_their_context():
     variable, together = contextvars.ContextVar("number"), threading.Barrier(8, timeout=PATIENCE_S)
 
     def work():
@@ -59,7 +59,7 @@ def test_a_thread_that_outlasts_its_call_is_a_problem_until_it_ends():
     asyncio.run(main())
 
 
-def test_a_cancelled_call_keeps_its_place_until_its_thread_ends(tmp_path):
+def test_a_cancelled_call_keeps_its_slot_until_its_thread_ends(tmp_path):
     may_end, notes = threading.Event(), []
 
     @zmesh.function(concurrency=1)

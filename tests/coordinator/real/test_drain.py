@@ -1,4 +1,4 @@
-"""A node in maintenance gets no new work by capability, everything else, and tells when its work is done."""
+"""A node in maintenance gets no new work by capability, everything else, and reports when its work is done."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def two_workers(mesh: Mesh) -> tuple[zmesh.AgentNetwork, zmesh.AgentNetwor
 
 
 def statuses(seen_by: zmesh.AgentNetwork, node_id: str) -> set[NodeStatus]:
-    """How the node stands there, and each of its agents."""
+    """The status of the node there, and of each of its agents."""
     node = next(info for info in seen_by.registry.nodes() if info.node_id == node_id)
     return {node.status, *(agent.status for agent in seen_by.registry.agents(node_id=node_id))}
 
@@ -86,7 +86,7 @@ async def test_without_the_rule_a_node_in_maintenance_is_given_work(home: Path) 
 
 
 @in_loop
-async def test_maintenance_is_told_once_and_who_comes_later_knows_of_it(home: Path) -> None:
+async def test_maintenance_is_announced_once_and_later_nodes_know_of_it(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         told: list[tuple[Kind, NodeStatus]] = []
@@ -162,7 +162,7 @@ async def test_drain_waits_for_messages_to_be_read(home: Path) -> None:
 
 
 @in_loop
-async def test_drain_ends_though_shared_state_goes_on(home: Path) -> None:
+async def test_drain_ends_although_shared_state_keeps_sending(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         await a.state.strong("number").put(b"")
@@ -212,14 +212,14 @@ async def test_nothing_that_was_given_to_a_node_is_lost_when_it_drains_and_leave
         assert not await b.drain(timeout_s=PATIENCE_S)
         await b.leave_network()
         after = len(workers)
-        await until(lambda: len(workers) > after + 20, "the work goes on")
+        await until(lambda: len(workers) > after + 20, "the work continues")
         stop.set()
         await asyncio.gather(*asking)
         assert set(workers[after:]) == {3}
 
 
 @in_loop
-async def test_who_drains_a_network_that_is_left_is_told(home: Path) -> None:
+async def test_drain_raises_if_the_network_is_left_meanwhile(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         seven, _ = await agents(a, b)

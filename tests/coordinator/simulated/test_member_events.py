@@ -19,7 +19,7 @@ from zmesh.testing.environment import SimulatedHome
 
 RESUME_S, FORGET_S = 30.0, 60.0
 CONFIG = NetworkConfig(mesh="simulated", timings=Timings(resume_window_s=RESUME_S, forget_after_s=FORGET_S))
-DEAD_S = 8.0  # after so long a silence a node is taken for dead
+DEAD_S = 8.0  # after so long a silence a node is presumed dead
 HOUR_S = 3600.0
 
 
@@ -138,7 +138,7 @@ def test_a_node_that_has_left_is_listed_for_a_while_without_its_agents() -> None
     run(scenario)
 
 
-def test_handlers_for_a_node_that_is_taken_for_dead_are_stopped() -> None:
+def test_handlers_for_a_node_that_is_presumed_dead_are_stopped() -> None:
     async def scenario(simulation: Simulation, server: Server, network: AgentNetwork) -> None:
         agent = await network.register_agent(2)
         asking = asyncio.create_task(agent.request(1, b"work", timeout_s=HOUR_S))
@@ -184,7 +184,7 @@ def test_work_that_comes_again_after_maintenance_is_drained_again() -> None:
     run(scenario)
 
 
-def test_a_renewed_certificate_is_told_to_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_renewed_certificate_is_announced_to_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
     async def renew_once(credentials: SimulatedHome, *, renewed: Callable[[], None], **_: object) -> None:
         await asyncio.sleep(5.0)
         credentials.identity = replace(credentials.identity, certificate=b"new")

@@ -1,4 +1,4 @@
-"""Keyed agents whose code fails, hangs, is crowded or waits in a circle, on the virtual clock."""
+"""Keyed agents whose code fails, hangs, is crowded or deadlocks, on the virtual clock."""
 
 import asyncio
 import gc
@@ -10,7 +10,7 @@ from itertools import count
 import pytest
 
 import zmesh
-from tests.coordinator.test_keyed import ask
+from tests.coordinator.keyed.test_keyed import ask
 from tests.coordinator.test_singletons import hub_of
 from tests.support.directed import directed
 from zmesh.coordinator.keyed.runner import HELD_UP_S, STOP_S, RunningKey
@@ -128,7 +128,7 @@ async def test_an_idle_agent_that_hangs_in_stop_keeps_no_other_from_ending_and_n
         await ask(hub, agents, key=key)
     await mesh.until(lambda: agents.running == 1 and len(rooms.stopped) == 10, 1.0)
     await mesh.until(lambda: not agents.running, STOP_S + 1)
-    await asyncio.sleep(0.2)  # until the next look for idle agents
+    await asyncio.sleep(0.2)  # until the next check for idle agents
     gc.collect()
     kept = [each.name.key for each in gc.get_objects() if type(each) is RunningKey and each.name.name == "brief"]
     assert len(kept) <= 2, "only the variables of loops may still refer to a key"
@@ -292,7 +292,7 @@ async def test_crowded_keys_hold_up_no_other_and_keep_the_order_of_their_request
 
 
 @directed
-async def test_one_request_of_a_circle_fails_at_once_and_names_the_circle(mesh):
+async def test_one_request_of_a_deadlock_fails_at_once_and_names_the_cycle(mesh):
     rooms = Rooms()
     hub, first, _ = await hosts(mesh, rooms)
     ours, _, desks = await rooms.offer(hub), await rooms.offer(hub, "desk"), await rooms.offer(first, "desk")
@@ -373,7 +373,7 @@ async def test_agents_answer_while_the_leader_of_the_store_is_slow(mesh):
 @pytest.mark.slow
 @pytest.mark.parametrize("sleeper", ["hub", "second"])
 @directed
-async def test_all_keys_answer_on_all_nodes_soon_after_a_node_has_stood_still(mesh, sleeper):
+async def test_all_keys_answer_on_all_nodes_soon_after_a_node_was_stalled(mesh, sleeper):
     class Echo:
         def handle(self, message):
             return b""

@@ -1,4 +1,4 @@
-"""Work goes to whoever is free."""
+"""Calls of a function with ``concurrency`` go to whichever worker has a free slot."""
 
 import asyncio
 from collections import Counter
@@ -11,7 +11,7 @@ from tests.support.directed import directed
 
 
 class Worker:
-    """Serves ``work`` and ``items`` with one place each, and notes what it runs."""
+    """Serves ``work`` and ``items`` with one slot each, and records what it runs."""
 
     def __init__(self, name, needs_s):
         self.name, self.needs_s, self.begun, self.running = name, needs_s, [], 0
@@ -126,7 +126,7 @@ async def test_waiting_counts_for_the_timeout_of_a_call_but_not_of_a_map_that_mo
 
 
 @directed
-async def test_no_place_stays_empty_for_wrong_cancelled_or_frozen_callers(mesh):
+async def test_no_slot_stays_empty_for_wrong_cancelled_or_frozen_callers(mesh):
     a, b, _ = await mesh.node("a"), await mesh.node("b"), await worker(mesh, "only", 0.1)
     began = mesh.now
     wrong = await asyncio.gather(*(call(a, "text") for _ in range(10)), return_exceptions=True)
