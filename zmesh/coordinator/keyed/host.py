@@ -107,7 +107,8 @@ class KeyedHost:
             except NetworkError as error:
                 await retry.pause(error)
             finally:
-                self._term = self._adaptive_lease = None
+                self._term = None
+                self._adaptive_lease = None
                 for number in range(SLOTS):  # other nodes may run the agents now
                     self._runner.drop(number)
                 await finished(self._release(term))
