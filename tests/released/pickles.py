@@ -134,12 +134,36 @@ async def later_values(network: zmesh.AgentNetwork) -> AsyncIterator[object]:
     yield importlib.import_module("zmesh.gateway").Limits()
 
 
+async def _greet(context: zmesh.Context, name: str) -> str:
+    return await context.step(_greeting, name)
+
+
+async def _greeting(name: str) -> str:
+    return f"hello, {name}"
+
+
+async def job_values(network: zmesh.AgentNetwork) -> AsyncIterator[object]:
+    """What releases with functions, jobs and an inventory hand out as well."""
+    await network.serve(zmesh.function(durable=True)(_greet), name="greet")
+    job = await network.remote("greet").spawn(name="desk")
+    await job.result(30.0)
+    yield await job.status()
+    yield (await job.steps())[0]
+    yield await network.jobs.counts()
+    yield (await network.functions())[0]
+    network.invite()
+    listing = await network.inventory()
+    for each in (listing, listing.machines[0], listing.invitations[0], await network.policy_status()):
+        yield each
+
+
 async def values() -> list[object]:
     with tempfile.TemporaryDirectory() as home:
         settings = {"mesh": "kept", "node_id": "desk", "listen": "tcp://127.0.0.1:0", "durable_attempts": 1}
         async with zmesh.AgentNetwork(zmesh.NetworkConfig(home=Path(home), mdns=False, **settings)) as network:
             found = [*made_values(), *[each async for each in given_values(network)]]
             found += [each async for each in later_values(network)] if hasattr(network, "seal") else []
+            found += [each async for each in job_values(network)] if hasattr(network, "jobs") else []
             return [*found, await network.drain()]
 
 

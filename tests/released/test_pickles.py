@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import importlib
+import inspect
 import io
 import lzma
 import pickle
 import subprocess
 import sys
+import typing
 from pathlib import Path
 
+import msgspec
+import pydantic
 import pytest
 
 import zmesh
 import zmesh.security
 from tests.released.pickles import contents
-from tests.released.surface import RELEASES
+from tests.released.surface import PUBLIC, RELEASES, public_names
 
 pytestmark = pytest.mark.computes
 
@@ -100,3 +104,24 @@ def test_former_modules_hide_no_file_and_each_is_needed():
 def test_a_former_module_has_no_other_names(module):
     with pytest.raises(AttributeError, match=f"module '{module}' has no attribute 'Link'"):
         _ = importlib.import_module(module).Link
+
+
+def exported_by(module: str):
+    """The classes and functions of a public module."""
+    offered = [getattr(importlib.import_module(module), name) for name in public_names(importlib.import_module(module))]
+    return [each for each in offered if isinstance(each, type) or inspect.isfunction(each)]
+
+
+@pytest.mark.parametrize("module", PUBLIC)
+def test_todays_pickles_name_only_public_modules(module):
+    """So moving a definition needs no entry in ``zmesh/base/moved.py``. The remedy is ``@exported_from``."""
+    offered = exported_by(module)
+    assert [each.__qualname__ for each in offered if each.__module__ not in PUBLIC] == []
+    assert [loaded(pickle.dumps(each)) for each in offered] == offered
+
+
+def test_annotations_of_public_classes_still_resolve_in_their_own_module():
+    assert typing.get_type_hints(zmesh.NetworkConfig)["home"] is Path
+    assert msgspec.inspect.type_info(zmesh.JobStatus).fields
+    files = pydantic.TypeAdapter(zmesh.security.StateFiles).validate_python({"weak": "a", "strong": "b"})
+    assert files.weak == Path("a")

@@ -38,16 +38,16 @@ def log_at_info_level(caplog: pytest.LogCaptureFixture) -> None:
 @pytest.fixture(params=["3bc55f2", "3503b9f"])
 def earlier_version(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     """The source of a version that was released before there were rulings of the authority."""
-    return _source_of(request.param, tmp_path)
+    return source_of(request.param, tmp_path)
 
 
 @pytest.fixture
 def version_without_relays(tmp_path: Path) -> Path:
     """The source of the last such release."""
-    return _source_of("19455695", tmp_path)
+    return source_of("19455695", tmp_path)
 
 
-def _source_of(commit: str, tmp_path: Path) -> Path:
+def source_of(commit: str, tmp_path: Path) -> Path:
     packed = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
     if packed.returncode:
         pytest.skip(f"the commit {commit} is not in this clone")

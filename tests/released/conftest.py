@@ -1,0 +1,38 @@
+import tarfile
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.released.stored_home import MESH
+from zmesh.security import Keystore
+from zmesh.transport import connections  # imported now, or it would keep the patched clock for later tests
+
+DAY_S = 86_400
+
+
+@pytest.fixture
+def unpack(tmp_path, monkeypatch):
+    """Unpacks an archive, and sets the date to some days after it was written: certificates and tokens expire."""
+
+    def unpacked(name: str, days: int) -> Path:
+        with tarfile.open(Path(__file__).parent / name) as archive:
+            members = archive.getmembers()
+            for member in members:  # with the modes, which keys must have, and without the owner
+                path = tmp_path / member.name
+                if member.isdir():
+                    path.mkdir()
+                else:
+                    path.write_bytes(archive.extractfile(member).read())
+                path.chmod(member.mode)
+        for addresses in tmp_path.glob("*/nodes/*/addresses"):
+            assert Keystore(tmp_path, MESH).remembered() == ("tcp://127.0.0.1:30975",)
+            addresses.unlink()  # it would be dialled, and anybody may have that port
+        assert list(tmp_path.rglob("addresses")) == []
+        real = time.time_ns
+        ahead_ns = (int(max(member.mtime for member in members)) + days * DAY_S) * 10**9 - real()
+        monkeypatch.setattr(time, "time_ns", lambda: real() + ahead_ns)
+        monkeypatch.setattr(connections, "time_ns", time.time_ns)
+        return tmp_path
+
+    return unpacked

@@ -1,0 +1,40 @@
+"""A node of the last release and one of today work together, in both directions."""
+
+import asyncio
+import json
+import sys
+from pathlib import Path
+
+from tests.released import peer
+from tests.released.surface import RELEASES
+from tests.support.processes import start
+from tests.support.real_fixtures import source_of
+from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop
+
+
+def expected_from(node_id):
+    return {
+        "call": f"call by {node_id}",
+        "job": f"job by {node_id}",
+        "stream": ["one", "two"],
+        "state": ["weak", "strong"],
+        "activity": node_id,
+        "received": ["durable", "plain", "published"],
+    }
+
+
+@in_loop
+async def test_a_node_of_the_last_release_works_in_todays_mesh(tmp_path: Path):
+    source = source_of(RELEASES[-1].name, tmp_path)
+    async with Mesh(tmp_path / "new") as mesh, asyncio.timeout(2 * PATIENCE_S):
+        new = peer.Peer(await mesh.node("new"), "old")
+        await new.offer()
+        old = start([sys.executable, peer.__file__, str(tmp_path / "old"), new.network.invite()], source)
+        try:
+            imported = await asyncio.to_thread(old.stdout.readline)
+            assert imported.decode().startswith(str(source))
+            assert await new.use() == expected_from("old")
+            assert json.loads(await asyncio.to_thread(old.stdout.readline)) == expected_from("new")
+        finally:
+            old.kill()
+            await asyncio.to_thread(old.communicate)
