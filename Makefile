@@ -21,6 +21,7 @@ help:
 	@echo 'make test-all  the same, then the slow tests and those with root, servers and a browser (15 to 20 minutes)'
 	@echo 'make check     lint, types and import contracts'
 	@echo 'make mistakes  plant the mistakes of tests/mistakes, one at a time, and see the quick tests catch each'
+	@echo 'make mutants   mutation testing of FILES with their tests (TESTS, SINCE, SAMPLE, SEED)'
 	@echo 'make docs      write the API reference and the lists of commands from the source'
 	@echo 'make bench     measure; writes perf/results/*.json'
 	@echo 'make compare   measure beside other libraries, which it installs; writes docs/figures.md'
@@ -117,6 +118,7 @@ test-all: test test-rest
 # What `make test` leaves out. What these tests need is downloaded side by side.
 .PHONY: test-rest
 test-rest: $(VENV)/.installed-dev
+	@$(MAKE) --no-print-directory -s $(VENV)/.installed-mutants
 	@$(MAKE) --no-print-directory system-packages & packages=$$!; \
 	$(MAKE) --no-print-directory -s $(NEWER)/.installed & newer=$$!; \
 	$(MAKE) --no-print-directory servers; wait $$packages; wait $$newer
@@ -125,6 +127,15 @@ test-rest: $(VENV)/.installed-dev
 .PHONY: mistakes
 mistakes: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.mistakes.plant
+
+$(VENV)/.installed-mutants: $(VENV)/.installed-dev
+	$(BIN)/python $(PIP) 'cosmic-ray>=8.4'
+	@touch $@
+
+.PHONY: mutants
+mutants: $(VENV)/.installed-mutants
+	@$(BIN)/python -m tests.mutants $(FILES) $(if $(TESTS),--tests $(TESTS)) $(if $(SINCE),--since $(SINCE)) \
+	  $(if $(SAMPLE),--sample $(SAMPLE)) $(if $(SEED),--seed $(SEED))
 
 .PHONY: bench
 bench: $(VENV)/.installed-dev

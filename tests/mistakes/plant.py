@@ -78,14 +78,19 @@ def write(path, text):
         compiled.unlink()
 
 
+def copy_checkout(copy):
+    for path in [ROOT / "pyproject.toml", ROOT / "setup.cfg", *ROOT.glob("*.md")]:
+        shutil.copy(path, copy)
+    for name in COPIED:
+        shutil.copytree(ROOT / name, copy / name, symlinks=True)
+
+
 def main(words):
     chosen = {name: each for name, each in mistakes().items() if not words or any(word in name for word in words)}
     caught = 0
     with tempfile.TemporaryDirectory() as directory:
         copy = Path(directory)
-        shutil.copy(ROOT / "pyproject.toml", copy)
-        for name in COPIED:
-            shutil.copytree(ROOT / name, copy / name, symlinks=True)
+        copy_checkout(copy)
         for name, mistake in chosen.items():
             found = verdict(copy, mistake)
             caught += found.startswith("caught")
