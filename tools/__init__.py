@@ -1,4 +1,19 @@
-"""The programs ``zmesh-node`` and ``zmesh``.
+"""The programs ``zmesh-node``, which runs a node, and ``zmesh``, the command-line tool.
+
+Both offer the same commands: ``zmesh-node`` at its prompt, and ``zmesh`` in a shell. A command is a decorated function
+that yields reports, each with lines for people and fields for JSON. Joining a mesh takes a second, so ``zmesh`` first
+passes its command to a node that runs on this machine, through that node's *command socket*. Only if there is none does
+it execute the command itself.
+
+- ``start.py``: the entry points of both programs.
+- ``main.py``: ``zmesh`` as a client of the command socket. It must stay quick to import.
+- ``cli.py``: ``zmesh`` without a running node: parses the command line, and joins the mesh if necessary.
+- ``node.py``: ``zmesh-node``, with its prompt.
+- ``node_agents.py``: the agents of ``zmesh-node``, including those that ``--agent`` loads.
+- ``command_server.py``: the node's side of the command socket.
+- ``framework/``: what all commands share: declaration, arguments, output, exit codes, the terminal.
+- ``commands/``: the commands for using and inspecting a mesh.
+- ``admin/``: the commands for administering it.
 
 The directory is ``tools/`` at the top of the repository, but can only be imported as ``zmesh.tools``, so that it never
 shadows a user's own module ``tools``.

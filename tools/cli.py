@@ -1,6 +1,9 @@
-"""``zmesh``, the shell command to create a mesh, invite machines, inspect the mesh, and send to its agents.
+"""``zmesh`` when no running node executes the command: it parses the command line, and runs the command itself.
 
-The commands are in the files of their subjects. docs/commands.md describes their arguments, output and exit codes.
+``main.py`` has tried the command socket before. A command first tries this machine's files (``Command.on_disk``). If
+those are not enough, the program joins the mesh as a client, runs the command, and leaves.
+
+The commands are in ``commands/`` and ``admin/``. docs/commands.md describes their arguments, output and exit codes.
 """
 
 from __future__ import annotations
@@ -36,8 +39,8 @@ import zmesh.tools.commands.state
 import zmesh.tools.commands.state_files
 from zmesh.base.config import CLIENT_SETTINGS, LISTEN, NetworkConfig
 from zmesh.errors import Refused, RequestTimeout, UnknownAgent, UsageError
-from zmesh.tools.admin.audit import noted
-from zmesh.tools.framework.command_socket import silent_node
+from zmesh.tools.admin.audit import audited
+from zmesh.tools.framework.command_socket import describe_unresponsive_node
 from zmesh.tools.framework.console import (
     Console,
     ExitCode,
@@ -51,15 +54,15 @@ from zmesh.tools.framework.console import (
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.options import (
     GROUPS,
-    ClientChoice,
+    ClientSettings,
     Command,
-    NodeRuns,
+    NodeIsRunning,
     Parser,
     Reports,
     add_flags,
     by_topic,
-    choose,
     listed_commands,
+    load_settings,
     local_addresses,
 )
 from zmesh.tools.framework.terminal import StopRequest, cancelled, stop_on_signals
@@ -78,45 +81,45 @@ directory; 3 refused by the mesh; 4 no node answered, or no such agent, key or j
 not completely; 130 interrupted."""
 
 
-def main(argv: Sequence[str] | None = None, *, objection: str = "") -> int:
+def main(argv: Sequence[str] | None = None, *, node_error: str = "") -> int:
     """Run ``zmesh``. ``argv`` does not include the program's name. Returns the exit code.
 
-    ``objection`` is the error of a running node that has not understood the command.
+    ``node_error`` is the error of a running node that has not understood the command.
     """
-    return run_program("zmesh", lambda: _main(argv, objection))
+    return run_program("zmesh", lambda: _main(argv, node_error))
 
 
-def _main(argv: Sequence[str] | None, objection: str) -> int:
+def _main(argv: Sequence[str] | None, node_error: str) -> int:
     parsed = shell_parser().parse_args(argv)
     command: Command = parsed.chosen
     arguments = command.values(parsed)
-    choice = choose(ClientChoice, (*CLIENT_SETTINGS, LISTEN), parsed)
-    console = Console(sys.stdout, as_json=choice.json, lost=output_lost)
-    with noted(command.name, choice, arguments):
-        if objection and (command.needs_node or arguments.get("durable")):
-            raise _outdated(objection)
+    settings = load_settings(ClientSettings, (*CLIENT_SETTINGS, LISTEN), parsed)
+    console = Console(sys.stdout, as_json=settings.json, lost=output_lost)
+    with audited(command.name, settings, arguments):
+        if node_error and (command.needs_node or arguments.get("durable")):
+            raise _outdated(node_error)
         try:
-            return _run(command, choice, console, arguments)
-        except NodeRuns:
-            if objection and command.in_node is not None:
-                raise _outdated(objection) from None
+            return _run(command, settings, console, arguments)
+        except NodeIsRunning:
+            if node_error and command.in_node is not None:
+                raise _outdated(node_error) from None
             raise
 
 
-def _outdated(objection: str) -> UsageError:
+def _outdated(node_error: str) -> UsageError:
     return UsageError(
         "this command needs the running node of this machine, which has another version of zmesh: restart that node. "
-        f"It has said: {objection}"
+        f"It has said: {node_error}"
     )
 
 
-def _run(command: Command, choice: ClientChoice, console: Console, arguments: dict[str, Any]) -> int:
-    reports = command.on_disk(choice, **arguments) if command.on_disk is not None else None
+def _run(command: Command, settings: ClientSettings, console: Console, arguments: dict[str, Any]) -> int:
+    reports = command.on_disk(settings, **arguments) if command.on_disk is not None else None
     if reports is not None or command.run is None:
         return _show_all(command, console, reports or ())
     if command.needs_node:
-        silence = silent_node(choice.network_config())
-        raise NobodyThere(silence or "no node of this mesh runs here, or it has not joined yet: start 'zmesh-node'")
+        silence = describe_unresponsive_node(settings.network_config())
+        raise NoNodeAnswered(silence or "no node of this mesh runs here, or it has not joined yet: start 'zmesh-node'")
     if "text" in arguments:  # read it before joining, so that the mesh does not wait for a user who is still typing
         text = arguments.pop("text")
         # surrogateescape restores the original bytes of an argument that was not UTF-8
@@ -124,12 +127,12 @@ def _run(command: Command, choice: ClientChoice, console: Console, arguments: di
     if command.files is not None:
         arguments["files"] = {name: read_input(name) for name in dict.fromkeys(command.files(arguments))}
     try:
-        with logging_to(console, choice.log_level), stop_on_signals() as stop:
-            is_done = zmesh.run(_on_mesh(choice, console, partial(command.run, **arguments), stop))
-    except NobodyThere:
+        with logging_to(console, settings.log_level), stop_on_signals() as stop:
+            is_done = zmesh.run(_run_as_client(settings, console, partial(command.run, **arguments), stop))
+    except NoNodeAnswered:
         if command.alone is None:
             raise
-        return _show_all(command, console, command.alone(choice, **arguments))
+        return _show_all(command, console, command.alone(settings, **arguments))
     # An endless command is ended by an interruption. Any other command is incomplete then.
     return ExitCode.OK if is_done or command.is_endless else ExitCode.INTERRUPTED
 
@@ -192,8 +195,8 @@ def _overview() -> str:
     return "\n\n".join([_PURPOSE, *topics])
 
 
-async def _on_mesh(
-    choice: ClientChoice, console: Console, run: Callable[[CommandContext], Reports], stop: StopRequest
+async def _run_as_client(
+    settings: ClientSettings, console: Console, run: Callable[[CommandContext], Reports], stop: StopRequest
 ) -> bool:
     """Join as a client, run one command, and leave.
 
@@ -201,8 +204,8 @@ async def _on_mesh(
     """
 
     async def act() -> bool:
-        async with joined(choice.network_config(), choice.timeout) as network:
-            context = CommandContext(network, choice.timeout, console.report)
+        async with joined(settings.network_config(), settings.timeout) as network:
+            context = CommandContext(network, settings.timeout, console.report)
             async with contextlib.aclosing(run(context)) as reports:
                 async for report in reports:
                     _show(console, report)
@@ -212,7 +215,7 @@ async def _on_mesh(
     return await stop.unless_set(act()) or False
 
 
-class NobodyThere(UnknownAgent):
+class NoNodeAnswered(UnknownAgent):
     """No node of the mesh answered."""
 
 
@@ -220,20 +223,20 @@ class NobodyThere(UnknownAgent):
 async def joined(config: NetworkConfig, timeout_s: float) -> AsyncIterator[AgentNetwork]:
     """Join the mesh, and yield the network once it has met a node.
 
-    Raises ``NobodyThere``, or ``Refused`` if the nodes refused this one.
+    Raises ``NoNodeAnswered``, or ``Refused`` if the nodes refused this one.
     """
     network = zmesh.AgentNetwork(config)
     refusals: list[Incident] = []
     watching = asyncio.create_task(_watch_refusals(network, refusals))
     try:
-        if not await _has_met_somebody(network, timeout_s):
+        if not await _has_found_peer(network, timeout_s):
             for refusal in refusals:
                 if refusal.kind == zmesh.IncidentKind.NOT_DIALLED:
-                    raise NobodyThere(refusal.reason)
+                    raise NoNodeAnswered(refusal.reason)
                 if refusal.kind != zmesh.IncidentKind.REFUSED_CERTIFICATE:
                     raise Refused(refusal.reason)
-            raise NobodyThere(
-                silent_node(config)
+            raise NoNodeAnswered(
+                describe_unresponsive_node(config)
                 or f"no node of the mesh {config.mesh_name!r} answered within {timeout_s:g} s: start 'zmesh-node' on "
                 "this machine, or name one with --bootstrap tcp://HOST:PORT"
                 + "".join(f" ({refusal.reason})" for refusal in refusals[-1:])
@@ -252,7 +255,7 @@ async def _watch_refusals(network: AgentNetwork, refusals: list[Incident]) -> No
             refusals.append(incident)
 
 
-async def _has_met_somebody(network: AgentNetwork, timeout_s: float) -> bool:
+async def _has_found_peer(network: AgentNetwork, timeout_s: float) -> bool:
     try:
         async with asyncio.timeout(timeout_s):
             await network.join_network(local_addresses(network.config))

@@ -1,4 +1,7 @@
-"""The node's side of the local door (``zmesh.tools.main``)."""
+"""The node's side of the command socket: it executes the commands that ``zmesh`` passes on from a shell.
+
+``zmesh.tools.main`` is the client, and describes the protocol.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +23,12 @@ from zmesh.base.config import CLIENT_SETTINGS, LISTEN, user_path
 from zmesh.base.process.portability import socket_path
 from zmesh.errors import NetworkError
 from zmesh.gateway.services.authorization import AuthorizedRequest
-from zmesh.tools.admin.audit import noted_beside_loop
+from zmesh.tools.admin.audit import audited_async
 from zmesh.tools.cli import shell_parser
-from zmesh.tools.framework.command_socket import door_of, is_of_this_user
+from zmesh.tools.framework.command_socket import command_socket_path, is_of_this_user
 from zmesh.tools.framework.console import ExitCode, NoSuchMessage, Report, error_lines, exit_code_of
 from zmesh.tools.framework.context import CommandContext
-from zmesh.tools.framework.options import ClientChoice, Command, NodeRuns, choose
+from zmesh.tools.framework.options import ClientSettings, Command, NodeIsRunning, load_settings
 from zmesh.tools.main import READ_BYTES, VERSION, new_unpacker
 
 if TYPE_CHECKING:
@@ -33,33 +36,33 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("zmesh.door")
 
-MAX_CALLERS: Final = 100  # at the same time; each may send a payload of 64 MiB
-AT_ONCE: Final = 100  # reports that one thread call reads
+MAX_CONNECTIONS: Final = 100  # at the same time; each may send a payload of 64 MiB
+REPORTS_PER_READ: Final = 100  # reports that one thread call reads
 # From Python 3.13 on, asyncio removes the socket by the short name that it was bound to, which no longer exists then.
 OWN_CLEANUP: Final[dict[str, Any]] = {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
-OWN_WAY: Final = ("bootstrap", "discover", "mdns", "strong")  # flags about how to join, useless to a joined node
+JOIN_FLAGS: Final = ("bootstrap", "discover", "mdns", "strong")  # flags about how to join, useless to a joined node
 
 
 @contextlib.asynccontextmanager
-async def open_door(network: AgentNetwork, agent: Agent) -> AsyncIterator[None]:
+async def serving_commands(network: AgentNetwork, agent: Agent) -> AsyncIterator[None]:
     """Execute the commands of ``zmesh`` on this machine, and send their messages with ``agent``.
 
     If the socket cannot be opened, each ``zmesh`` joins the mesh itself.
     """
-    path = door_of(network.config, network.node_id)
+    path = command_socket_path(network.config, network.node_id)
     try:
         listener = _listen(path)
     except OSError as error:
         logger.warning("commands in a shell join the mesh by themselves, because %s cannot be made: %s", path, error)
         yield
         return
-    door = _Door(network, agent)
-    server = await asyncio.start_unix_server(door.serve, sock=listener, **OWN_CLEANUP)
+    commands = _CommandServer(network, agent)
+    server = await asyncio.start_unix_server(commands.serve, sock=listener, **OWN_CLEANUP)
     try:
         yield
     finally:
         server.close()
-        await door.close()
+        await commands.close()
         path.unlink(missing_ok=True)
 
 
@@ -77,55 +80,64 @@ def _listen(path: Path) -> socket.socket:
     return listener
 
 
-class _Door:
-    """Serves the callers, each in a task of its own."""
+class _CommandServer:
+    """Serves the connections of the command socket, each in a task of its own.
+
+    A connection carries one command line. The server parses it with the shell's variables and working directory,
+    fetches any input from the shell, runs the command on this node's network, and streams the reports back.
+    """
 
     def __init__(self, network: AgentNetwork, agent: Agent) -> None:
         self._network = network
         self._agent = agent
         self._parser = shell_parser()
-        self._callers: dict[asyncio.Task[Any], None] = {}
+        self._connections: dict[asyncio.Task[Any], None] = {}
 
     async def close(self) -> None:
-        for task in self._callers:
+        for task in self._connections:
             task.cancel()
-        await asyncio.gather(*self._callers, return_exceptions=True)
+        await asyncio.gather(*self._connections, return_exceptions=True)
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve one connection."""
         task = asyncio.current_task()
-        if task is None or len(self._callers) >= MAX_CALLERS or not is_of_this_user(writer.get_extra_info("socket")):
+        if (
+            task is None
+            or len(self._connections) >= MAX_CONNECTIONS
+            or not is_of_this_user(writer.get_extra_info("socket"))
+        ):
             writer.close()
             return
-        self._callers[task] = None
+        self._connections[task] = None
         try:
-            await self._serve(_Caller(reader, writer))
+            await self._serve(_ShellConnection(reader, writer))
         except (OSError, asyncio.CancelledError):
             logger.debug("a command was abandoned", exc_info=True)
         finally:
-            del self._callers[task]
+            del self._connections[task]
             writer.close()
 
-    async def _serve(self, caller: _Caller) -> None:
-        await caller.tell("zmesh", VERSION)
-        line = await caller.receive()
+    async def _serve(self, shell: _ShellConnection) -> None:
+        await shell.send("zmesh", VERSION)
+        line = await shell.receive()
         if line is None:
             return
         try:
             _, words, variables, directory = line
-            code, error = await self._carry_out(caller, [os.fsdecode(word) for word in words], variables, directory)
+            code, error = await self._execute(shell, [os.fsdecode(word) for word in words], variables, directory)
         except NetworkError as failure:
-            code, error = exit_code_of(failure), "\n".join(error_lines(failure))
+            code = exit_code_of(failure)
+            error = "\n".join(error_lines(failure))
         except ConnectionError:
             raise  # the caller has disconnected, for example by Ctrl-C, which is not a failure
         except Exception:
             logger.exception("a command that was given in a shell has failed")
             code = ExitCode.FAILED
             error = "this is a bug in zmesh: the log of the node has the traceback"
-        await caller.tell("end", code, error)
+        await shell.send("end", code, error)
 
-    async def _carry_out(
-        self, caller: _Caller, words: Sequence[str], variables: Mapping[str, str], directory: str
+    async def _execute(
+        self, shell: _ShellConnection, words: Sequence[str], variables: Mapping[str, str], directory: str
     ) -> tuple[int, str]:
         """Execute a command. Returns the exit code and the error. Raises ``NetworkError``."""
         parsed = self._parser.parse_args(words)
@@ -134,75 +146,76 @@ class _Door:
             parsed.config = str(Path(directory, user_path(parsed.config)))
         if variables.get("ZMESH_CONFIG"):
             variables = {**variables, "ZMESH_CONFIG": str(Path(directory, user_path(variables["ZMESH_CONFIG"])))}
-        choice = choose(ClientChoice, (*CLIENT_SETTINGS, LISTEN), parsed, variables)
-        choice = replace(choice, home=self._network.config.home)  # in which the caller found this node
-        has_own_way = any(name in parsed for name in OWN_WAY if name not in command.parameters())
-        has_own_way |= "log_level" in parsed and choice.log_level != "error"  # the variable is meant for the node
+        settings = load_settings(ClientSettings, (*CLIENT_SETTINGS, LISTEN), parsed, variables)
+        settings = replace(settings, home=self._network.config.home)  # in which the caller found this node
+        must_join_itself = any(name in parsed for name in JOIN_FLAGS if name not in command.parameters())
+        if "log_level" in parsed and settings.log_level != "error":  # only the flag: the variable is meant for the node
+            must_join_itself = True
         run = command.run or command.in_node
-        if run is None or (has_own_way and not command.needs_node):
-            await caller.tell("elsewhere")
+        if run is None or (must_join_itself and not command.needs_node):
+            await shell.send("elsewhere")
             return ExitCode.OK, ""
         arguments = command.values(parsed)
         files = {name: value for name, value in arguments.items() if isinstance(value, Path)}
         arguments |= {name: Path(directory, file) for name, file in files.items()}  # relative to the caller's directory
         if "text" in arguments:
             text = arguments.pop("text")
-            arguments["payload"] = await caller.input("input") if text == "-" else text.encode(errors="surrogateescape")
+            arguments["payload"] = await shell.input("input") if text == "-" else text.encode(errors="surrogateescape")
         if command.files is not None:
             names = dict.fromkeys(command.files(arguments))
-            arguments["files"] = {name: await caller.input("file", os.fsencode(name)) for name in names}
-        await caller.tell("begin", choice.json, command.is_endless)
-        async with noted_beside_loop(command.name, choice, arguments):
-            found = await self._find_on_disk(command, choice, arguments)
+            arguments["files"] = {name: await shell.input("file", os.fsencode(name)) for name in names}
+        await shell.send("begin", settings.json, command.is_endless)
+        async with audited_async(command.name, settings, arguments):
+            found = await self._find_on_disk(command, settings, arguments)
             if found is not None:
-                return await _print(caller, choice, _listed(found))
-            context = CommandContext(self._network, choice.timeout, caller.show, agent=self._agent, is_shell=True)
+                return await _print(shell, settings, _read_in_thread(found))
+            context = CommandContext(self._network, settings.timeout, shell.show, agent=self._agent, is_shell=True)
             with AuthorizedRequest(context.rights):
                 async with contextlib.aclosing(run(context, **arguments)) as reports:
-                    return await caller.unless_gone(_print(caller, choice, reports))
+                    return await shell.unless_disconnected(_print(shell, settings, reports))
 
     async def _find_on_disk(
-        self, command: Command, choice: ClientChoice, arguments: Mapping[str, Any]
+        self, command: Command, settings: ClientSettings, arguments: Mapping[str, Any]
     ) -> Iterable[Report] | None:
         """Run the part of a command that reads this machine's files. Returns None if this node must answer."""
         if command.on_disk is None:
             return None
         try:
-            return await asyncio.to_thread(command.on_disk, choice, **arguments)
-        except NodeRuns as error:
+            return await asyncio.to_thread(command.on_disk, settings, **arguments)
+        except NodeIsRunning as error:
             if command.in_node is None or error.node_id != self._network.node_id:
                 raise
             return None
 
 
-async def _listed(reports: Iterable[Report]) -> AsyncIterator[Report]:
+async def _read_in_thread(reports: Iterable[Report]) -> AsyncIterator[Report]:
     """Yield the same reports, but read them on a thread, because this may involve long files."""
     left = iter(reports)
     while True:
-        some: list[Report] = []
+        batch: list[Report] = []
         try:
-            await asyncio.to_thread(some.extend, islice(left, AT_ONCE))
+            await asyncio.to_thread(batch.extend, islice(left, REPORTS_PER_READ))
         except NetworkError:  # the reports before the error say what was done
-            for report in some:
+            for report in batch:
                 yield report
             raise
-        if not some:
+        if not batch:
             return
-        for report in some:
+        for report in batch:
             yield report
 
 
-async def _print(caller: _Caller, choice: ClientChoice, reports: AsyncIterator[Report]) -> tuple[int, str]:
+async def _print(shell: _ShellConnection, settings: ClientSettings, reports: AsyncIterator[Report]) -> tuple[int, str]:
     async for report in reports:
-        if choice.json or not report.is_failure:
-            await caller.tell("report", report)
+        if settings.json or not report.is_failure:
+            await shell.send("report", report)
         if report.is_failure:
             raise NoSuchMessage(report.lines[0])
     return ExitCode.OK, ""
 
 
-class _Caller:
-    """One ``zmesh`` that has connected."""
+class _ShellConnection:
+    """The connection of one ``zmesh`` process."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -213,12 +226,12 @@ class _Caller:
         """Send a report without waiting for its transmission."""
         self._writer.write(msgspec.msgpack.encode(("report", report)))
 
-    async def tell(self, *message: object) -> None:
+    async def send(self, *message: object) -> None:
         self._writer.write(msgspec.msgpack.encode(message))
         await self._writer.drain()
 
     async def receive(self) -> list[Any] | None:
-        """Read the next message; None if the caller has disconnected."""
+        """Read the next message; None if the shell has disconnected."""
         while True:
             for message in self._unpacker:
                 return list(message)
@@ -228,24 +241,24 @@ class _Caller:
             self._unpacker.feed(data)
 
     async def input(self, *request: object) -> bytes:
-        """Request the contents of the caller's standard input, or of one of its files."""
-        await self.tell(*request)
+        """Request the contents of the shell's standard input, or of one of its files."""
+        await self.send(*request)
         answer = await self.receive()
         if answer is None:
             raise ConnectionResetError("the caller is gone")
         return bytes(answer[1])
 
-    async def unless_gone(self, work: Any) -> tuple[int, str]:
-        """Return the result of the work, or cancel it if the caller disconnects first."""
+    async def unless_disconnected(self, work: Any) -> tuple[int, str]:
+        """Return the result of the work, or cancel it if the shell disconnects first."""
         working = asyncio.ensure_future(work)
-        going = asyncio.ensure_future(self.receive())  # the caller sends nothing more, so this waits for its end
+        disconnect = asyncio.ensure_future(self.receive())  # the caller sends nothing more, so this waits for its end
         try:
-            await asyncio.wait((working, going), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((working, disconnect), return_when=asyncio.FIRST_COMPLETED)
             if working.done():
                 result: tuple[int, str] = working.result()
                 return result
             raise ConnectionResetError("the caller is gone")
         finally:
-            for task in (working, going):
+            for task in (working, disconnect):
                 task.cancel()
-            await asyncio.gather(working, going, return_exceptions=True)
+            await asyncio.gather(working, disconnect, return_exceptions=True)

@@ -1,8 +1,9 @@
-"""The local door: a running node executes the commands that ``zmesh`` gets on the same machine.
+"""``main`` of ``zmesh``: it passes the command to a running node of this machine, through its command socket.
 
-A node listens on a Unix socket in its own directory, and only accepts its own user. ``zmesh`` first asks there, because
-joining the mesh takes a second. If no node of the mesh is running here, or the command needs none, ``zmesh.tools.cli``
-executes it. It also does if the nodes find its usage wrong: they may have run since before an upgrade.
+A node listens on a Unix socket in its own directory, and only accepts its own user (``command_server.py``). ``zmesh``
+tries that first, because joining the mesh takes a second. For the same reason this module, and all that it imports,
+must stay quick to import. If no node of the mesh is running here, or the command needs none, ``zmesh.tools.cli``
+executes it. It also does if the nodes report a usage error: they may have run since before an upgrade.
 
 Both sides send a sequence of MessagePack objects. Each is an array with a word and its contents:
 
@@ -16,7 +17,8 @@ Both sides send a sequence of MessagePack objects. Each is an array with a word 
 | ``["elsewhere"]`` | a running node cannot execute this command, and nothing was done |
 | ``["end", CODE, ERROR]`` | the exit code, and the error; as the first answer, it means that nothing was done |
 
-``zmesh`` sends ``["run", WORDS, VARIABLES, DIRECTORY]``, and ``["input", BYTES]`` if requested.
+``zmesh`` sends ``["run", WORDS, VARIABLES, DIRECTORY]``, and ``["input", BYTES]`` if requested. The two sides may be of
+different versions, so these words and the fields of ``Report`` must not change.
 """
 
 from __future__ import annotations
@@ -37,13 +39,13 @@ import msgspec
 from zmesh.base.config import COMMON_SETTINGS, PLAIN_SETTINGS, NetworkConfig, chosen_elsewhere
 from zmesh.base.process.portability import socket_path
 from zmesh.errors import ConfigurationError, NetworkError
-from zmesh.tools.framework.command_socket import DOOR, is_of_this_user, is_stopped
-from zmesh.tools.framework.console import Console, ExitCode, Report, complain, output_lost, read_input, run_program
+from zmesh.tools.framework.command_socket import SOCKET_NAME, is_of_this_user, is_stopped
+from zmesh.tools.framework.console import Console, ExitCode, Report, output_lost, print_error, read_input, run_program
 from zmesh.tools.framework.interrupts import loading
 
 VERSION: Final = 1
-TURN_S: Final = 1.0  # how long one node may keep the others from being asked
-GREETING_S: Final = 10.0  # a node that does not greet within this time is blocked by a handler
+ATTEMPT_TIMEOUT_S: Final = 1.0  # how long to wait for one node before trying the next
+GREETING_TIMEOUT_S: Final = 10.0  # a node that does not greet within this time is blocked by a handler
 READ_BYTES: Final = 64 * 1024
 MAX_MESSAGE_BYTES: Final = 128 * 1024 * 1024  # a payload has at most 64 MiB
 SETTINGS: Final = ("home", "mesh", "config")  # they identify the mesh and its nodes
@@ -63,23 +65,26 @@ class _NotUnderstood(Exception):
 def main(argv: Sequence[str] | None = None) -> int:
     """Run ``zmesh``. ``argv`` does not include the program's name. Returns the exit code."""
     words = list(sys.argv[1:] if argv is None else argv)
-    objections: list[str] = []
-    code = run_program("zmesh", lambda: _asked(words, objections))
-    if code != ELSEWHERE:
+    node_errors: list[str] = []
+    code = run_program("zmesh", lambda: _run_on_node(words, node_errors))
+    if code != RUN_LOCALLY:
         return code
     with loading():
         from zmesh.tools import cli  # imports all commands
 
-    return cli.main(words, objection=objections[0] if objections else "")
+    return cli.main(words, node_error=node_errors[0] if node_errors else "")
 
 
 # A blocked or older node must not hinder these.
 NO_NODE_NEEDED: Final[tuple[list[str], ...]] = ([], ["completion"], ["backup"], ["restore"])
-ELSEWHERE: Final = -1  # instead of an exit code: no running node can execute this command
+RUN_LOCALLY: Final = -1  # instead of an exit code: no running node can execute this command
 
 
-def _asked(words: list[str], objections: list[str]) -> int:
-    """Adds the errors of the nodes that do not understand the command to ``objections``."""
+def _run_on_node(words: list[str], node_errors: list[str]) -> int:
+    """Execute the command on the first node that understands it. Returns its exit code, or ``RUN_LOCALLY``.
+
+    The errors of the nodes that do not understand the command are appended to ``node_errors``.
+    """
     if words[:1] == ["mcp"]:
         from zmesh.tools.commands import mcp as assistant  # only imported for assistants
 
@@ -89,44 +94,45 @@ def _asked(words: list[str], objections: list[str]) -> int:
 
         Parser(prog="zmesh").parse_args(words)
     if not {"-h", "--help", "--version"}.isdisjoint(words) or words[:1] in NO_NODE_NEEDED:
-        return ELSEWHERE
+        return RUN_LOCALLY
     with contextlib.ExitStack() as stack:
-        nodes = (_connect(path, stack) for path in _doors(words))
-        while answers := _first_to_greet(nodes, TURN_S if objections else _patience_s(words)):
+        nodes = (_connect(path, stack) for path in _socket_paths(words))
+        while messages := _first_to_greet(nodes, ATTEMPT_TIMEOUT_S if node_errors else _greeting_timeout_s(words)):
             try:
-                return _ask(answers, words)
+                return _execute(messages, words)
             except _NotUnderstood as error:
-                objections.append(str(error))
-    return ELSEWHERE
+                node_errors.append(str(error))
+    return RUN_LOCALLY
 
 
-def _connect(path: Path, stack: contextlib.ExitStack) -> _Answers | None:
+def _connect(path: Path, stack: contextlib.ExitStack) -> _NodeMessages | None:
     """Connect to a node of this user, until the stack ends. Returns None if none listens there."""
     connection = stack.enter_context(socket.socket(socket.AF_UNIX))
     with contextlib.suppress(OSError), socket_path(path) as name:
-        connection.settimeout(TURN_S)
+        connection.settimeout(ATTEMPT_TIMEOUT_S)
         connection.connect(name)
         if is_of_this_user(connection):
-            return _Answers(connection)
+            return _NodeMessages(connection)
     return None
 
 
-def _first_to_greet(nodes: Iterable[_Answers | None], patience_s: float) -> _Answers | None:
-    """Wait for each node in turn. Busy ones get further turns, since some commands need a node; stopped ones get none.
+def _first_to_greet(nodes: Iterable[_NodeMessages | None], timeout_s: float) -> _NodeMessages | None:
+    """Poll the nodes round robin until one sends its greeting. Returns None if none does in time.
 
-    Errors are only ignored here. Once a node has received a command, the command must not be executed a second time.
+    A busy node is tried again, since some commands need a node; a stopped one is not. Errors are only ignored here:
+    once a node has received a command, the command must not be executed a second time.
     """
-    deadline = time.monotonic() + patience_s
+    deadline = time.monotonic() + timeout_s
     while True:
         busy = []
-        for answers in filter(None, nodes):
+        for messages in filter(None, nodes):
             try:
-                if next(answers, None) == ["zmesh", VERSION]:
-                    answers.connection.settimeout(None)
-                    return answers
+                if next(messages, None) == ["zmesh", VERSION]:
+                    messages.connection.settimeout(None)
+                    return messages
             except TimeoutError:
-                if not is_stopped(answers.connection):
-                    busy.append(answers)
+                if not is_stopped(messages.connection):
+                    busy.append(messages)
             except OSError:
                 continue
         if not busy or time.monotonic() >= deadline:
@@ -134,15 +140,15 @@ def _first_to_greet(nodes: Iterable[_Answers | None], patience_s: float) -> _Ans
         nodes = busy
 
 
-def _patience_s(words: Sequence[str]) -> float:
+def _greeting_timeout_s(words: Sequence[str]) -> float:
     """How long to wait for a busy node: no longer than ``--timeout``."""
     try:
-        return min(GREETING_S, float(_flags(words).get("timeout", GREETING_S)))
+        return min(GREETING_TIMEOUT_S, float(_flags(words).get("timeout", GREETING_TIMEOUT_S)))
     except ValueError:  # the command reports it
-        return GREETING_S
+        return GREETING_TIMEOUT_S
 
 
-def _doors(words: Sequence[str]) -> list[Path]:
+def _socket_paths(words: Sequence[str]) -> list[Path]:
     """The sockets of the configured mesh's nodes, running or not. The node named by ``--node`` comes first."""
     try:
         flags = _flags(words)
@@ -150,8 +156,8 @@ def _doors(words: Sequence[str]) -> list[Path]:
         flags.pop("timeout", None)
         chosen = chosen_elsewhere([each for each in COMMON_SETTINGS if each.key in SETTINGS], flags)
         config = NetworkConfig(**PLAIN_SETTINGS | {key: chosen.get(key) for key in ("home", "mesh")})  # type: ignore[arg-type]  # checked when they were read
-        doors = (config.home / config.mesh_name / "nodes").glob(f"*/{DOOR}")
-        return sorted(doors, key=lambda door: (door.parent.name != named, door))
+        paths = (config.home / config.mesh_name / "nodes").glob(f"*/{SOCKET_NAME}")
+        return sorted(paths, key=lambda path: (path.parent.name != named, path))
     except ConfigurationError:
         return []  # ``cli`` reports the error
 
@@ -168,7 +174,7 @@ def _flags(words: Sequence[str]) -> dict[str, str]:
     return flags
 
 
-class _Answers(Iterator[list[Any]]):
+class _NodeMessages(Iterator[list[Any]]):
     """Iterates over the objects that a node sends."""
 
     def __init__(self, connection: socket.socket) -> None:
@@ -177,10 +183,10 @@ class _Answers(Iterator[list[Any]]):
 
     def __next__(self) -> list[Any]:
         while True:
-            for answer in self._unpacker:
-                return list(answer)
+            for message in self._unpacker:
+                return list(message)
             data = b""
-            with contextlib.suppress(ConnectionError):  # a killed node ends the connection in either way
+            with contextlib.suppress(ConnectionError):  # a killed node ends the connection with EOF or with a reset
                 data = self.connection.recv(READ_BYTES)
             if not data:
                 raise StopIteration
@@ -191,32 +197,32 @@ def new_unpacker() -> msgpack.Unpacker:
     return msgpack.Unpacker(max_buffer_size=MAX_MESSAGE_BYTES)
 
 
-def _ask(answers: _Answers, words: Sequence[str]) -> int:
-    """Let the node execute the command. Returns the exit code, or ``ELSEWHERE``. Raises ``_NotUnderstood``."""
-    connection = answers.connection
+def _execute(messages: _NodeMessages, words: Sequence[str]) -> int:
+    """Let the node execute the command. Returns the exit code, or ``RUN_LOCALLY``. Raises ``_NotUnderstood``."""
+    connection = messages.connection
     for each in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(each) is signal.SIG_DFL:
             signal.signal(each, signal.default_int_handler)
     variables = {name: value for name, value in os.environ.items() if name.startswith("ZMESH_")}
     line = ["run", [os.fsencode(word) for word in words], variables, str(Path.cwd())]
-    _say(connection, line)
-    for number, (kind, *contents) in enumerate(answers):
+    _send(connection, line)
+    for number, (kind, *contents) in enumerate(messages):
         if kind == "end" and contents[0] == ExitCode.USAGE and not number:
             raise _NotUnderstood(contents[1])
         if kind == "input":
-            _say(connection, ["input", sys.stdin.buffer.read()])
+            _send(connection, ["input", sys.stdin.buffer.read()])
         elif kind == "file":
-            _say(connection, ["input", read_input(os.fsdecode(contents[0]))])
+            _send(connection, ["input", read_input(os.fsdecode(contents[0]))])
         elif kind == "begin":
-            return _print_answers(answers, *contents)
+            return _print_reports(messages, *contents)
         elif kind == "end":
             return _end(*contents)
         else:
-            return ELSEWHERE
+            return RUN_LOCALLY
     raise NodeHasEnded(ENDED)
 
 
-def _say(connection: socket.socket, message: list[Any]) -> None:
+def _send(connection: socket.socket, message: list[Any]) -> None:
     try:
         connection.sendall(msgpack.packb(message, unicode_errors="surrogateescape"))
     except ConnectionError as error:
@@ -228,10 +234,10 @@ ENDED: Final = (
 )
 
 
-def _print_answers(answers: _Answers, as_json: bool, is_endless: bool) -> int:
+def _print_reports(messages: _NodeMessages, as_json: bool, is_endless: bool) -> int:
     console = Console(sys.stdout, as_json=as_json, lost=output_lost)
     try:
-        for kind, *contents in answers:
+        for kind, *contents in messages:
             if kind == "end":
                 return _end(*contents)
             console.report(msgspec.convert(contents[0], Report))
@@ -244,7 +250,7 @@ def _print_answers(answers: _Answers, as_json: bool, is_endless: bool) -> int:
 
 def _end(code: int, error: str) -> int:
     if error:
-        complain(*f"zmesh: {error}".split("\n"))
+        print_error(*f"zmesh: {error}".split("\n"))
     return code
 
 

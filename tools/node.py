@@ -1,5 +1,9 @@
 """``zmesh-node``, which runs a node of the mesh. It is useful without any arguments.
 
+It joins or creates a mesh, registers the agents of ``--agent`` (``node_agents.py``), opens the command socket and the
+gateway, and then prints events until it is stopped. The last two sections pair new machines by a code, and execute the
+lines typed at the prompt.
+
 docs/commands.md describes its settings, prompt, JSON events, user-defined agents and exit codes.
 """
 
@@ -27,7 +31,7 @@ from zmesh.base.process.portability import abstract_address, is_output_of_contai
 from zmesh.base.process.startup_watchdog import starting
 from zmesh.errors import InvitationError, NetworkError, UsageError
 from zmesh.gateway.services.authorization import AuthorizedRequest
-from zmesh.tools.command_server import open_door
+from zmesh.tools.command_server import serving_commands
 from zmesh.tools.framework.console import (
     Console,
     ExitCode,
@@ -45,14 +49,14 @@ from zmesh.tools.framework.options import (
     GROUPS,
     Argument,
     Command,
-    NodeChoice,
+    NodeSettings,
     Parser,
     Reports,
     add_flags,
     by_topic,
     check_utf_8,
-    choose,
     listed_commands,
+    load_settings,
     local_addresses,
     network_command,
 )
@@ -62,24 +66,22 @@ from zmesh.tools.framework.output import (
     UNREACHED,
     RegistryReports,
     banner,
-    hidden_authority,
     incident_report,
     mesh_report,
     message_report,
+    relayed_authority_warning,
 )
 from zmesh.tools.framework.terminal import Lines, StopRequest, is_interactive, piped_lines, stop_on_signals, typed_lines
-from zmesh.tools.node_agents import Offer, echo_offer, load_offers, offered, start_offer
+from zmesh.tools.node_agents import AgentDefinition, echo_definition, load_definitions, registered, start_agent
 
 if TYPE_CHECKING:
     from zmesh import AgentNetwork, NearbyMesh
-
-if TYPE_CHECKING:
     from zmesh.gateway.server import ServerSettings
 
 _log = logging.getLogger("zmesh.node")
 
 PROMPT = "zmesh> "
-MOST_SHOWN = 10  # messages a second
+MAX_SHOWN = 10  # messages per second
 PROMPT_TIMEOUT_S = 5.0  # for a delivery or an answer, because the user is waiting
 
 _DESCRIPTION = """\
@@ -107,14 +109,14 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _main(argv: Sequence[str] | None) -> int:
     parser = Parser(prog="zmesh-node", description=_DESCRIPTION, epilog=_EPILOG)
     add_flags(parser, NODE_SETTINGS)
-    choice = choose(NodeChoice, NODE_SETTINGS, parser.parse_args(argv))
-    config = choice.network_config()
+    settings = load_settings(NodeSettings, NODE_SETTINGS, parser.parse_args(argv))
+    config = settings.network_config()
     with stop_on_signals() as stop:
         with starting():
-            offers = [offer for spec in choice.agent for offer in load_offers(spec)]
-        console = Console(sys.stdout, as_json=choice.json, lost=lambda _: stop.set(), is_log=True)
-        with logging_to(console, choice.log_level):
-            zmesh.run(_run(config, offers, _server_settings(choice), console, stop))
+            definitions = [definition for spec in settings.agent for definition in load_definitions(spec)]
+        console = Console(sys.stdout, as_json=settings.json, lost=lambda _: stop.set(), is_log=True)
+        with logging_to(console, settings.log_level):
+            zmesh.run(_run(config, definitions, _server_settings(settings), console, stop))
     if console.loss is not None:
         output_lost(console.loss)
     console.end()
@@ -122,16 +124,24 @@ def _main(argv: Sequence[str] | None) -> int:
 
 
 async def _run(
-    config: NetworkConfig, offers: Sequence[Offer], http: ServerSettings | None, console: Console, stop: StopRequest
+    config: NetworkConfig,
+    definitions: Sequence[AgentDefinition],
+    http: ServerSettings | None,
+    console: Console,
+    stop: StopRequest,
 ) -> None:
     """Run in one mesh after another, until the program should stop."""
     stop.attach()
-    while join := await _run_in_mesh(config, offers, http, console, stop):
+    while join := await _run_in_mesh(config, definitions, http, console, stop):
         config = config.with_changes(join=join)
 
 
 async def _run_in_mesh(
-    config: NetworkConfig, offers: Sequence[Offer], http: ServerSettings | None, console: Console, stop: StopRequest
+    config: NetworkConfig,
+    definitions: Sequence[AgentDefinition],
+    http: ServerSettings | None,
+    console: Console,
+    stop: StopRequest,
 ) -> str | None:
     """Join, serve until the program should stop, and leave.
 
@@ -145,7 +155,7 @@ async def _run_in_mesh(
                 console.report(report)
             await stop.unless_set(network.join_network(local_addresses(config), allow_other_mesh=True))
         if not stop.is_set:
-            join = await _serve(network, offers, http, console, stop)
+            join = await _serve(network, definitions, http, console, stop)
     finally:
         await network.leave_network()
     console.report(Report("left", ["left the mesh"]))
@@ -153,42 +163,46 @@ async def _run_in_mesh(
 
 
 async def _serve(
-    network: AgentNetwork, offers: Sequence[Offer], http: ServerSettings | None, console: Console, stop: StopRequest
+    network: AgentNetwork,
+    definitions: Sequence[AgentDefinition],
+    http: ServerSettings | None,
+    console: Console,
+    stop: StopRequest,
 ) -> str | None:
     """Run the agents, print events, and execute typed commands. The first ``NetworkError`` ends this, and is raised.
 
     Returns a join string if another mesh has admitted this machine.
     """
-    echo = echo_offer(MessagePrinter(console).show)
+    echo = echo_definition(MessagePrinter(console).show)
     async with contextlib.AsyncExitStack() as stack:
         agents = []
-        for offer in (echo, *offers):
-            agents.append(await stack.enter_async_context(offered(network, offer)))
+        for definition in (echo, *definitions):
+            agents.append(await stack.enter_async_context(registered(network, definition)))
             with starting():
-                await stop.unless_set(start_offer(offer, agents[-1]))
+                await stop.unless_set(start_agent(definition, agents[-1]))
             if stop.is_set:
                 return None
-        await stack.enter_async_context(open_door(network, agents[0]))
-        takes_codes = network.info().has_authority and _is_typed_at(console)
+        await stack.enter_async_context(serving_commands(network, agents[0]))
+        takes_codes = network.info().has_authority and _accepts_input(console)
         url = await stack.enter_async_context(_gateway(network, http)) if http is not None else None
         join = None if (takes_codes or _is_service()) and not console.as_json else _invitation(network, console)
         console.report(banner(network.info(), agents, join, takes_codes=takes_codes))
         if http is not None and url is not None:
             console.report(_http_report(http, url))
-        tell_systemd("READY=1")
+        notify_systemd("READY=1")
         lines = stack.enter_context(_input(console))
         context = CommandContext(network, PROMPT_TIMEOUT_S, console.report, agent=agents[0], stop=stop.set)
-        works = [
+        coroutines = [
             _report_changes(network, console),
-            _report_cuts(network, console),
+            _report_partitions(network, console),
             _report_incidents(context, console),
-            _obey(lines, context),
+            _execute_lines(lines, context),
         ]
         if takes_codes:
-            works.append(_let_others_in(context))
+            coroutines.append(_announce_join_requests(context))
         try:
             async with asyncio.TaskGroup() as group:
-                tasks = [group.create_task(work) for work in works]
+                tasks = [group.create_task(coroutine) for coroutine in coroutines]
                 joining = group.create_task(_join_nearby(network, console))
                 stopping = group.create_task(stop.wait())
                 await asyncio.wait((joining, stopping), return_when=asyncio.FIRST_COMPLETED)
@@ -202,7 +216,7 @@ async def _serve(
 class MessagePrinter:
     """Prints the messages to the node's own agent.
 
-    For people, it prints a few messages a second, and then only their number, because 'zmesh bench' sends thousands.
+    For people, it prints a few messages per second, and then only their number, because 'zmesh bench' sends thousands.
     """
 
     def __init__(self, console: Console) -> None:
@@ -211,20 +225,20 @@ class MessagePrinter:
 
     def show(self, message: AgentMessage) -> None:
         """Print a message, or only count it."""
-        if self._console.as_json or self._count < MOST_SHOWN:
+        if self._console.as_json or self._count < MAX_SHOWN:
             self._console.report(message_report(message))
         if not self._count:
-            asyncio.get_running_loop().call_later(1.0, self._begin_anew)
+            asyncio.get_running_loop().call_later(1.0, self._reset)
         self._count += 1
 
-    def _begin_anew(self) -> None:
-        left_out = self._count - MOST_SHOWN
+    def _reset(self) -> None:
+        left_out = self._count - MAX_SHOWN
         self._count = 0
         if left_out > 0:
             self._console.report(Report("", [f"and {left_out:,} more messages"], timed=True))
 
 
-def tell_systemd(state: str) -> None:
+def notify_systemd(state: str) -> None:
     """Notify systemd for services with ``Type=notify``: sd_notify(3).
 
     Does nothing unless systemd started the program.
@@ -243,20 +257,20 @@ def _is_service() -> bool:
     return is_output_of_container(output)
 
 
-def _server_settings(choice: NodeChoice) -> ServerSettings | None:
+def _server_settings(settings: NodeSettings) -> ServerSettings | None:
     """The settings of the HTTP server. Raises ``ConfigurationError``, also if the gateway's libraries are missing."""
-    if choice.http is None:
+    if settings.http is None:
         return None
     with zmesh.gateway.needed():
         from zmesh.gateway.server import ServerSettings  # imports Starlette and uvicorn
-    host, port, has_tls = parse_http_address(choice.http)
+    host, port, has_tls = parse_http_address(settings.http)
     return ServerSettings(
         host=host,
         port=port,
-        has_tls=has_tls or choice.http_certificate is not None,
-        certificate=user_path(choice.http_certificate) if choice.http_certificate else None,
-        key=user_path(choice.http_key) if choice.http_key else None,
-        origins=choice.http_origin,
+        has_tls=has_tls or settings.http_certificate is not None,
+        certificate=user_path(settings.http_certificate) if settings.http_certificate else None,
+        key=user_path(settings.http_key) if settings.http_key else None,
+        origins=settings.http_origin,
     )
 
 
@@ -290,7 +304,7 @@ def _invitation(network: AgentNetwork, console: Console) -> str | None:
         return None
 
 
-def _is_typed_at(console: Console) -> bool:
+def _accepts_input(console: Console) -> bool:
     """Whether a person, or with ``--json`` a program, can type the code of another machine here."""
     if not console.as_json:
         return is_interactive(sys.stdin, sys.stdout)
@@ -311,7 +325,7 @@ def _input(console: Console) -> Iterator[Lines]:
         yield asyncio.Queue()  # standard input may belong to the script that started this program
 
 
-async def _obey(lines: Lines, context: CommandContext) -> None:
+async def _execute_lines(lines: Lines, context: CommandContext) -> None:
     while True:
         if report := await run_line(context, await lines.get()):
             context.show(report)
@@ -329,10 +343,12 @@ async def _report_changes(network: AgentNetwork, console: Console) -> None:
         else:
             console.report(report)
         if report.event == RELAYS and any(each.node_id == network.node_id for each in network.authority()):
-            console.report(Report("", [f"! {line}" for line in hidden_authority(event.node.relays)], timed=True))
+            console.report(
+                Report("", [f"! {line}" for line in relayed_authority_warning(event.node.relays)], timed=True)
+            )
 
 
-async def _report_cuts(network: AgentNetwork, console: Console) -> None:
+async def _report_partitions(network: AgentNetwork, console: Console) -> None:
     before = MeshStatus()
     async for status in network.coordinator.watch():
         if (status.missing, status.has_majority is False) != (before.missing, before.has_majority is False):
@@ -343,9 +359,9 @@ async def _report_cuts(network: AgentNetwork, console: Console) -> None:
 async def _report_incidents(context: CommandContext, console: Console) -> None:
     async for incident in context.network.incidents():
         joining = (*context.network.config.bootstrap, *(request.host for request in context.join_requests))
-        is_of_them = any(address in incident.source for address in joining)
+        is_from_joining_peer = any(address in incident.source for address in joining)
         is_refusal = incident.kind in (zmesh.IncidentKind.FOREIGN_MESH, zmesh.IncidentKind.REFUSED_KEY)
-        if is_of_them and is_refusal and not console.as_json:
+        if is_from_joining_peer and is_refusal and not console.as_json:
             continue  # the two meshes are about to be joined by a code
         console.report(incident_report(incident))
 
@@ -353,7 +369,7 @@ async def _report_incidents(context: CommandContext, console: Console) -> None:
 # -- two machines, one code --------------------------------------------------------------------------------------------
 
 
-async def _let_others_in(context: CommandContext) -> None:
+async def _announce_join_requests(context: CommandContext) -> None:
     """Announce the machines that ask to join; ``admit`` admits them."""
     async for request in context.network.join_requests():
         context.join_requests.append(request)
@@ -402,7 +418,10 @@ async def _join_nearby(network: AgentNetwork, console: Console) -> str | None:
 
 
 def enrolling_report(config: NetworkConfig) -> Report | None:
-    """Tell which addresses will be asked; None if there is no need. Raises ``InvitationError``, ``KeystoreError``."""
+    """Report which addresses will be asked for admission; None if this machine needs none.
+
+    Raises ``InvitationError``, ``KeystoreError``.
+    """
     if config.join is None:
         return None
     from zmesh.node.real_environment import ENROL_TIMEOUT_S  # imports the network modules
@@ -516,19 +535,19 @@ def _parse_words(command: Command, rest: str) -> dict[str, Any]:
 
     Omitted optional arguments get the function's defaults.
     """
-    wanted = [argument for argument in command.all_arguments() if not argument.name.startswith("-")]
-    words = rest.split(maxsplit=max(0, len(wanted) - 1))
+    positionals = [argument for argument in command.all_arguments() if not argument.name.startswith("-")]
+    words = rest.split(maxsplit=max(0, len(positionals) - 1))
     usage = f"usage: {_usage(command)} ({command.help})"
     first = rest.partition(" ")[0]
     if first in [argument.name for argument in command.all_arguments() if argument.name.startswith("-")]:
         raise UsageError(f"{first} is for 'zmesh {command.name}' in a shell; {usage}")
-    needed = [argument for argument in wanted if not argument.is_optional]
-    if not len(needed) <= len(words) <= len(wanted):
+    needed = [argument for argument in positionals if not argument.is_optional]
+    if not len(needed) <= len(words) <= len(positionals):
         raise UsageError(usage)
     try:
         return {
             argument.parameter: [*map(argument.parse, word.split())] if argument.is_list else argument.parse(word)
-            for argument, word in zip(wanted, words, strict=False)
+            for argument, word in zip(positionals, words, strict=False)
         }
     except UsageError as error:
         raise UsageError(f"{error}; {usage}") from None

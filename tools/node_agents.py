@@ -1,4 +1,8 @@
-"""The agents that ``zmesh-node`` runs: its own, and those that ``--agent`` loads."""
+"""The agents that ``zmesh-node`` runs: its own echo agent, and those that ``--agent`` loads.
+
+``load_definitions`` imports the user's module before the mesh is joined, and turns what it finds into
+``AgentDefinition`` objects. ``registered`` and ``start_agent`` later make agents of them.
+"""
 
 from __future__ import annotations
 
@@ -29,14 +33,14 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("zmesh.node")
 
-STOP_S = 10.0  # for the stop() of each agent
+STOP_TIMEOUT_S = 10.0  # for the stop() of each agent
 ECHO = "echo"  # the capability of each node's own agent
 
 Answer = bytes | None
 Handler = Callable[[AgentMessage], "Answer | Awaitable[Answer]"]
 
 
-class Offer(msgspec.Struct, frozen=True):
+class AgentDefinition(msgspec.Struct, frozen=True):
     """An agent to be registered. Without an ``agent_id``, its id is derived from ``name``."""
 
     name: str
@@ -50,23 +54,23 @@ class Offer(msgspec.Struct, frozen=True):
     is_function: bool = False  # then ``handler`` is a typed function
 
 
-def echo_offer(show: Callable[[AgentMessage], None]) -> Offer:
+def echo_definition(show: Callable[[AgentMessage], None]) -> AgentDefinition:
     """The node's own agent, which shows each message and answers a request with its payload."""
 
     def echo(message: AgentMessage) -> bytes:
         show(message)
         return message.payload
 
-    return Offer(ECHO, echo, capabilities=(ECHO,))
+    return AgentDefinition(ECHO, echo, capabilities=(ECHO,))
 
 
 @contextlib.asynccontextmanager
-async def offered(network: AgentNetwork, offer: Offer) -> AsyncIterator[Agent]:
+async def registered(network: AgentNetwork, definition: AgentDefinition) -> AsyncIterator[Agent]:
     """Register the agent, and call its ``stop`` at the end, also if its ``start`` has failed or was cancelled."""
-    agent_id = free_agent_id(network, offer.name) if offer.agent_id is None else offer.agent_id
+    agent_id = free_agent_id(network, definition.name) if definition.agent_id is None else definition.agent_id
     try:
-        if offer.is_function:
-            agent = await network.serve(offer.handler, agent_id=agent_id, health=offer.health)
+        if definition.is_function:
+            agent = await network.serve(definition.handler, agent_id=agent_id, health=definition.health)
             if ECHO in agent.capabilities:
                 await agent.close()
                 raise UsageError(
@@ -75,48 +79,57 @@ async def offered(network: AgentNetwork, offer: Offer) -> AsyncIterator[Agent]:
                 )
         else:
             agent = await network.register_agent(
-                agent_id, offer.capabilities, offer.handler, offer.metadata, health=offer.health
+                agent_id, definition.capabilities, definition.handler, definition.metadata, health=definition.health
             )
     except UsageError as error:
-        raise ConfigurationError(f"--agent {offer.name}: {error}") from error
+        raise ConfigurationError(f"--agent {definition.name}: {error}") from error
     try:
         yield agent
     finally:
-        stopping = asyncio.ensure_future(_stop(offer))
+        stopping = asyncio.ensure_future(_stop(definition))
         try:
-            await asyncio.wait((stopping,), timeout=STOP_S)
+            await asyncio.wait((stopping,), timeout=STOP_TIMEOUT_S)
         finally:
             if stopping.cancel():
-                _log.error("--agent %s: stop() has not ended within %g s, and is cancelled", offer.name, STOP_S)
+                _log.error(
+                    "--agent %s: stop() has not ended within %g s, and is cancelled", definition.name, STOP_TIMEOUT_S
+                )
 
 
-async def start_offer(offer: Offer, agent: Agent) -> None:
-    """Raises ``ConfigurationError``."""
+async def start_agent(definition: AgentDefinition, agent: Agent) -> None:
+    """Call the agent's ``start``, if it has one. Raises ``ConfigurationError``."""
+    if definition.start is None:
+        return
     try:
-        if offer.start is not None and inspect.isawaitable(started := offer.start(agent)):
+        started = definition.start(agent)
+        if inspect.isawaitable(started):
             await started
     except (Exception, asyncio.CancelledError) as error:
         if isinstance(error, asyncio.CancelledError) and is_cancelled():
             raise
-        raise ConfigurationError(f"--agent {offer.name}: start() raised {_named(error)}") from error
+        raise ConfigurationError(f"--agent {definition.name}: start() raised {_describe_error(error)}") from error
 
 
-async def _stop(offer: Offer) -> None:
-    """Raises nothing of its own: the other agents still have to stop, and the mesh to hear this node's goodbye."""
+async def _stop(definition: AgentDefinition) -> None:
+    """Call the agent's ``stop``. A failure is only logged: other agents must still stop, and the node must leave."""
+    if definition.stop is None:
+        return
     try:
-        if offer.stop is not None and inspect.isawaitable(stopped := offer.stop()):
+        stopped = definition.stop()
+        if inspect.isawaitable(stopped):
             await stopped
     except (Exception, asyncio.CancelledError) as error:
         if isinstance(error, asyncio.CancelledError) and is_cancelled():
             raise
-        _log.exception("--agent %s: stop() raised", offer.name)
+        _log.exception("--agent %s: stop() raised", definition.name)
 
 
-def load_offers(spec: str) -> list[Offer]:
+def load_definitions(spec: str) -> list[AgentDefinition]:
     """Load ``MODULE`` or ``MODULE:OBJECT``. Raises ``ConfigurationError``, which says what to correct.
 
-    A module offers its marked functions. OBJECT is one of those, a function that takes a message, or an object or class
-    with marked methods or a method ``handle(message)``. docs/commands.md lists its optional attributes.
+    A module provides its functions with ``@zmesh.function``. OBJECT is one of those, a function that takes a message,
+    or an object or class with decorated methods or a method ``handle(message)``. docs/commands.md lists its optional
+    attributes.
     """
     module_name, colon, object_name = spec.partition(":")
     if not module_name or (colon and not object_name):
@@ -133,29 +146,32 @@ def load_offers(spec: str) -> list[Offer]:
         try:
             target = target()
         except Exception as error:
-            message = f"--agent {spec}: calling it without arguments raised {_named(error)}"
+            message = f"--agent {spec}: calling it without arguments raised {_describe_error(error)}"
             raise ConfigurationError(message) from error
-    return _offers_of(target, spec)
+    return _definitions_of(target, spec)
 
 
-def _offers_of(target: Any, spec: str) -> list[Offer]:
+def _definitions_of(target: Any, spec: str) -> list[AgentDefinition]:
     health = _health(target, spec)
     if _is_marked(target):
-        return [Offer(spec, target, _agent_id(target, spec), health=health, is_function=True)]
-    offers = [Offer(f"{spec}.{name}", each, health=health, is_function=True) for name, each in _marked_methods(target)]
-    if hasattr(target, "handle") or not offers:
+        return [AgentDefinition(spec, target, _agent_id(target, spec), health=health, is_function=True)]
+    definitions = [
+        AgentDefinition(f"{spec}.{name}", each, health=health, is_function=True)
+        for name, each in _marked_methods(target)
+    ]
+    if hasattr(target, "handle") or not definitions:
         handler = getattr(target, "handle", target)
         _check_handler(handler, spec)
         described = _agent_id(target, spec), _capabilities(target, spec), _metadata(target, spec)
-        offers.insert(0, Offer(spec, handler, *described, health))
+        definitions.insert(0, AgentDefinition(spec, handler, *described, health))
     start = getattr(target, "start", None)
     stop = getattr(target, "stop", None)
     start, stop = (None if _is_marked(each) else each for each in (start, stop))  # a robot may serve ``stop``
-    return [msgspec.structs.replace(offers[0], start=start, stop=stop), *offers[1:]]
+    return [msgspec.structs.replace(definitions[0], start=start, stop=stop), *definitions[1:]]
 
 
-def _functions_of_module(module: ModuleType, spec: str) -> list[Offer]:
-    """Those that it defines or lists in ``__all__``. It has imported the others in order to call them."""
+def _functions_of_module(module: ModuleType, spec: str) -> list[AgentDefinition]:
+    """The decorated functions that a module defines or lists in ``__all__``. It imports others only to call them."""
     found: dict[Any, str] = {}
     for name, value in list(vars(module).items()):
         if _is_marked(value) and (_is_own(value, module) or name in getattr(module, "__all__", ())):
@@ -168,7 +184,7 @@ def _functions_of_module(module: ModuleType, spec: str) -> list[Offer]:
             f"--agent {spec}: the module defines no function with @zmesh.function. Mark one, or name a class or a "
             f"handler of messages: --agent {spec}:NAME"
         )
-    return [Offer(f"{spec}:{name}", each, is_function=True) for each, name in found.items()]
+    return [AgentDefinition(f"{spec}:{name}", each, is_function=True) for each, name in found.items()]
 
 
 def _is_marked(value: object) -> bool:
@@ -178,7 +194,7 @@ def _is_marked(value: object) -> bool:
 
 
 def _marked_methods(target: object) -> list[tuple[str, Any]]:
-    """Without reading any property of the object."""
+    """The methods with ``@zmesh.function``, found without evaluating any property of the object."""
     found = ((name, inspect.getattr_static(target, name, None)) for name in dir(type(target)))
     return [(name, getattr(target, name)) for name, value in found if _is_marked(value)]
 
@@ -211,7 +227,7 @@ def _imported(name: str, spec: str) -> ModuleType:
     except Exception as error:
         own = [each for each in traceback.extract_tb(error.__traceback__) if each.filename.startswith(str(directory))]
         where = f" ({own[-1].filename}, line {own[-1].lineno})" if own else ""
-        raise ConfigurationError(f"--agent {spec}: importing {name} raised {_named(error)}{where}") from error
+        raise ConfigurationError(f"--agent {spec}: importing {name} raised {_describe_error(error)}{where}") from error
     meant = file or directory / f"{name}.py"
     if meant.is_file() and Path(getattr(module, "__file__", None) or "").resolve() != meant.resolve():
         raise ConfigurationError(f"--agent {spec}: Python has another module with the name {name!r}: rename {meant}")
@@ -270,5 +286,5 @@ def _health(target: object, spec: str) -> HealthCheck | None:
     return health
 
 
-def _named(error: BaseException) -> str:
+def _describe_error(error: BaseException) -> str:
     return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__

@@ -15,7 +15,7 @@ from zmesh.tools.framework.interrupts import loading
 
 def zmesh() -> int:
     """Run ``zmesh``. Returns the exit code."""
-    if _told_version():
+    if _printed_version():
         return 0
     with _loading("zmesh"):
         from zmesh.tools.framework.console import ExitCode
@@ -31,7 +31,7 @@ def zmesh() -> int:
 
 def zmesh_node() -> int:
     """Run ``zmesh-node``. Returns the exit code."""
-    if _told_version():
+    if _printed_version():
         return 0
     with _loading("zmesh-node"):
         from zmesh.tools.node import main
@@ -48,7 +48,7 @@ def _loading(program: str) -> Iterator[None]:
         raise SystemExit(2) from None
 
 
-def _told_version() -> bool:
+def _printed_version() -> bool:
     """Answer ``--version`` without loading the program. If writing fails, the program tries it, and explains."""
     try:
         return sys.argv[1:] == ["--version"] and os.write(1, f"zmesh-agents {__version__}\n".encode()) > 0

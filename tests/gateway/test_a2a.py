@@ -17,7 +17,7 @@ from tests.gateway.support.press import deliver, report
 from tests.gateway.support.shop import FUNCTIONS, Line, Size
 from tests.gateway.support.simulated import Exchange, at_desk
 from tests.tools.programs import PATIENCE_S, config_of, start_node
-from zmesh.gateway.a2a.messages import Reason
+from zmesh.gateway.a2a.messages import A2AErrorCode
 from zmesh.gateway.limits import Limits
 
 CARD = "/.well-known/agent-card.json"
@@ -73,7 +73,7 @@ def outcome_of(response):
     return (
         response["result"]
         if "result" in response
-        else (Reason(response["error"]["code"]), response["error"]["message"])
+        else (A2AErrorCode(response["error"]["code"]), response["error"]["message"])
     )
 
 
@@ -98,7 +98,7 @@ async def serve(desk, *functions):
 
 
 @at_desk
-async def test_a_card_tells_only_a_token_that_may_ask_its_function(desk):
+async def test_a_card_describes_its_function_only_to_a_token_that_may_ask_it(desk):
     partner = await serve(desk, *FUNCTIONS)
     card = await partner.card("label", Host="desk")
     assert (card["description"], "Plain text is its argument 'name'" in card["skills"][0]["description"]) == (
@@ -198,14 +198,14 @@ async def test_texts_data_and_files_become_arguments_and_results_become_parts(de
     (event,) = await partner.stream("echo", "SendStreamingMessage", message=message_of("a", context_id="talk"))
     assert (event["message"]["parts"], event["message"]["contextId"]) == ([{"text": "a"}], "talk")
     for function, parts, reason, words in (
-        ("add", ["one and two"], Reason.INVALID_PARAMS, '"required":["a","b"]'),
-        ("echo", [{"data": {"txet": "a"}}], Reason.INVALID_PARAMS, "txet"),
-        ("echo", [{"raw": "AA=="}], Reason.CONTENT_TYPE_NOT_SUPPORTED, "no file"),
-        ("turn", [link], Reason.CONTENT_TYPE_NOT_SUPPORTED, "fetches no address"),
-        ("turn", [{"raw": "ä"}], Reason.INVALID_PARAMS, "base64"),
-        ("echo", [{}], Reason.INVALID_PARAMS, "one of text"),
-        ("ecco", ["a"], Reason.INTERNAL_ERROR, "did you mean 'echo'"),
-        ("shop.reserve", ['[{"item": "tea"}]'], Reason.INTERNAL_ERROR, "OutOfStock: no tea"),
+        ("add", ["one and two"], A2AErrorCode.INVALID_PARAMS, '"required":["a","b"]'),
+        ("echo", [{"data": {"txet": "a"}}], A2AErrorCode.INVALID_PARAMS, "txet"),
+        ("echo", [{"raw": "AA=="}], A2AErrorCode.CONTENT_TYPE_NOT_SUPPORTED, "no file"),
+        ("turn", [link], A2AErrorCode.CONTENT_TYPE_NOT_SUPPORTED, "fetches no address"),
+        ("turn", [{"raw": "ä"}], A2AErrorCode.INVALID_PARAMS, "base64"),
+        ("echo", [{}], A2AErrorCode.INVALID_PARAMS, "one of text"),
+        ("ecco", ["a"], A2AErrorCode.INTERNAL_ERROR, "did you mean 'echo'"),
+        ("shop.reserve", ['[{"item": "tea"}]'], A2AErrorCode.INTERNAL_ERROR, "OutOfStock: no tea"),
     ):
         found = await partner.send(function, *parts)
         assert (found[0], words in found[1]) == (reason, True), found
@@ -217,21 +217,25 @@ async def test_a_wrong_request_gets_its_error(desk):
     push = {"taskPushNotificationConfig": {"url": "https://hooks.example"}}
     deep = request_of("SendMessage", message=message_of({"data": "X"})).replace(b'"X"', b"[" * 5000 + b"]" * 5000)
     for body, headers, reason in (
-        (b"{", {}, Reason.JSON_PARSE),
-        (deep, {}, Reason.JSON_PARSE),
-        (b"[]", {}, Reason.INVALID_REQUEST),
-        (b'{"jsonrpc": "2.0", "method": "ListTasks"}', {}, Reason.INVALID_REQUEST),
-        (request_of("Dance"), {}, Reason.METHOD_NOT_FOUND),
-        (request_of("message/send"), {}, Reason.VERSION_NOT_SUPPORTED),
-        (request_of("ListTasks"), {"A2A-Version": "2.0"}, Reason.VERSION_NOT_SUPPORTED),
-        (request_of("ListTasks"), {"Content-Type": "text/xml"}, Reason.CONTENT_TYPE_NOT_SUPPORTED),
-        (request_of("ListTasks", pageToken="x"), {}, Reason.INVALID_PARAMS),
-        (request_of("ListTasks", status="done"), {}, Reason.INVALID_PARAMS),
-        (request_of("SendMessage", message=message_of()), {}, Reason.INVALID_PARAMS),
-        (request_of("SendMessage", message=hello, configuration=push), {}, Reason.PUSH_NOTIFICATION_NOT_SUPPORTED),
-        (request_of("GetTaskPushNotificationConfig"), {}, Reason.PUSH_NOTIFICATION_NOT_SUPPORTED),
-        (request_of("GetTask"), {}, Reason.INVALID_PARAMS),
-        (request_of("GetTask", id="a/b"), {}, Reason.TASK_NOT_FOUND),
+        (b"{", {}, A2AErrorCode.JSON_PARSE),
+        (deep, {}, A2AErrorCode.JSON_PARSE),
+        (b"[]", {}, A2AErrorCode.INVALID_REQUEST),
+        (b'{"jsonrpc": "2.0", "method": "ListTasks"}', {}, A2AErrorCode.INVALID_REQUEST),
+        (request_of("Dance"), {}, A2AErrorCode.METHOD_NOT_FOUND),
+        (request_of("message/send"), {}, A2AErrorCode.VERSION_NOT_SUPPORTED),
+        (request_of("ListTasks"), {"A2A-Version": "2.0"}, A2AErrorCode.VERSION_NOT_SUPPORTED),
+        (request_of("ListTasks"), {"Content-Type": "text/xml"}, A2AErrorCode.CONTENT_TYPE_NOT_SUPPORTED),
+        (request_of("ListTasks", pageToken="x"), {}, A2AErrorCode.INVALID_PARAMS),
+        (request_of("ListTasks", status="done"), {}, A2AErrorCode.INVALID_PARAMS),
+        (request_of("SendMessage", message=message_of()), {}, A2AErrorCode.INVALID_PARAMS),
+        (
+            request_of("SendMessage", message=hello, configuration=push),
+            {},
+            A2AErrorCode.PUSH_NOTIFICATION_NOT_SUPPORTED,
+        ),
+        (request_of("GetTaskPushNotificationConfig"), {}, A2AErrorCode.PUSH_NOTIFICATION_NOT_SUPPORTED),
+        (request_of("GetTask"), {}, A2AErrorCode.INVALID_PARAMS),
+        (request_of("GetTask", id="a/b"), {}, A2AErrorCode.TASK_NOT_FOUND),
     ):
         assert (await partner.post("label", body, **headers))[0] is reason, body[:100]
 
@@ -251,15 +255,15 @@ async def test_a_task_streams_until_its_question_and_another_gateway_continues_i
     task = await partner.ask("report", "GetTask", id=task_id)
     assert (task["contextId"], task["status"]["message"]["metadata"]) == ("talk", {"schema": {"type": "boolean"}})
     subscription = asyncio.ensure_future(partner.stream("report", "SubscribeToTask", id=task_id))
-    assert (await partner.send("report", "perhaps", taskId=task_id))[0] is Reason.INVALID_PARAMS
-    assert (await partner.send("report", "yes", taskId=task_id, contextId="other"))[0] is Reason.INVALID_PARAMS
+    assert (await partner.send("report", "perhaps", taskId=task_id))[0] is A2AErrorCode.INVALID_PARAMS
+    assert (await partner.send("report", "yes", taskId=task_id, contextId="other"))[0] is A2AErrorCode.INVALID_PARAMS
     task = await partner.send("report", "Yes!", taskId=task_id)
     assert (brief(task), task["artifacts"][0]["parts"]) == ("COMPLETED", [{"text": "all about tides"}])
     heard = [brief(event) for event in await subscription]
     assert (heard[0], *heard[-2:]) == ("INPUT_REQUIRED Publish?", [{"text": "all about tides"}], "COMPLETED")
-    assert (await partner.send("report", "no", taskId=task_id))[0] is Reason.UNSUPPORTED_OPERATION
-    assert (await partner.ask("report", "SubscribeToTask", id=task_id))[0] is Reason.UNSUPPORTED_OPERATION
-    assert (await partner.ask("report", "CancelTask", id=task_id))[0] is Reason.TASK_NOT_CANCELABLE
+    assert (await partner.send("report", "no", taskId=task_id))[0] is A2AErrorCode.UNSUPPORTED_OPERATION
+    assert (await partner.ask("report", "SubscribeToTask", id=task_id))[0] is A2AErrorCode.UNSUPPORTED_OPERATION
+    assert (await partner.ask("report", "CancelTask", id=task_id))[0] is A2AErrorCode.TASK_NOT_CANCELABLE
 
 
 @at_desk
@@ -294,12 +298,12 @@ async def test_a_task_asks_again_fails_and_is_cancelled(desk):
     (part,) = (await partner.send("deliver", "[1, 2]", taskId=task_id))["artifacts"][0]["parts"]
     assert base64.b64decode(part["raw"]) == b"Oslo 2 [1, 2]"
     assert brief(await partner.send("report", "ink")) == "FAILED ValueError: no ink"
-    assert (await partner.send("report", {"data": {"topic": 1}}))[0] is Reason.INVALID_PARAMS
+    assert (await partner.send("report", {"data": {"topic": 1}}))[0] is A2AErrorCode.INVALID_PARAMS
     slow = message_of("tides", {"data": {"pause_s": 900}})
     task = (await partner.ask("report", "SendMessage", message=slow, configuration={"return_immediately": True}))[
         "task"
     ]
-    assert (await partner.send("report", "yes", taskId=task["id"]))[0] is Reason.UNSUPPORTED_OPERATION
+    assert (await partner.send("report", "yes", taskId=task["id"]))[0] is A2AErrorCode.UNSUPPORTED_OPERATION
     assert brief(await partner.ask("report", "CancelTask", id=task["id"])) == "CANCELED"
 
 
@@ -317,7 +321,7 @@ async def test_a_task_needs_no_worker_to_be_seen_and_asks_again_if_the_next_one_
 
 
 @at_desk
-async def test_a_stream_says_that_its_gateway_stops_and_the_job_goes_on(desk):
+async def test_a_stream_says_that_its_gateway_stops_and_the_job_continues(desk):
     partner, slow = await serve(desk, report), message_of("tides", {"data": {"pause_s": 30}})
     asyncio.get_running_loop().call_later(15.0, desk.application.state.gateway.close)
     events = await partner.stream("report", "SendStreamingMessage", message=slow)
@@ -333,8 +337,8 @@ async def test_a_token_has_only_its_own_tasks_even_if_it_may_administer(desk):
     task_id = (await partner.send("report", "tides"))["id"]
     for who, function in ((other, "report"), (partner, "deliver")):
         for method in ("GetTask", "CancelTask", "SubscribeToTask"):
-            assert (await who.ask(function, method, id=task_id))[0] is Reason.TASK_NOT_FOUND
-        assert (await who.send(function, "yes", taskId=task_id))[0] is Reason.TASK_NOT_FOUND
+            assert (await who.ask(function, method, id=task_id))[0] is A2AErrorCode.TASK_NOT_FOUND
+        assert (await who.send(function, "yes", taskId=task_id))[0] is A2AErrorCode.TASK_NOT_FOUND
         assert (await who.ask(function, "ListTasks"))["totalSize"] == 0
     assert brief(await partner.ask("report", "GetTask", id=task_id)) == "INPUT_REQUIRED Publish?"
 

@@ -1,4 +1,4 @@
-"""Who is let in at the gateway, what they may do, and how much."""
+"""Who is admitted at the gateway, what they may do, and how much."""
 
 from __future__ import annotations
 
@@ -19,11 +19,12 @@ from tests.gateway.support.simulated import at_desk
 from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, until
 from zmesh.base.model import now_ms
 from zmesh.gateway import app
-from zmesh.gateway.http.context import MAX_SPEAKERS, VALID_S
+from zmesh.gateway.errors import Overloaded
+from zmesh.gateway.http.context import MAX_SENDER_AGENTS, TOKEN_CHECK_S
 from zmesh.gateway.http.dashboard import FILES
-from zmesh.gateway.http.rest import PART_S
-from zmesh.gateway.limits import Limits, Load, TooMuch
-from zmesh.gateway.server import IDLE_STRANGERS, IdleConnections, ServerSettings, serving
+from zmesh.gateway.http.rest import BODY_IDLE_TIMEOUT_S
+from zmesh.gateway.limits import Limits, LoadLimiter
+from zmesh.gateway.server import MAX_IDLE_ANONYMOUS, IdleConnections, ServerSettings, serving
 from zmesh.security import Token
 from zmesh.security.crypto.keys import save
 from zmesh.security.tokens import TokenFile
@@ -52,7 +53,7 @@ may.do = "everything"
 
 
 async def status(client: aiohttp.ClientSession, method: str, path: str, **more: object) -> tuple[int, str]:
-    """How a request ends, and what the caller is told where it is refused."""
+    """How a request ends, and the error that the caller gets if it is refused."""
     async with client.request(method, path, **more) as answer:
         text = "" if answer.status < 400 else (await answer.json())["text"]
         return answer.status, text
@@ -205,11 +206,11 @@ async def test_a_token_has_one_agent_until_it_is_revoked(desk):
     for _ in range(2):  # the second time with a new token of the same name
         anna = desk.token("anna")
         assert await asyncio.gather(*(desk.call("POST", "/v1/request/7", anna) for _ in range(5))) == [(200, b"")] * 5
-        await asyncio.sleep(2 * VALID_S + 1)
-        assert desk.speakers() == ["anna"]
+        await asyncio.sleep(2 * TOKEN_CHECK_S + 1)
+        assert desk.sender_names() == ["anna"]
         desk.revoke("anna")
-        await asyncio.sleep(VALID_S)
-        assert desk.speakers() == []
+        await asyncio.sleep(TOKEN_CHECK_S)
+        assert desk.sender_names() == []
 
 
 @at_desk
@@ -219,19 +220,24 @@ async def test_a_new_token_does_not_inherit_the_agent_of_an_old_one_with_its_nam
     desk.revoke("anna")
     anna = desk.token("anna")
     new = await desk.call("POST", "/v1/request/8", anna)
-    await asyncio.sleep(VALID_S + 1)
+    await asyncio.sleep(TOKEN_CHECK_S + 1)
     assert await desk.call("POST", "/v1/request/8", anna) == new != old
-    assert desk.speakers() == ["anna"]
+    assert desk.sender_names() == ["anna"]
 
 
 @at_desk
 async def test_callers_beyond_the_limit_share_one_agent(desk):
-    texts = [f"zmt_{number}" for number in range(MAX_SPEAKERS + 2)]
+    texts = [f"zmt_{number}" for number in range(MAX_SENDER_AGENTS + 2)]
     tokens = tuple(Token(text, hashlib.sha256(text.encode()).digest(), 0, 2 * now_ms()) for text in texts)
     save(desk.network.config.home / "simulated" / "tokens.msgpack", TokenFile(tokens))
     gateway = desk.application.state.gateway
     first, *_, last, one, other, again = [await gateway.agent_of(gateway.caller(text)) for text in (*texts, texts[0])]
-    assert (one is other, one is last, first is again, len(desk.speakers())) == (True, False, True, MAX_SPEAKERS)
+    assert (one is other, one is last, first is again, len(desk.sender_names())) == (
+        True,
+        False,
+        True,
+        MAX_SENDER_AGENTS,
+    )
 
 
 @in_loop
@@ -276,7 +282,7 @@ async def test_a_payload_that_is_too_large_is_refused_before_it_is_read(tmp_path
 
 
 @in_loop
-async def test_a_token_that_asks_too_often_is_told_when_to_come_back(tmp_path: Path) -> None:
+async def test_a_token_that_asks_too_often_learns_when_to_retry(tmp_path: Path) -> None:
     async with gateway(tmp_path, limits=Limits(requests_per_s=0.001, burst=2)) as (network, client):
         answers = [await client.get("/v1/nodes") for _ in range(3)]
         assert [answer.status for answer in answers] == [200, 200, 429]
@@ -348,16 +354,16 @@ async def test_who_says_nothing_is_not_waited_for(tmp_path: Path, monkeypatch: p
     async with gateway(tmp_path) as (network, client):
         port, token = await port_of(client), new_token(network).encode()
         head = b"POST /v1/request/7 HTTP/1.1\r\nHost: desk\r\nAuthorization: Bearer " + token + b"\r\n"
-        monkeypatch.setattr("zmesh.gateway.server.HEADER_S", 0.05)
+        monkeypatch.setattr("zmesh.gateway.server.HEADER_TIMEOUT_S", 0.05)
         assert [await heard(port, said) for said in (b"", head)] == [b"", b""]
 
 
 @at_desk
-async def test_a_payload_may_come_slowly_but_must_go_on(desk):
+async def test_a_payload_may_come_slowly_but_must_not_stall(desk):
     slow, stuck = (desk.begin("POST", "/v1/request/7", desk.token(), None) for _ in range(2))
     stuck.write(b"half")
     for part in (b"a", b"b", b"c"):
-        await asyncio.sleep(PART_S - 1)
+        await asyncio.sleep(BODY_IDLE_TIMEOUT_S - 1)
         slow.write(part, is_last=part == b"c")
     assert (await slow.status(), await slow.part(), await stuck.status()) == (200, b"ABC", 400)
 
@@ -388,7 +394,7 @@ async def test_a_payload_takes_room_until_its_request_has_ended(desk):
 
 @in_loop
 async def test_a_stream_that_nobody_reads_is_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.gateway.server.STANDSTILL_S", 0.3)
+    monkeypatch.setattr("zmesh.gateway.server.STALL_TIMEOUT_S", 0.3)
     async with gateway(tmp_path) as (network, client):
         port, token = await port_of(client), new_token(network).encode()
         speaker = await network.register_agent(7)
@@ -403,10 +409,10 @@ async def test_a_stream_that_nobody_reads_is_ended(tmp_path: Path, monkeypatch: 
 
 
 @in_loop
-async def test_who_still_waits_when_the_node_leaves_is_told(
+async def test_who_still_waits_when_the_node_leaves_gets_an_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("zmesh.gateway.server.LAST_ANSWERS_S", 0.05)
+    monkeypatch.setattr("zmesh.gateway.server.SHUTDOWN_GRACE_S", 0.05)
     begun = asyncio.Event()
 
     async def work(_: zmesh.AgentMessage) -> None:
@@ -437,7 +443,7 @@ async def test_connections_leave_half_of_the_open_files_to_the_node(
             await reader.readuntil(b"\r\n\r\n")
         monkeypatch.setattr("resource.getrlimit", lambda _: (0, 0))
         closing = b"GET /health HTTP/1.1\r\nHost: desk\r\nConnection: close\r\n\r\n"
-        for has_ended in ([False, False], [False, True], [True, True]):  # idle ones give way, strangers first
+        for has_ended in ([False, False], [False, True], [True, True]):  # idle ones are closed, anonymous ones first
             assert (await heard(port, closing)).startswith(b"HTTP/1.1 200")
             assert [reader.at_eof() for reader, _ in (known, stranger)] == has_ended
         for _, writer in (known, stranger):
@@ -460,28 +466,28 @@ def test_a_token_gains_requests_with_time_and_saves_no_more_than_a_burst(monkeyp
         for count in range(10):
             try:
                 load.count("anna")
-            except TooMuch as refusal:
+            except Overloaded as refusal:
                 return count, refusal.retry_s
         return None
 
-    load = Load(Limits(requests_per_s=0.25, burst=3))
+    load = LoadLimiter(Limits(requests_per_s=0.25, burst=3))
     assert [granted_at(now) for now in (0, 2.5, 4, 13, 1000)] == [(3, 4), (0, 2), (1, 4), (2, 3), (3, 4)]
 
 
-def test_a_request_that_has_failed_leaves_its_place_to_the_next():
-    load = Load(Limits(open=1))
+def test_a_request_that_has_failed_frees_its_slot_for_the_next():
+    load = LoadLimiter(Limits(open=1))
     for _ in range(2):
         with pytest.raises(ValueError, match="its own"), load.request():
             raise ValueError("its own")
 
 
 def test_the_bodies_of_all_requests_fit_into_memory() -> None:
-    load = Load(Limits(body_bytes=1000))
+    load = LoadLimiter(Limits(body_bytes=1000))
     with load.request() as first:
         first.grow(600)
         with load.request() as second:
             second.grow(400)
-            with pytest.raises(TooMuch) as refused:
+            with pytest.raises(Overloaded) as refused:
                 first.grow(1)
             assert refused.value.status == 503
         first.grow(400)
@@ -519,13 +525,13 @@ def test_a_missing_library_is_named_with_what_installs_it(monkeypatch: pytest.Mo
         zmesh.gateway.app(zmesh.AgentNetwork())
 
 
-def test_only_so_many_idle_connections_of_strangers_are_kept():
+def test_only_so_many_idle_anonymous_connections_are_kept():
     idle, closed = IdleConnections(), []
 
     class Transport(int):
         def close(self):
             closed.append(self)
 
-    for number in range(IDLE_STRANGERS + 2):
-        idle.add(Transport(number), is_known=number == 0)
+    for number in range(MAX_IDLE_ANONYMOUS + 2):
+        idle.add(Transport(number), is_authenticated=number == 0)
     assert closed == [1]

@@ -141,9 +141,9 @@ async def test_a_collector_answers_other_threads_and_ends_with_the_network(
         registry.register(MeshCollector(await mesh.node("a")))
         text = await asyncio.to_thread(generate_latest, registry)
         assert samples(text)["zmesh_nodes active"] == 1
-        monkeypatch.setattr(metrics, "ANSWER_S", 0.01)
+        monkeypatch.setattr(metrics, "LOOP_TIMEOUT_S", 0.01)
         with ThreadPoolExecutor() as other, pytest.raises(TimeoutError):
-            other.submit(generate_latest, registry).result()  # the loop stands still meanwhile
+            other.submit(generate_latest, registry).result()  # the loop is blocked meanwhile
     assert generate_latest(registry) == b""
 
 

@@ -21,7 +21,7 @@ import zmesh
 from tests.gateway.support.gateways import new_token, shown
 from tests.gateway.support.simulated import at_desk
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, until
-from zmesh.gateway.server import BACKLOG, CertificateFiles, Renewal, ServerSettings, serving
+from zmesh.gateway.server import BACKLOG, CertificateFiles, CertificateRenewal, ServerSettings, serving
 from zmesh.security import Keystore
 from zmesh.security.crypto.tls_certificates import WebAuthority
 
@@ -146,7 +146,7 @@ async def test_a_new_certificate_is_taken_over_without_a_failed_request(tmp_path
 async def test_a_broken_certificate_is_reported_once_and_the_one_before_stays(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zmesh.gateway.server.REPLACED_S", 0.01)
+    monkeypatch.setattr("zmesh.gateway.server.REPLACEMENT_GRACE_S", 0.01)
     certificate = tmp_path / "desk.pem"
     certificate.write_bytes(OTHER.issue(["127.0.0.1"]))
     async with desk(tmp_path, ServerSettings(has_tls=True, certificate=certificate)) as (network, url):
@@ -168,10 +168,8 @@ async def test_a_broken_certificate_is_reported_once_and_the_one_before_stays(
 
 
 @in_loop
-async def test_a_handshake_that_does_not_go_on_is_not_waited_for(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("zmesh.gateway.server.HEADER_S", 0.05)
+async def test_a_handshake_that_stalls_is_not_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmesh.gateway.server.HEADER_TIMEOUT_S", 0.05)
     async with desk(tmp_path, ServerSettings(has_tls=True)) as (_, url):
         reader, writer = await asyncio.open_connection("127.0.0.1", int(url.rpartition(":")[2]))
         with suppress(ConnectionResetError):
@@ -180,9 +178,9 @@ async def test_a_handshake_that_does_not_go_on_is_not_waited_for(
 
 
 @in_loop
-async def test_only_so_many_handshakes_go_on_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.gateway.server.HANDSHAKES", 1)
-    monkeypatch.setattr("zmesh.gateway.server.HEADER_S", 2 * PATIENCE_S)
+async def test_only_so_many_handshakes_run_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmesh.gateway.server.MAX_HANDSHAKES", 1)
+    monkeypatch.setattr("zmesh.gateway.server.HEADER_TIMEOUT_S", 2 * PATIENCE_S)
     async with desk(tmp_path, ServerSettings(has_tls=True)) as (network, url), aiohttp.ClientSession() as client:
         trust = trusting(Keystore(tmp_path, network.config.mesh_name).authority().web_authority().certificate())
         _, silent = await asyncio.open_connection("127.0.0.1", int(url.rpartition(":")[2]))
@@ -243,7 +241,7 @@ def test_a_certificate_that_only_root_may_read_is_named(tmp_path: Path) -> None:
         os.seteuid(0)
 
 
-def test_browsers_go_on_trusting_a_mesh_whichever_version_it_runs() -> None:
+def test_browsers_keep_trusting_a_mesh_whichever_version_it_runs() -> None:
     """The authority's key is made from the founding key, as docs/spec/04-trust.md says."""
     authority = x509.load_pem_x509_certificate(WebAuthority(bytes(range(32)), "home", "0" * 32).certificate())
     key_id = authority.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value.digest
@@ -268,7 +266,7 @@ async def test_a_certificate_that_could_not_be_renewed_is_tried_again_soon(desk,
 
     monkeypatch.setattr("asyncio.to_thread", in_place)
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
-    tasks.supervise("renewing", Renewal(lambda: 1 // (len(attempts) - 1), every_s=10.0).run)
+    tasks.supervise("renewing", CertificateRenewal(lambda: 1 // (len(attempts) - 1), every_s=10.0).run)
     await asyncio.sleep(15.0)
     await tasks.close()
     assert [round(each - attempts[0]) for each in attempts] == [0, 0]

@@ -38,9 +38,8 @@ import pytest
 
 from perf.harness.servers import node_port
 from zmesh.base.config import NetworkConfig
-from zmesh.tools import cli, node
-from zmesh.tools import command_server as door_server
-from zmesh.tools import main as door
+from zmesh.tools import cli, command_server, node
+from zmesh.tools import main as shell
 from zmesh.tools.framework.terminal import StopRequest
 
 PATIENCE_S = 90.0  # for what takes a second or two on an idle machine
@@ -375,7 +374,7 @@ def _as_a_process(variables: Mapping[str, str], directory: Path, **streams: obje
             contextlib.chdir(directory),
             mock.patch.multiple(sys, **streams),
             mock.patch.object(cli, "shell_parser", _shell_parser),
-            mock.patch.object(door_server, "shell_parser", _shell_parser),
+            mock.patch.object(command_server, "shell_parser", _shell_parser),
         ):
             yield
     finally:
@@ -410,11 +409,11 @@ def run_via_node(
     *arguments: str, home: Path, stdin: bytes = b"", cwd: Path | None = None, more: Mapping[str, str] | None = None
 ) -> subprocess.CompletedProcess[bytes]:
     """Run ``zmesh`` to its end as a shell does: a node of this home executes the command, if one runs and can."""
-    return _run_to_its_end(door.main, arguments, environment(home, more), cwd or home, stdin)
+    return _run_to_its_end(shell.main, arguments, environment(home, more), cwd or home, stdin)
 
 
 @contextlib.contextmanager
-def joining_patiently() -> Iterator[None]:
+def joining_with_long_timeout() -> Iterator[None]:
     """For ``run_here`` with a short ``--timeout``: it limits the command, and not the joining before it."""
     joined = cli.joined
     with mock.patch.object(cli, "joined", lambda config, _timeout_s: joined(config, PATIENCE_S)):
@@ -435,7 +434,7 @@ class _Output(io.StringIO):
 
 
 class NodeHere(Running):
-    """``zmesh-node`` in a thread, with real sockets and a real door. It leaves the mesh at the end of its ``with``.
+    """``zmesh-node`` in a thread, with real sockets and a real socket. It leaves the mesh at the end of its ``with``.
 
     The program reads its variables, its directory and its streams while it starts. Those belong to the whole process,
     so the constructor waits until the node is ready or has ended. The node cannot change to another mesh.
@@ -453,7 +452,7 @@ class NodeHere(Running):
         with (
             _as_a_process(environment(home, more), home, path=[*sys.path], **streams),  # --agent extends the path
             mock.patch.object(node, "stop_on_signals", return_value=contextlib.nullcontext(self._stop)),
-            mock.patch.object(node, "tell_systemd", self._note_readiness),
+            mock.patch.object(node, "notify_systemd", self._note_readiness),
         ):
             self._thread.start()
             assert self._started.wait(PATIENCE_S), f"it does not start: {self.events}"
@@ -480,7 +479,9 @@ class NodeHere(Running):
         return self._code, "".join(self._errors)
 
     def _note_readiness(self, _state: str) -> None:
-        asyncio.get_running_loop().call_soon(self._started.set)  # it takes its standard input in this turn of the loop
+        asyncio.get_running_loop().call_soon(
+            self._started.set
+        )  # it takes its standard input in this iteration of the loop
 
     def _run(self, arguments: Sequence[str]) -> None:
         try:

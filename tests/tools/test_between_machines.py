@@ -26,7 +26,7 @@ def start(machine: Machine, home: Path, *arguments: str, mdns: bool = False) -> 
 
 
 def invite(home: Path) -> str:
-    """What ``zmesh invite`` prints on the machine that founded the mesh. Its door is a file, and we reach it."""
+    """What ``zmesh invite`` prints on the machine that founded the mesh. Its socket is a file, and we reach it."""
     return str(json.loads(run_via_node("invite", "--json", home=home).stdout)["join"])
 
 
@@ -148,7 +148,7 @@ def test_one_link_of_two_goes_down(
     """The nodes find each other over the other link, and what is sent meanwhile arrives once, in order."""
     (left, right), mdns = two_machines, case.endswith("mdns")
     left.wire(right, SECOND_LINK, "10.98.0")
-    left.run_ip("link", "set", SECOND_LINK, "down")  # so the first link is the one in use, though both are told of
+    left.run_ip("link", "set", SECOND_LINK, "down")  # so the first link is the one in use, though both are advertised
     with start(left, tmp_path / "left", "--name", "left", mdns=mdns) as first:
         join = first.event("banner")["join"]
         with start(right, tmp_path / "right", "--name", "right", "--join", join, mdns=mdns) as second:
@@ -175,8 +175,8 @@ def test_one_link_of_two_goes_down(
                 assert time.monotonic() < deadline, in_use
 
 
-def test_a_cut_is_told_on_both_sides_and_its_end_too(namespaces: MachineFactory, tmp_path: Path) -> None:
-    """Three machines, of which one is cut off for so long that the others go on without it."""
+def test_a_partition_is_reported_on_both_sides_and_its_end_too(namespaces: MachineFactory, tmp_path: Path) -> None:
+    """Three machines, of which one is cut off for so long that the others continue without it."""
     machines = namespaces(3)
     with ExitStack() as stack:
         nodes = [stack.enter_context(start(machines[0], tmp_path / "n0", "--name", "n0"))]

@@ -28,7 +28,7 @@ from tests.tools.programs import (
     command,
     environment,
     example,
-    joining_patiently,
+    joining_with_long_timeout,
     node_here,
     run_here,
     run_via_node,
@@ -186,7 +186,7 @@ def test_members_and_agents_are_listed(node: NodeHere, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_node_that_stands_still_is_not_shown_as_active(watchful: NodeHere, tmp_path: Path) -> None:
+def test_a_stalled_node_is_not_shown_as_active(watchful: NodeHere, tmp_path: Path) -> None:
     """The others have not noticed when the client asks them: what they say is not what it has heard itself."""
     with start_node(tmp_path, "--name", "second", more=DEFAULT_TIMES) as second:
         second.event("agent_added")
@@ -271,7 +271,7 @@ def test_listening_ends_well_when_interrupted(node: NodeHere, tmp_path: Path, si
     with Program(command("zmesh", "listen", "--json"), home=tmp_path) as listener:
         agent_id = listener.event("listening")["agent_id"]
         if signum == signal.SIGINT:  # once is enough
-            with joining_patiently():
+            with joining_with_long_timeout():
                 unanswered = run_here("zmesh", "request", str(agent_id), "hi", "--timeout", "1", home=tmp_path)
             assert (unanswered.returncode, b"--timeout SECONDS" in unanswered.stderr) == (1, True)
         listener.signal(signum)
@@ -290,7 +290,7 @@ def test_nobody_there_is_code_4(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_client_whose_clock_is_wrong_is_told_so(node: NodeHere, tmp_path: Path) -> None:
+def test_a_client_whose_clock_is_wrong_learns_that(node: NodeHere, tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(
         "import time\nreal = time.time_ns\ntime.time_ns = lambda: real() + 2 * 86_400 * 10**9\n", encoding="utf-8"
     )
@@ -381,14 +381,14 @@ def test_a_sent_message_has_an_id_for_why(running: Path) -> None:
 def test_a_slip_in_a_capability_is_said_while_it_waits(running: Path) -> None:
     with contextlib.closing(Terminal(command("zmesh", "request", "ehco", "hi"), home=running)) as terminal:
         terminal.expect("no agent has the capability 'ehco'; did you mean 'echo'[?]: waiting for one, 10 s at most")
-    with joining_patiently():
+    with joining_with_long_timeout():
         ended = run_here("zmesh", "request", "ehco", "hi", "--timeout", "1", home=running)
     assert ended.returncode == 4
     assert b"did you mean 'echo'?" in ended.stderr
 
 
 @pytest.mark.parametrize("form", ["--no-json", *slow("--json", "--no-mdns")])  # with the last, it joins as a client
-def test_a_script_is_told_what_a_command_waits_for(running: Path, form: str) -> None:
+def test_a_script_learns_what_a_command_waits_for(running: Path, form: str) -> None:
     asking = ("request", "nobody", "hi", form, "--timeout")
     with Program(command("zmesh", *asking, "90"), home=running) as waiting:
         waiting.error("no agent has the capability 'nobody': waiting for one, 90 s at most\n")
@@ -414,7 +414,7 @@ def test_a_message_for_a_dead_node_fails_as_soon_as_a_request(watchful: NodeHere
 
 @pytest.mark.parametrize("to", ["4", *slow("fly")])
 def test_an_unknown_agent_is_code_4(running: Path, to: str) -> None:
-    with joining_patiently():
+    with joining_with_long_timeout():
         ended = run_here("zmesh", "send", to, "hi", "--timeout", "0.5", home=running)
     assert (ended.returncode, ended.stdout) == (4, b"")
     assert b"'zmesh agents' lists them" in ended.stderr

@@ -385,7 +385,7 @@ def test_a_newer_python_finds_the_same(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_life_of_a_message_is_told_to_its_end(tmp_path: Path) -> None:
+def test_the_life_of_a_message_is_reported_to_its_end(tmp_path: Path) -> None:
     command = [sys.executable, str(ROOT / "examples" / "life_of_a_message.py")]
     ended = subprocess.run(command, env=environment(tmp_path), capture_output=True, text=True, timeout=PATIENCE_S)
     assert ended.returncode == 0, ended.stderr

@@ -39,8 +39,8 @@ from tests.tools.programs import (
 from zmesh import AgentMessage, Capability, ConfigurationError, UsageError
 from zmesh.node.real_environment import ENROL_TIMEOUT_S
 from zmesh.tools.commands.messages import parse_destination
-from zmesh.tools.node import MOST_SHOWN, help_lines, parse_line
-from zmesh.tools.node_agents import Offer, echo_offer, load_offers
+from zmesh.tools.node import MAX_SHOWN, help_lines, parse_line
+from zmesh.tools.node_agents import AgentDefinition, echo_definition, load_definitions
 
 # -- what can be typed at the prompt, and what a typing error gets -----------------------------------------------------
 
@@ -153,10 +153,10 @@ def test_an_id_that_is_too_large_is_quoted_whole_or_visibly_cut(digits: int, sho
 def test_a_crowd_of_messages_is_counted_and_not_printed(tmp_path: Path) -> None:
     with NodeHere(["--name", "desk"], home=tmp_path) as node:
         node.line("echo")
-        at_once = ("--at-once", str(5 * MOST_SHOWN))  # a crowd, however slow the machine is
+        at_once = ("--at-once", str(5 * MAX_SHOWN))  # a crowd, however slow the machine is
         assert run_via_node("bench", "echo", "--seconds", "0.1", *at_once, home=tmp_path).returncode == 0
         node.line("more messages")
-        assert len([event for event in node.events if "request from" in event["text"]]) <= 4 * MOST_SHOWN
+        assert len([event for event in node.events if "request from" in event["text"]]) <= 4 * MAX_SHOWN
 
 
 def test_help_has_a_line_for_each_command() -> None:
@@ -171,7 +171,7 @@ def test_help_has_a_line_for_each_command() -> None:
 # -- ``--agent MODULE:OBJECT``: what OBJECT may be, and what a wrong one gets ------------------------------------------
 
 
-Load = Callable[[str, str], Offer]
+Load = Callable[[str, str], AgentDefinition]
 _numbers = itertools.count()
 
 
@@ -190,10 +190,10 @@ def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, forgetting_imports: No
     """Loads ``OBJECT`` from a module of this text, written into the current directory."""
     monkeypatch.chdir(tmp_path)
 
-    def load_from(text: str, name: str) -> Offer:
+    def load_from(text: str, name: str) -> AgentDefinition:
         module = f"users_agents_{next(_numbers)}"
         (tmp_path / f"{module}.py").write_text(text, encoding="utf-8")
-        (offer,) = load_offers(f"{module}:{name}")
+        (offer,) = load_definitions(f"{module}:{name}")
         return offer
 
     return load_from
@@ -286,20 +286,20 @@ def test_a_wrong_agent_is_one_sentence(load: Load, text: str, name: str, said: s
 @pytest.mark.parametrize("spec", ["module:", ":object", ""])
 def test_a_spec_names_module_and_object(spec: str) -> None:
     with pytest.raises(ConfigurationError, match="must be MODULE or MODULE:OBJECT, as in my_agents:summarize"):
-        load_offers(spec)
+        load_definitions(spec)
 
 
 def test_a_missing_module_says_where_was_looked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(ConfigurationError) as caught:
-        load_offers("nowhere_to_be_found:x")
+        load_definitions("nowhere_to_be_found:x")
     assert f"there is no module 'nowhere_to_be_found' in {tmp_path}" in str(caught.value)
 
 
 def test_echo_shows_and_answers() -> None:
     seen: list[AgentMessage] = []
-    assert echo_offer(seen.append).handler(MESSAGE) == b"hi"
+    assert echo_definition(seen.append).handler(MESSAGE) == b"hi"
     assert seen == [MESSAGE]
 
 
@@ -644,7 +644,7 @@ def join_string_of_nobody(tmp_path: Path) -> tuple[str, str]:
 
 
 @pytest.mark.slow
-def test_who_asks_to_be_let_in_says_where_at_once_and_ends_at_an_interrupt(tmp_path: Path) -> None:
+def test_who_asks_to_be_admitted_says_where_at_once_and_ends_at_an_interrupt(tmp_path: Path) -> None:
     join, nobody = join_string_of_nobody(tmp_path)
     with start_node(tmp_path, "--join", join) as node:
         assert node.event("enrolling", mesh="default")["addresses"] == [nobody]
@@ -656,7 +656,7 @@ def test_who_asks_to_be_let_in_says_where_at_once_and_ends_at_an_interrupt(tmp_p
     assert not (tmp_path / "default").exists()
 
 
-def test_who_was_let_in_says_nothing_of_asking_again(alpha: NodeHere, beta: NodeHere, tmp_path: Path) -> None:
+def test_who_was_admitted_says_nothing_of_asking_again(alpha: NodeHere, beta: NodeHere, tmp_path: Path) -> None:
     assert beta.event("enrolling")["addresses"] == alpha.event("banner")["addresses"]
     beta.type("quit")
     beta.wait()

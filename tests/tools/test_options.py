@@ -12,13 +12,13 @@ import pytest
 import zmesh
 from zmesh import ConfigurationError
 from zmesh.base.config import CLIENT_SETTINGS, LISTEN, NODE_SETTINGS, Setting, ValueKind, read_settings_file
-from zmesh.tools.framework.options import ClientChoice, NodeChoice, Parser, add_flags, choose
+from zmesh.tools.framework.options import ClientSettings, NodeSettings, Parser, add_flags, load_settings
 
 
-def node_choice(argv: list[str], environment: dict[str, str] | None = None) -> NodeChoice:
+def node_choice(argv: list[str], environment: dict[str, str] | None = None) -> NodeSettings:
     parser = Parser(prog="zmesh-node")
     add_flags(parser, NODE_SETTINGS)
-    return choose(NodeChoice, NODE_SETTINGS, parser.parse_args(argv), environment or {})
+    return load_settings(NodeSettings, NODE_SETTINGS, parser.parse_args(argv), environment or {})
 
 
 def toml_file(directory: Path, text: str) -> str:
@@ -67,7 +67,7 @@ def test_each_setting_has_a_flag_a_variable_and_a_key(key: str, tmp_path: Path) 
     by_flag = node_choice([f"--{key.replace('_', '-')}", text])
     by_variable = node_choice([], {f"ZMESH_{key.upper()}": text})
     by_file = node_choice(["--config", toml_file(tmp_path, f"{key} = {in_toml}")])
-    assert getattr(NodeChoice(), key) != value
+    assert getattr(NodeSettings(), key) != value
     assert [getattr(choice, key) for choice in (by_flag, by_variable, by_file)] == [value] * 3
 
 
@@ -105,7 +105,7 @@ def test_the_address_of_a_site_is_taken_as_people_copy_it() -> None:
 
 
 def test_an_empty_variable_counts_as_not_set() -> None:
-    assert node_choice([], {"ZMESH_NAME": "", "ZMESH_MDNS": ""}) == NodeChoice()
+    assert node_choice([], {"ZMESH_NAME": "", "ZMESH_MDNS": ""}) == NodeSettings()
 
 
 def test_a_variable_from_a_file_of_windows_has_no_line_end() -> None:
@@ -139,7 +139,7 @@ def test_both_programs_ask_the_same_strong_store() -> None:
     parser = Parser(prog="zmesh")
     add_flags(parser, CLIENT_SETTINGS)
     argv = ["--strong", "etcds://mesh:secret@a"]
-    client = choose(ClientChoice, CLIENT_SETTINGS, parser.parse_args(argv), {})
+    client = load_settings(ClientSettings, CLIENT_SETTINGS, parser.parse_args(argv), {})
     assert node_choice(argv).network_config().strong == client.network_config().strong == argv[1]
     assert "secret" not in f"{client} {client.network_config()}"
 
@@ -157,14 +157,14 @@ def test_a_client_takes_neither_name_nor_ports_of_the_node_beside_it(
     monkeypatch.setenv("ZMESH_LISTEN", f"tcp://{host}:7650")
     parser = Parser(prog="zmesh")
     add_flags(parser, CLIENT_SETTINGS)
-    config = choose(ClientChoice, (*CLIENT_SETTINGS, LISTEN), parser.parse_args([])).network_config()
+    config = load_settings(ClientSettings, (*CLIENT_SETTINGS, LISTEN), parser.parse_args([])).network_config()
     assert (config.node_id, config.join, config.listen) == (None, None, f"tcp://{host}:0")
 
 
 def test_the_command_line_client_joins_as_a_client() -> None:
     parser = Parser(prog="zmesh")
     add_flags(parser, CLIENT_SETTINGS)
-    choice = choose(ClientChoice, CLIENT_SETTINGS, parser.parse_args(["--timeout", "2.5"]), {})
+    choice = load_settings(ClientSettings, CLIENT_SETTINGS, parser.parse_args(["--timeout", "2.5"]), {})
     assert choice.timeout == 2.5
     assert choice.network_config().client
 
@@ -173,7 +173,7 @@ def test_one_file_serves_both_programs(tmp_path: Path) -> None:
     path = toml_file(tmp_path, 'mesh = "lab"\nname = "desk"\ntimeout = 3\n')
     parser = Parser(prog="zmesh")
     add_flags(parser, CLIENT_SETTINGS)
-    client = choose(ClientChoice, CLIENT_SETTINGS, parser.parse_args(["--config", path]), {})
+    client = load_settings(ClientSettings, CLIENT_SETTINGS, parser.parse_args(["--config", path]), {})
     assert (client.mesh, client.timeout) == ("lab", 3.0)
     assert (node_choice(["--config", path]).mesh, node_choice(["--config", path]).name) == ("lab", "desk")
 
@@ -214,7 +214,7 @@ def test_seconds_are_positive_and_finite(text: str) -> None:
     parser = Parser(prog="zmesh")
     add_flags(parser, CLIENT_SETTINGS)
     with pytest.raises(ConfigurationError, match=r"--timeout is .* must be a positive number of seconds"):
-        choose(ClientChoice, CLIENT_SETTINGS, parser.parse_args([f"--timeout={text}"]), {})
+        load_settings(ClientSettings, CLIENT_SETTINGS, parser.parse_args([f"--timeout={text}"]), {})
 
 
 def test_help_names_the_variable_and_the_key_of_every_flag() -> None:

@@ -74,7 +74,7 @@ def event(kind: RegistryEventKind, *, agent: AgentNode | None = None, reason: st
 
 
 def registry_report(event: RegistryEvent) -> Report | None:
-    """Of the first event that is told."""
+    """Of the first event that is reported."""
     return RegistryReports().report(event)
 
 
@@ -160,7 +160,7 @@ def test_an_agents_health_is_said(kind: RegistryEventKind, healthy: bool, line: 
     assert list(report.lines) == [line]
 
 
-def test_a_description_that_changes_is_no_news_of_an_agents_health() -> None:
+def test_a_description_that_changes_is_no_change_of_an_agents_health() -> None:
     before, unwell = AgentNode(node_id="lab2", agent_id=9), AgentNode(node_id="lab2", agent_id=9, healthy=False)
     added = event(RegistryEventKind.AGENT_ADDED, agent=before)
     later = [event(RegistryEventKind.AGENT_CHANGED, agent=agent) for agent in (before, unwell, before)]
@@ -181,7 +181,7 @@ def relayed(*relays: str, relay: str = "", **states: object) -> RegistryEvent:
     return RegistryEvent(kind=RegistryEventKind.NODE_CHANGED, node=info)
 
 
-def test_a_relayed_node_is_shown_with_its_relay_in_place_of_its_address() -> None:
+def test_a_relayed_node_is_shown_with_its_relay_instead_of_its_address() -> None:
     joined = msgspec.structs.replace(relayed("hub", relay="hub"), kind=RegistryEventKind.NODE_JOINED)
     moved = relayed("hub", relay="hub", address="192.168.1.9")
     assert lines_of(joined, moved, relayed("nas", relay="nas"), relayed("nas")) == [
@@ -223,7 +223,7 @@ def test_a_row_says_where_somebody_is_active_by_hearsay() -> None:
     assert agent_row(AgentNode(node_id="a", agent_id=1))[3] == "active, not heard yet"
 
 
-def test_a_cut_is_told_when_it_begins_and_ends_and_whether_strong_keys_can_be_used() -> None:
+def test_a_partition_is_reported_when_it_begins_and_ends_and_whether_strong_keys_can_be_used() -> None:
     missing = tuple(MissingNode(node_id=f"n{number}", since_ms=1) for number in range(7))
     whole, cut, back = MeshStatus(), MeshStatus(missing=missing, has_majority=False), MeshStatus(has_majority=True)
     first, second = mesh_report(whole, cut), mesh_report(cut, back)

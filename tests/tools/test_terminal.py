@@ -192,7 +192,7 @@ def test_output_that_nobody_reads_is_noticed_once() -> None:
     assert console.loss is losses[0]
 
 
-def test_a_log_goes_on_when_a_full_disk_has_room_again(tmp_path: Path) -> None:
+def test_a_log_continues_when_a_full_disk_has_room_again(tmp_path: Path) -> None:
     log = tmp_path / "node.log"
     with open("/dev/full", "w", encoding="utf-8") as out, log.open("wb") as room:
         console = Console(out, as_json=False, lost=never_lost, is_log=True)

@@ -1,4 +1,4 @@
-"""``zmesh audit``, which searches and checks this machine's audit log, where nodes and commands record who did what."""
+"""``zmesh audit``, which searches and verifies the audit log, and the recording of other commands in that log."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.options import (
     SWITCH,
     Argument,
-    ClientChoice,
+    ClientSettings,
     Reports,
     disk_command,
     duration,
     keystore_of,
     network_command,
 )
-from zmesh.tools.framework.output import clock_time, gathered, told
+from zmesh.tools.framework.output import clock_time, decision_reports, unreached_reports
 
 if TYPE_CHECKING:
     from zmesh.security import AuditEntry, AuditQuery, AuditVerdict, Keystore, Reach
@@ -42,7 +42,7 @@ logger = logging.getLogger("zmesh.audit")
 
 # These commands only read, or send what any agent may send, which is logged if the policy refuses it. All other
 # commands are recorded, including future ones.
-NOT_NOTED: Final = {
+NOT_AUDITED: Final = {
     *("agents", "audit export", "audit follow", "audit search", "audit verify", "authority list", "bench"),
     *("completion", "dead-letters list", "doctor", "events", "listen", "losses", "mcp", "members", "ping"),
     *("jobs list", "jobs result", "jobs show", "policy diff", "policy history"),
@@ -50,7 +50,7 @@ NOT_NOTED: Final = {
     *("revoked", "send", "state counter", "state delete", "state get", "state list", "state put", "state siblings"),
     *("state watch", "machines", "tokens", "top", "why"),
 }
-SHOWN: Final = (
+LOGGED_ARGUMENTS: Final = (
     "node",
     "file",
     "version",
@@ -64,41 +64,43 @@ SWITCH_NAMES: Final = {"every": "all", "is_strong": "strong"}  # where the flag 
 
 
 @contextlib.contextmanager
-def noted(name: str, choice: ClientChoice, arguments: Mapping[str, object]) -> Iterator[None]:
+def audited(name: str, settings: ClientSettings, arguments: Mapping[str, object]) -> Iterator[None]:
     """Record a command and its outcome in this machine's audit log.
 
     Without the key of an encrypted log, the command does not begin.
     """
-    if name not in (*NOT_NOTED, "encrypt", "restore") and not arguments.get("is_list"):  # those two check it themselves
-        _keystore(choice).check_key()
+    if name not in (*NOT_AUDITED, "encrypt", "restore") and not arguments.get(
+        "is_list"
+    ):  # those two check it themselves
+        _keystore(settings).check_key()
     try:
         yield
     except NetworkError as error:
-        note_command(name, choice, arguments, error)
+        record_command(name, settings, arguments, error)
         raise
-    note_command(name, choice, arguments)
+    record_command(name, settings, arguments)
 
 
 @contextlib.asynccontextmanager
-async def noted_beside_loop(name: str, choice: ClientChoice, arguments: Mapping[str, object]) -> AsyncIterator[None]:
-    """The same for a command that a running node executes."""
+async def audited_async(name: str, settings: ClientSettings, arguments: Mapping[str, object]) -> AsyncIterator[None]:
+    """Like ``audited``, for a command that a running node executes. The log is written in a thread."""
     try:
         yield
     except NetworkError as error:
-        await asyncio.to_thread(note_command, name, choice, arguments, error)
+        await asyncio.to_thread(record_command, name, settings, arguments, error)
         raise
-    await asyncio.to_thread(note_command, name, choice, arguments)
+    await asyncio.to_thread(record_command, name, settings, arguments)
 
 
-def note_command(
-    name: str, choice: ClientChoice, arguments: Mapping[str, object], error: NetworkError | None = None
+def record_command(
+    name: str, settings: ClientSettings, arguments: Mapping[str, object], error: NetworkError | None = None
 ) -> None:
     """Record an administrative command. Blocks.
 
     If the log cannot be written, raises an error that says first what has become of the command.
     """
     try:
-        _append(name, choice, arguments, error)
+        _append(name, settings, arguments, error)
     except KeystoreError as unwritten:
         missing = f"missing in the audit log: {unwritten}"
         if error is None:
@@ -108,10 +110,15 @@ def note_command(
         logger.warning("'%s' has failed, which is %s", name, missing)  # the command's own error matters more
 
 
-def _append(name: str, choice: ClientChoice, arguments: Mapping[str, object], error: NetworkError | None) -> None:
-    if name in NOT_NOTED or arguments.get("is_list") or not (keystore := _keystore(choice)).exists():
+def _append(name: str, settings: ClientSettings, arguments: Mapping[str, object], error: NetworkError | None) -> None:
+    if name in NOT_AUDITED or arguments.get("is_list"):
         return
-    given = [str(value) for key, value in arguments.items() if key in SHOWN and value not in (None, False, (), [])]
+    keystore = _keystore(settings)
+    if not keystore.exists():
+        return
+    given = [
+        str(value) for key, value in arguments.items() if key in LOGGED_ARGUMENTS and value not in (None, False, (), [])
+    ]
     given += cast("list[str]", arguments.get("roles", []))
     given += [f"--{SWITCH_NAMES.get(key, key).replace('_', '-')}" for key, value in arguments.items() if value is True]
     act = zmesh.security.AuditEntry(
@@ -125,17 +132,17 @@ def _append(name: str, choice: ClientChoice, arguments: Mapping[str, object], er
     keystore.audit().append([act], may_use_reserve=True)
 
 
-def _keystore(choice: ClientChoice) -> Keystore:
-    config = choice.network_config()
+def _keystore(settings: ClientSettings) -> Keystore:
+    config = settings.network_config()
     return keystore_of(config)
 
 
-def _keystore_there(choice: ClientChoice) -> Keystore:
-    """The keys of the mesh.
+def _existing_keystore(settings: ClientSettings) -> Keystore:
+    """The keystore of the mesh.
 
-    Raises ``KeystoreError`` if there is none, because an empty log would suggest that nothing happened.
+    Raises ``KeystoreError`` if this machine has no such mesh, because an empty log would suggest that nothing happened.
     """
-    keystore = _keystore(choice)
+    keystore = _keystore(settings)
     keystore.mesh_id()
     return keystore
 
@@ -150,9 +157,9 @@ class AuditLogDamaged(NetworkError):
     """An audit log was changed or damaged."""
 
 
-def verify_on_disk(choice: ClientChoice, offline: bool) -> Iterator[Report] | None:
+def verify_on_disk(settings: ClientSettings, offline: bool) -> Iterator[Report] | None:
     """Check the log alone, if that shows a fault or there is no other node to ask. None if the mesh must be joined."""
-    keystore = _keystore(choice)
+    keystore = _keystore(settings)
     verdict = keystore.check_audit()
     if verdict.problem is None and not offline and (keystore.running() or not keystore.is_alone()):
         return None
@@ -166,7 +173,7 @@ def verify_on_disk(choice: ClientChoice, offline: bool) -> Iterator[Report] | No
     on_disk=verify_on_disk,
 )
 async def verify(context: CommandContext, offline: bool) -> Reports:
-    await context.until_settled()
+    await context.wait_for_sync()
     verdict = await context.network.check_audit_log()
     machines = {node.node_id.partition("/")[0] for node in context.network.registry.nodes() if not node.is_client}
     heard = {name.partition("/")[0] for name in (context.network.node_id, *verdict.asked)}
@@ -195,9 +202,9 @@ def _verdict_reports(verdict: AuditVerdict, unheard: Sequence[str] = ()) -> Iter
     yield Report("audit", lines, fields)
 
 
-def accept_on_disk(choice: ClientChoice, reason: str, machine: str | None) -> Iterator[Report] | None:
-    """A machine that is alone in its mesh, and has no node running, has nobody to tell."""
-    keystore = _keystore_there(choice)
+def accept_on_disk(settings: ClientSettings, reason: str, machine: str | None) -> Iterator[Report] | None:
+    """Reset the log without joining, if this machine is alone in its mesh and runs no node. Otherwise return None."""
+    keystore = _existing_keystore(settings)
     if machine not in (None, *keystore.names()) or keystore.running() or not keystore.is_alone():
         return None
     keystore.accept_audit(reason, now_ms())
@@ -212,17 +219,17 @@ def accept_on_disk(choice: ClientChoice, reason: str, machine: str | None) -> It
     on_disk=accept_on_disk,
 )
 async def accept(context: CommandContext, reason: str, machine: str | None) -> Reports:
-    await context.until_settled()
+    await context.wait_for_sync()
     for report in _accepted(machine, await context.network.accept_audit_log(reason, machine)):
         yield report
 
 
 def _accepted(machine: str | None, reach: Reach) -> Iterator[Report]:
     line = f"the audit log of {machine or 'this machine'} begins anew; its old files stay in HOME/MESH/ended-audit"
-    return told(Report("audit_accepted", [line], {"machine": machine}), reach)
+    return decision_reports(Report("audit_accepted", [line], {"machine": machine}), reach)
 
 
-# -- asking ------------------------------------------------------------------------------------------------------------
+# -- searching ---------------------------------------------------------------------------------------------------------
 
 DAY_S: Final = 86_400
 
@@ -269,13 +276,13 @@ def parse_query(
 
 
 def search_on_disk(
-    choice: ClientChoice, words: Sequence[str], since: int | None, until: int | None, refused: bool, every: bool
+    settings: ClientSettings, words: Sequence[str], since: int | None, until: int | None, refused: bool, every: bool
 ) -> Iterator[Report] | None:
     """Search this machine's log. The logs of other machines require the mesh."""
     if every:
         return None
-    found = parse_query(words, since, until, refused).find(_keystore_there(choice).audit().entries())
-    return told_once(map(entry_report, found))
+    found = parse_query(words, since, until, refused).find(_existing_keystore(settings).audit().entries())
+    return deduplicated(map(entry_report, found))
 
 
 @network_command(
@@ -294,26 +301,29 @@ async def search(
     query = parse_query(words, since, until, refused)
     if not every:  # only at the prompt, because in a shell ``search_on_disk`` has answered
         files = keystore_of(context.config).audit()
-        for report in told_once(map(entry_report, await asyncio.to_thread(lambda: list(query.find(files.entries()))))):
+        for report in deduplicated(
+            map(entry_report, await asyncio.to_thread(lambda: list(query.find(files.entries()))))
+        ):
             yield report
         return
-    await context.until_settled()
+    await context.wait_for_sync()
     found = await context.network.search_audit_logs(query, context.timeout_s)
     machines = [(each.node_id.partition("/")[0], each) for each in found]
     entries = [(entry, machine) for machine, each in machines for entry in each.entries]
     entries.sort(key=lambda each: each[0].at_ms)
-    for report in told_once(entry_report(entry, machine) for entry, machine in entries):
+    for report in deduplicated(entry_report(entry, machine) for entry, machine in entries):
         yield report
     for machine, each in machines:
         if each.trouble and each.unreached is None:
             yield Report("", [f"! {machine}: {each.trouble}"], beside_output=True, is_for_logs=True)
-    for report in gathered(zmesh.security.Reach((), tuple(filter(None, (each.unreached for each in found))))):
+    for report in unreached_reports(zmesh.security.Reach((), tuple(filter(None, (each.unreached for each in found))))):
         yield report
 
 
 @disk_command("audit follow", "print entries as they are written, until interrupted", WORDS, REFUSED, is_endless=True)
-def follow(choice: ClientChoice, words: Sequence[str], refused: bool) -> Iterator[Report]:
-    query, log = parse_query(words, refused=refused), _keystore_there(choice).audit()
+def follow(settings: ClientSettings, words: Sequence[str], refused: bool) -> Iterator[Report]:
+    query = parse_query(words, refused=refused)
+    log = _existing_keystore(settings).audit()
 
     def written() -> Iterator[Report]:
         for entry in log.follow():
@@ -322,7 +332,7 @@ def follow(choice: ClientChoice, words: Sequence[str], refused: bool) -> Iterato
             elif query.has(entry):
                 yield entry_report(entry)
 
-    return told_once(written())
+    return deduplicated(written())
 
 
 @disk_command(
@@ -332,16 +342,16 @@ def follow(choice: ClientChoice, words: Sequence[str], refused: bool) -> Iterato
     UNTIL,
     Argument("--syslog", "in the format of syslog (RFC 5424)", options=SWITCH),
 )
-def export(choice: ClientChoice, since: int | None, until: int | None, syslog: bool) -> Iterator[Report]:
+def export(settings: ClientSettings, since: int | None, until: int | None, syslog: bool) -> Iterator[Report]:
     query = replace(parse_query(since=since, until=until), is_complete=True)
-    for entry in _keystore_there(choice).audit().entries():
+    for entry in _existing_keystore(settings).audit().entries():
         if query.has(entry):
             line = syslog_line(entry) if syslog else json.dumps(msgspec.to_builtins(entry))
             yield Report("entry", [line], msgspec.to_builtins(entry))
 
 
-def told_once(reports: Iterable[Report]) -> Iterator[Report]:
-    """Show a line to people only once if several nodes of a machine have recorded the same. JSON has all entries."""
+def deduplicated(reports: Iterable[Report]) -> Iterator[Report]:
+    """Show a line only once if several nodes of a machine have recorded the same event. JSON has all entries."""
     recent: deque[str] = deque(maxlen=RECENT_LINES)
     for report in reports:
         is_new = report.lines[0] not in recent
@@ -356,7 +366,8 @@ def entry_report(entry: AuditEntry, machine: str = "") -> Report:
         if entry.key and entry.event is not zmesh.security.AuditEvent.NODE_STARTED
         else entry.who
     )
-    parts = [clock_time(entry.at_ms), f"on {machine}" * bool(machine), entry.event, who, entry.target]
+    where = f"on {machine}" if machine else ""
+    parts = [clock_time(entry.at_ms), where, entry.event, who, entry.target]
     line = "  ".join(part for part in parts if part)
     why = ", ".join(part for part in (entry.outcome, entry.rule) if part)
     more = ": ".join(part for part in (why, entry.detail) if part)

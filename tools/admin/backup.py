@@ -14,7 +14,7 @@ import msgspec
 from zmesh.base.config import ASIDE, user_path
 from zmesh.errors import UsageError
 from zmesh.tools.framework.console import Report
-from zmesh.tools.framework.options import Argument, ClientChoice, disk_command
+from zmesh.tools.framework.options import Argument, ClientSettings, disk_command
 from zmesh.tools.framework.output import clock_time
 
 if TYPE_CHECKING:
@@ -37,12 +37,12 @@ FILE: Final = Argument("file", "the backup", "FILE", _backup_path)
     "copy all that this machine stores to a new file, also while its nodes run",
     FILE,
 )
-def back_up(choice: ClientChoice, file: Path) -> list[Report]:
+def back_up(settings: ClientSettings, file: Path) -> list[Report]:
     from zmesh.node.files.backup import back_up_machine  # slow to import
 
-    config = choice.network_config()
+    config = settings.network_config()
     with _interrupted_by_signals():
-        made = back_up_machine(config.home, config.mesh_name, file, choice.timeout)
+        made = back_up_machine(config.home, config.mesh_name, file, settings.timeout)
     nodes = ", ".join(f"{name} (running)" if name in made.running else name for name in made.nodes) or "no node yet"
     lines = [f"wrote and checked {file}: {made.files} files, {made.size:,} bytes, of {nodes}"]
     if made.key_file:
@@ -63,17 +63,18 @@ def back_up(choice: ClientChoice, file: Path) -> list[Report]:
     FILE,
     Argument("--key", "a copy of the key, if the machine's files were encrypted", "FILE", user_path),
 )
-def restore(choice: ClientChoice, file: Path, key: Path | None) -> list[Report]:
+def restore(settings: ClientSettings, file: Path, key: Path | None) -> list[Report]:
     from zmesh.node.files.restore import restore_machine  # slow to import
 
     with _interrupted_by_signals():
-        restored = restore_machine(file, choice.network_config().home, choice.mesh, key)
+        restored = restore_machine(file, settings.network_config().home, settings.mesh, key)
     nodes = ", ".join(restored.nodes) or "the mesh"
     lines = [
         f"restored {nodes} in {restored.directory}, as it was at {clock_time(restored.made_ms)}",
         "start it as before, and never again on the old machine",
-        *([f"its files are encrypted; the key is in {restored.key_file}"] if restored.key_file else []),
     ]
+    if restored.key_file:
+        lines.append(f"its files are encrypted; the key is in {restored.key_file}")
     cautions = list(_cautions(restored))
     fields = {"file": str(file), **msgspec.to_builtins(restored), "cautions": cautions}
     return [Report("restored", [*lines, *(f"! {each}" for each in cautions)], fields)]

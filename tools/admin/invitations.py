@@ -12,13 +12,13 @@ import zmesh.security
 from zmesh.base.config import parse_peer_address
 from zmesh.base.model import now_ms
 from zmesh.errors import KeystoreError, UsageError
-from zmesh.tools.admin.machines import NO_NODE, decide_alone, decide_on_disk, has_way_out
+from zmesh.tools.admin.machines import NO_NODE, can_reach_mesh, decide_alone, decide_on_disk
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.options import (
     SWITCH,
     Argument,
-    ClientChoice,
+    ClientSettings,
     Reports,
     keystore_of,
     network_command,
@@ -28,12 +28,12 @@ from zmesh.tools.framework.options import (
 from zmesh.tools.framework.output import (
     INVITATION_S,
     clock_time,
-    gathered,
-    hidden_authority,
+    decision_reports,
     next_machine,
+    relayed_authority_warning,
     table,
-    told,
-    warned,
+    unreached_reports,
+    warning_reports,
 )
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 MAX_ADDRESSES = 16  # in one invitation
 
 
-class Terms(msgspec.Struct, frozen=True):
+class InvitationOptions(msgspec.Struct, frozen=True):
     """The options for a new invitation."""
 
     valid: float = INVITATION_S
@@ -54,24 +54,26 @@ class Terms(msgspec.Struct, frozen=True):
     role: Sequence[str] | None = None
 
 
-def _check_alone(is_list: bool, withdraw: str | None, terms: Terms) -> None:
-    if (is_list or withdraw is not None) and terms != Terms():
+def _check_exclusive(is_list: bool, withdraw: str | None, options: InvitationOptions) -> None:
+    if (is_list or withdraw is not None) and options != InvitationOptions():
         raise UsageError("--list and --withdraw make no invitation: leave the other options out")
 
 
-def invite_on_disk(choice: ClientChoice, is_list: bool, withdraw: str | None, **terms: Any) -> Iterable[Report] | None:
-    """Prints only the join string, for scripts."""
-    _check_alone(is_list, withdraw, Terms(**terms))
+def invite_on_disk(
+    settings: ClientSettings, is_list: bool, withdraw: str | None, **options: Any
+) -> Iterable[Report] | None:
+    """Execute ``invite`` in a shell. A new invitation is printed as only its join string, for scripts."""
+    _check_exclusive(is_list, withdraw, InvitationOptions(**options))
     if withdraw is not None:
-        return decide_on_disk(choice, lambda desk: desk.withdraw(withdraw, now_ms()), _withdrawn)
+        return decide_on_disk(settings, lambda desk: desk.withdraw(withdraw, now_ms()), _withdrawn)
     if is_list:
-        return None if has_way_out(choice) else invite_alone(choice, is_list, withdraw)
-    config = choice.network_config()
-    return _make(config, Terms(**terms), _outer_addresses(config)[:MAX_ADDRESSES], for_scripts=True)
+        return None if can_reach_mesh(settings) else invite_alone(settings, is_list, withdraw)
+    config = settings.network_config()
+    return _make(config, InvitationOptions(**options), _outer_addresses(config)[:MAX_ADDRESSES], for_scripts=True)
 
 
 def _outer_addresses(config: NetworkConfig) -> list[str]:
-    """The addresses of this machine's nodes, without those that they have added for their neighbours."""
+    """The addresses of this machine's nodes, without the loopback addresses that they add for each other."""
     keystore = keystore_of(config)
     return [
         address
@@ -81,10 +83,10 @@ def _outer_addresses(config: NetworkConfig) -> list[str]:
     ]
 
 
-def invite_alone(choice: ClientChoice, is_list: bool, withdraw: str | None, **terms: Any) -> Iterable[Report]:
+def invite_alone(settings: ClientSettings, is_list: bool, withdraw: str | None, **options: Any) -> Iterable[Report]:
     if withdraw is not None:
-        return decide_alone(choice, lambda desk: desk.withdraw(withdraw, now_ms()), _withdrawn)
-    return _listed(keystore_of(choice.network_config()).inventory().alone(now_ms(), NO_NODE))
+        return decide_alone(settings, lambda desk: desk.withdraw(withdraw, now_ms()), _withdrawn)
+    return _listed(keystore_of(settings.network_config()).inventory().alone(now_ms(), NO_NODE))
 
 
 def _parse_address(text: str) -> str:
@@ -116,54 +118,71 @@ def _parse_address(text: str) -> str:
     alone=invite_alone,
     has_prompt_options=True,
 )
-async def invite(context: CommandContext, is_list: bool = False, withdraw: str | None = None, **terms: Any) -> Reports:
-    _check_alone(is_list, withdraw, Terms(**terms))
+async def invite(
+    context: CommandContext, is_list: bool = False, withdraw: str | None = None, **options: Any
+) -> Reports:
+    _check_exclusive(is_list, withdraw, InvitationOptions(**options))
     network = context.network
     reports: Iterable[Report]
     if withdraw is not None:
-        await context.until_settled()
+        await context.wait_for_sync()
         reports = _withdrawn(await network.withdraw_invitation(withdraw, timeout_s=context.timeout_s))
     elif is_list:
-        await context.until_settled()
+        await context.wait_for_sync()
         reports = _listed(await network.inventory(context.timeout_s))
     else:  # at the prompt
         addresses = network.info().addresses[:MAX_ADDRESSES]
-        reports = await asyncio.to_thread(_make, context.config, Terms(**terms), addresses, for_scripts=False)
+        reports = await asyncio.to_thread(
+            _make, context.config, InvitationOptions(**options), addresses, for_scripts=False
+        )
     for report in reports:
         yield report
 
 
-def _make(config: NetworkConfig, terms: Terms, own: Sequence[str], *, for_scripts: bool) -> list[Report]:
+def _make(config: NetworkConfig, options: InvitationOptions, own: Sequence[str], *, for_scripts: bool) -> list[Report]:
     keystore = keystore_of(config)
     authority = keystore.authority()
-    addresses = terms.address or own
-    roles = terms.role or ()
+    addresses = options.address or own
+    roles = options.role or ()
     if not addresses:
         raise KeystoreError(
             "no node runs here that could let the new machine in: start 'zmesh-node', or give a node's --address"
         )
     join = authority.create_invitation(
-        now_ms(), int(terms.valid * 1000), addresses, free_name=terms.name, roles=roles, machines=terms.machines
+        now_ms(), int(options.valid * 1000), addresses, free_name=options.name, roles=roles, machines=options.machines
     )
-    relays = [] if terms.address else [relay for node in keystore.running() for relay in node.relays]
-    warnings = [*keystore.inventory().warnings_of(roles), *hidden_authority(relays)]
+    relays = [] if options.address else [relay for node in keystore.running() for relay in node.relays]
+    warnings = [*keystore.inventory().warnings_of(roles), *relayed_authority_warning(relays)]
     label = zmesh.security.parse_join_string(join).label
-    fields = {"join": join, "id": label, "valid_s": terms.valid, "addresses": list(addresses), "warnings": warnings}
-    lines = [join] if for_scripts else next_machine(join)[: 2 if terms == Terms() else 1]
-    return [Report("invitation", lines, fields), *warned(warnings)]
+    fields = {"join": join, "id": label, "valid_s": options.valid, "addresses": list(addresses), "warnings": warnings}
+    if for_scripts:
+        lines = [join]
+    elif options == InvitationOptions():
+        lines = next_machine(join)
+    else:
+        lines = next_machine(join)[:1]  # the second line describes the default options
+    return [Report("invitation", lines, fields), *warning_reports(warnings)]
 
 
 def _listed(listing: InventoryListing) -> Iterator[Report]:
     heads = ["ID", "STATE", "MADE ON", "UNTIL", "ROLES", "USED BY"]
     lines = table([heads, *map(_row, listing.invitations)]) if listing.invitations else ["no invitations"]
     yield Report("invitations", lines, {"invitations": msgspec.to_builtins(listing.invitations)})
-    yield from gathered(listing.reach)
+    yield from unreached_reports(listing.reach)
 
 
 def _row(each: InvitationStatus) -> list[str]:
-    state = f"open for {each.left}" if each.is_open else "expired"
-    state = "used" if not each.left else "withdrawn" if each.is_withdrawn else state
-    users = [zmesh.security.some_of(each.used_by), "perhaps others" * each.has_unknown_users]
+    if not each.left:
+        state = "used"
+    elif each.is_withdrawn:
+        state = "withdrawn"
+    elif each.is_open:
+        state = f"open for {each.left}"
+    else:
+        state = "expired"
+    users = [zmesh.security.some_of(each.used_by)]
+    if each.has_unknown_users:
+        users.append("perhaps others")
     roles = ", ".join(each.roles) or "-"
     return [each.id, state, each.by or "?", clock_time(each.expires_ms), roles, ", ".join(filter(None, users)) or "-"]
 
@@ -174,4 +193,6 @@ def _withdrawn(outcome: Outcome) -> Iterator[Report]:
     if invitation.used_by:
         users = zmesh.security.some_of(invitation.used_by)
         lines.append(f"machines that have joined with it stay, unless you revoke them: {users}")
-    return told(Report("invitation_withdrawn", lines, msgspec.to_builtins(invitation)), outcome.reach, outcome.warnings)
+    return decision_reports(
+        Report("invitation_withdrawn", lines, msgspec.to_builtins(invitation)), outcome.reach, outcome.warnings
+    )

@@ -1,4 +1,8 @@
-"""The commands that found a mesh, list its machines, change their roles, and take them out."""
+"""The commands that create a mesh, list its machines, change their roles, and revoke or reinstate them.
+
+A decision normally goes through a running node, which sends it to the others. Without one, ``decide_alone`` stores it
+on this machine, and the next node that starts here sends it.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +18,17 @@ import zmesh.security
 from zmesh.base.model import now_ms
 from zmesh.errors import UsageError
 from zmesh.tools.framework.console import Report
-from zmesh.tools.framework.context import CommandContext, in_rows
+from zmesh.tools.framework.context import CommandContext, table_reports
 from zmesh.tools.framework.options import (
     SWITCH,
     Argument,
-    ClientChoice,
+    ClientSettings,
     Reports,
     disk_command,
     keystore_of,
     network_command,
 )
-from zmesh.tools.framework.output import clock_time, gathered, table, told, warned
+from zmesh.tools.framework.output import clock_time, decision_reports, table, unreached_reports, warning_reports
 
 if TYPE_CHECKING:
     from zmesh.security import Administration, InventoryListing, Machine, Outcome, Reach, Ruling
@@ -36,8 +40,8 @@ MACHINE = Argument("node", "a machine's name, or the fingerprint of its key", "N
 
 
 @disk_command("init", "found a mesh on this machine, as 'zmesh-node' does by itself")
-def init(choice: ClientChoice) -> list[Report]:
-    config = choice.network_config()
+def init(settings: ClientSettings) -> list[Report]:
+    config = settings.network_config()
     mesh = config.mesh or DEFAULT_MESH  # not config.mesh_name, which is an existing mesh
     keystore = zmesh.security.Keystore(config.home, mesh)
     keystore.found(now_ms())
@@ -52,36 +56,39 @@ def init(choice: ClientChoice) -> list[Report]:
 # -- without a running node --------------------------------------------------------------------------------------------
 
 Decide: TypeAlias = "Callable[[Administration], Outcome]"
-Tell: TypeAlias = "Callable[[Outcome], Iterable[Report]]"
+ReportOutcome: TypeAlias = "Callable[[Outcome], Iterable[Report]]"
 
 
-def has_way_out(choice: ClientChoice) -> bool:
+def can_reach_mesh(settings: ClientSettings) -> bool:
     """Whether a node runs on this machine, or the user has said where to find one."""
-    return bool(keystore_of(choice.network_config()).running() or choice.bootstrap or choice.discover)
+    return bool(keystore_of(settings.network_config()).running() or settings.bootstrap or settings.discover)
 
 
-def decide_on_disk(choice: ClientChoice, decide: Decide, tell: Tell) -> Iterable[Report] | None:
-    """Decide at once if nobody can be told. None if the mesh must be joined, to tell others or to find the node."""
-    keystore = keystore_of(choice.network_config())
-    keystore.authority()  # a machine without one need not join
-    if has_way_out(choice):
+def decide_on_disk(settings: ClientSettings, decide: Decide, report_outcome: ReportOutcome) -> Iterable[Report] | None:
+    """Decide offline if no node can be reached. Returns None if the mesh must be joined.
+
+    Joining is necessary to notify other nodes, or to find a machine that this one does not know.
+    """
+    keystore = keystore_of(settings.network_config())
+    keystore.authority()  # raises if this machine has no authority, before it joins in vain
+    if can_reach_mesh(settings):
         return None
     try:
-        return decide_alone(choice, decide, tell)
+        return decide_alone(settings, decide, report_outcome)
     except zmesh.security.UnknownNode:
         if keystore.is_alone():
             raise
         return None
 
 
-def decide_alone(choice: ClientChoice, decide: Decide, tell: Tell) -> Iterable[Report]:
-    """Decide with the data on this machine. The next node that runs here tells the others."""
-    keystore = keystore_of(choice.network_config())
+def decide_alone(settings: ClientSettings, decide: Decide, report_outcome: ReportOutcome) -> Iterable[Report]:
+    """Decide with the data on this machine. The next node that runs here notifies the others."""
+    keystore = keystore_of(settings.network_config())
     outcome = decide(keystore.administration())
     reach = keystore.inventory().untold(outcome.concerns, now_ms(), NO_NODE)
     if silent := [zmesh.security.Unreached(node.node_id, "silent", SILENT) for node in keystore.running()]:
         reach = zmesh.security.Reach((), (*silent, *reach.unreached))
-    return tell(replace(outcome, reach=reach))
+    return report_outcome(replace(outcome, reach=reach))
 
 
 # -- the inventory -----------------------------------------------------------------------------------------------------
@@ -89,20 +96,20 @@ def decide_alone(choice: ClientChoice, decide: Decide, tell: Tell) -> Iterable[R
 CHECK_S = 2.0  # for running nodes to say that they have all decisions
 
 
-def machines_alone(choice: ClientChoice) -> Iterator[Report]:
-    return _machine_reports(keystore_of(choice.network_config()).inventory().alone(now_ms(), NO_NODE), None)
+def machines_alone(settings: ClientSettings) -> Iterator[Report]:
+    return _machine_reports(keystore_of(settings.network_config()).inventory().alone(now_ms(), NO_NODE), None)
 
 
 @network_command(
     "machines",
     "list every machine that was ever let in: its roles, version, last contact and certificate",
-    on_disk=lambda choice: None if has_way_out(choice) else machines_alone(choice),
+    on_disk=lambda settings: None if can_reach_mesh(settings) else machines_alone(settings),
     alone=machines_alone,
     listed_as="machines",
 )
 async def machines(context: CommandContext) -> Reports:
     """JSON has all fields of ``Machine``, and ``lacks``: why one of its nodes may lack decisions of the authority."""
-    await context.until_settled()
+    await context.wait_for_sync()
     network = context.network
     timeout_s = context.timeout_s
     listing, reach = await asyncio.gather(network.inventory(timeout_s), network.reach(min(CHECK_S, timeout_s)))
@@ -125,18 +132,18 @@ def _machine_reports(listing: InventoryListing, reach: Reach | None) -> Iterator
     yield Report("", [head if lines else "no machines yet: start 'zmesh-node'"])
     for line, machine, lack in zip(lines, listing.machines, lacks, strict=True):
         yield Report("machine", [line], {**msgspec.to_builtins(machine), "lacks": lack})
-    yield from warned(zmesh.security.warnings_about(listing.machines))
-    yield from gathered(listing.reach)
+    yield from warning_reports(zmesh.security.warnings_about(listing.machines))
+    yield from unreached_reports(listing.reach)
 
 
 def _machine_row(machine: Machine, lack: str) -> list[str]:
     unheard = "never" if machine.admitted_ms else "?"
     contact = clock_time(machine.last_contact_ms) if machine.last_contact_ms else unheard
     notes = [
-        "revoked" * machine.is_revoked,
-        "expired" * (0 < machine.expires_ms < now_ms()),
-        "holds the authority" * machine.has_authority,
-        f"on {machine.home}" * bool(machine.home),
+        "revoked" if machine.is_revoked else "",
+        "expired" if 0 < machine.expires_ms < now_ms() else "",
+        "holds the authority" if machine.has_authority else "",
+        f"on {machine.home}" if machine.home else "",
         lack,
     ]
     return [
@@ -156,7 +163,7 @@ def _machine_row(machine: Machine, lack: str) -> list[str]:
 def _chosen_roles(roles: Sequence[str], none: bool) -> list[str]:
     """Roles may be separated by commas, as ``machines`` prints them."""
     found = [role for word in roles for role in word.split(",") if role]
-    if bool(found) is none:
+    if bool(found) == none:  # exactly one of the two must be given
         raise UsageError(
             "name all roles that the machine has from now on, or give --none ('zmesh machines' lists them)"
         )
@@ -165,14 +172,15 @@ def _chosen_roles(roles: Sequence[str], none: bool) -> list[str]:
 
 def _roles_set(roles: Sequence[str], outcome: Outcome) -> Iterator[Report]:
     name = outcome.rulings[0].name.partition("/")[0]
-    has = f"only the role{'s' * (len(roles) > 1)} {', '.join(roles)}" if roles else "no role"
+    noun = "roles" if len(roles) > 1 else "role"
+    has = f"only the {noun} {', '.join(roles)}" if roles else "no role"
     report = Report("roles_set", [f"{name} has {has} from now on"], {"node_id": name, "roles": list(roles)})
-    return told(report, outcome.reach, outcome.warnings)
+    return decision_reports(report, outcome.reach, outcome.warnings)
 
 
-def _set_roles(node: str, roles: Sequence[str], none: bool) -> tuple[Decide, Tell]:
+def _set_roles(node: str, roles: Sequence[str], none: bool) -> tuple[Decide, ReportOutcome]:
     chosen = _chosen_roles(roles, none)
-    return lambda desk: desk.set_roles(node, chosen, {}, now_ms()), partial(_roles_set, chosen)
+    return lambda admin: admin.set_roles(node, chosen, {}, now_ms()), partial(_roles_set, chosen)
 
 
 @network_command(
@@ -181,13 +189,13 @@ def _set_roles(node: str, roles: Sequence[str], none: bool) -> tuple[Decide, Tel
     MACHINE,
     Argument("roles", "all roles that it has from now on", "ROLE", options={"nargs": "*"}),
     Argument("--none", "take all its roles away", options=SWITCH),
-    on_disk=lambda choice, **given: decide_on_disk(choice, *_set_roles(**given)),
-    alone=lambda choice, **given: decide_alone(choice, *_set_roles(**given)),
+    on_disk=lambda settings, **given: decide_on_disk(settings, *_set_roles(**given)),
+    alone=lambda settings, **given: decide_alone(settings, *_set_roles(**given)),
     has_prompt_options=True,
 )
 async def role(context: CommandContext, node: str, roles: Sequence[str], none: bool) -> Reports:
     chosen = _chosen_roles(roles, none)
-    await context.until_settled()
+    await context.wait_for_sync()
     for report in _roles_set(chosen, await context.network.set_roles(node, chosen, timeout_s=context.timeout_s)):
         yield report
 
@@ -201,7 +209,9 @@ def _revoked(node: str, outcome: Outcome) -> Iterator[Report]:
     for each in outcome.withdrawn:
         knew = "knew" if name in each.used_by else "may have known"
         others = [user for user in each.used_by if user != name]
-        check = f". Check that these, which joined with it, are yours: {zmesh.security.some_of(others)}" * bool(others)
+        check = ""
+        if others:
+            check = f". Check that these, which joined with it, are yours: {zmesh.security.some_of(others)}"
         lines.append(
             f"the invitation {each.id}, which it {knew}, was good for {each.left} more, and is withdrawn{check}"
         )
@@ -214,22 +224,22 @@ def _revoked(node: str, outcome: Outcome) -> Iterator[Report]:
         "must_join_again": list(outcome.must_join_again),
         "withdrawn": msgspec.to_builtins(outcome.withdrawn),
     }
-    return told(Report("revoked", lines, fields), outcome.reach, outcome.warnings)
+    return decision_reports(Report("revoked", lines, fields), outcome.reach, outcome.warnings)
 
 
-def _revoke(node: str) -> tuple[Decide, Tell]:
-    return lambda desk: desk.revoke(node, {}, now_ms()), partial(_revoked, node)
+def _revoke(node: str) -> tuple[Decide, ReportOutcome]:
+    return lambda admin: admin.revoke(node, {}, now_ms()), partial(_revoked, node)
 
 
 @network_command(
     "revoke",
     "take a machine out of the mesh: lost, stolen, sold",
     MACHINE,
-    on_disk=lambda choice, node: decide_on_disk(choice, *_revoke(node)),
-    alone=lambda choice, node: decide_alone(choice, *_revoke(node)),
+    on_disk=lambda settings, node: decide_on_disk(settings, *_revoke(node)),
+    alone=lambda settings, node: decide_alone(settings, *_revoke(node)),
 )
 async def revoke(context: CommandContext, node: str) -> Reports:
-    await context.until_settled()
+    await context.wait_for_sync()
     for report in _revoked(node, await context.network.revoke(node, timeout_s=context.timeout_s)):
         yield report
 
@@ -237,29 +247,29 @@ async def revoke(context: CommandContext, node: str) -> Reports:
 def _reinstated(outcome: Outcome) -> Iterator[Report]:
     names = [ruling.name or zmesh.security.key_label(ruling) for ruling in outcome.rulings]
     report = Report("reinstated", [f"{', '.join(names)} may come back, with the keys that it has"], {"nodes": names})
-    return told(report, outcome.reach)
+    return decision_reports(report, outcome.reach)
 
 
-def _reinstate(node: str) -> tuple[Decide, Tell]:
-    return lambda desk: desk.reinstate(node, now_ms()), _reinstated
+def _reinstate(node: str) -> tuple[Decide, ReportOutcome]:
+    return lambda admin: admin.reinstate(node, now_ms()), _reinstated
 
 
 @network_command(
     "reinstate",
     "let a machine in again that was revoked by mistake",
     MACHINE,
-    on_disk=lambda choice, node: decide_on_disk(choice, *_reinstate(node)),
-    alone=lambda choice, node: decide_alone(choice, *_reinstate(node)),
+    on_disk=lambda settings, node: decide_on_disk(settings, *_reinstate(node)),
+    alone=lambda settings, node: decide_alone(settings, *_reinstate(node)),
 )
 async def reinstate(context: CommandContext, node: str) -> Reports:
-    await context.until_settled()
+    await context.wait_for_sync()
     for report in _reinstated(await context.network.reinstate(node, timeout_s=context.timeout_s)):
         yield report
 
 
 @disk_command("revoked", "list the machines that were taken out of the mesh")
-def revoked(choice: ClientChoice) -> list[Report]:
-    config = choice.network_config()
+def revoked(settings: ClientSettings) -> list[Report]:
+    config = settings.network_config()
     found = zmesh.security.revocations(keystore_of(config).rulings())
 
     def row(ruling: Ruling) -> list[str]:
@@ -272,4 +282,4 @@ def revoked(choice: ClientChoice) -> list[Report]:
     def fields(ruling: Ruling) -> dict[str, object]:
         return {"node_id": ruling.name, "at_ms": ruling.at_ms, "by": ruling.by}
 
-    return list(in_rows("revoked", found, row, fields)) or [Report("", ["nobody"])]
+    return list(table_reports("revoked", found, row, fields)) or [Report("", ["nobody"])]

@@ -21,13 +21,13 @@ from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.options import (
     SWITCH,
     Argument,
-    ClientChoice,
+    ClientSettings,
     Reports,
     disk_command,
     keystore_of,
     network_command,
 )
-from zmesh.tools.framework.output import clock_time, gathered, table, told
+from zmesh.tools.framework.output import clock_time, decision_reports, table, unreached_reports
 
 if TYPE_CHECKING:
     from zmesh.security import PolicyAnswer, PolicyOrder, PolicySentence, PolicyStatus, Reach, Refusal
@@ -36,7 +36,7 @@ POLICY = Path("policy.toml")
 FILE = Argument("file", f"the policy (default: {POLICY})", "FILE", user_path, {"nargs": "?", "default": POLICY})
 ALL_ALLOWED = "there is no policy: every node may do everything"
 NONE_OBSERVED = "no policy is observed: 'zmesh policy observe FILE' begins that"
-GLANCE_S = 0.1  # machines that are off are known without waiting
+OFFLINE_CHECK_S = 0.1  # machines that are off are known without waiting
 VERSION_CHARS = 7
 SHOWN_CHANGES = 10  # after a command that puts a policy in force
 SUMMED_CHANGES = 2  # in a line of the history
@@ -52,15 +52,15 @@ def read_file(file: Path) -> bytes:
     return text
 
 
-def refuse_unsound(choice: ClientChoice, file: Path | None, observed: bool = False, stop: bool = False) -> None:
+def validate_file(settings: ClientSettings, file: Path | None, observed: bool = False, stop: bool = False) -> None:
     """Check the file before the mesh is joined."""
     if file is not None and not (observed or stop):
         read_file(file)
 
 
 @disk_command("policy check", "say whether a policy is sound, and what is wrong with it", FILE)
-def check(choice: ClientChoice, file: Path) -> list[Report]:
-    """Works without a mesh."""
+def check(settings: ClientSettings, file: Path) -> list[Report]:
+    """Validate a policy file. This works without a mesh."""
     policy = zmesh.security.read_policy(read_file(file), str(file))
     grants = len(policy.grants)
     parties = len({grant.party for grant in policy.grants})
@@ -77,7 +77,7 @@ def check(choice: ClientChoice, file: Path) -> list[Report]:
     "put a policy in force on all nodes, in place of the present one",
     FILE,
     Argument("--observed", "the one that is being observed, instead of a file", options=SWITCH),
-    on_disk=refuse_unsound,
+    on_disk=validate_file,
 )
 async def apply(context: CommandContext, file: Path, observed: bool = False) -> Reports:
     if not observed:
@@ -86,7 +86,7 @@ async def apply(context: CommandContext, file: Path, observed: bool = False) -> 
         return
     if file.name != POLICY.name:
         raise UsageError("give a file or --observed, not both")
-    await context.until_settled()
+    await context.wait_for_sync()
     if not (text := (await context.network.policy_status()).observed_text):
         raise UsageError(NONE_OBSERVED)
     for report in await put_in_force(context, text.encode(), "the observed policy", "in force"):
@@ -98,7 +98,7 @@ async def apply(context: CommandContext, file: Path, observed: bool = False) -> 
     "try a policy beside the one in force, and list what it would refuse: observe policy.toml, and later observe",
     Argument("file", "the policy; without it, what would be refused so far", "FILE", user_path, {"nargs": "?"}),
     Argument("--stop", "observe it no longer; the policy in force stays", options=SWITCH),
-    on_disk=refuse_unsound,
+    on_disk=validate_file,
 )
 async def observe(context: CommandContext, file: Path | None, stop: bool = False) -> Reports:
     if file is not None and stop:
@@ -108,7 +108,7 @@ async def observe(context: CommandContext, file: Path | None, stop: bool = False
         for report in await put_in_force(context, text, str(file), "observed", observe=True):
             yield report
         return
-    await context.until_settled()
+    await context.wait_for_sync()
     status = await context.network.policy_status()
     if stop and not status.observed_text:
         yield Report("policy_status", [NONE_OBSERVED], _fields(status))
@@ -116,20 +116,20 @@ async def observe(context: CommandContext, file: Path | None, stop: bool = False
         for report in await put_in_force(context, b"", "", "observed no longer", observe=True):
             yield report
     else:
-        for report in chain(_refusals(status), gathered(await _not_counted(context, status))):
+        for report in chain(_refusals(status), unreached_reports(await _not_counted(context, status))):
             yield report
 
 
 async def _not_counted(context: CommandContext, status: PolicyStatus) -> Reach:
     """The nodes whose refusals are missing in a status."""
     silent = [zmesh.security.Unreached(name, "silent", "no answer for this policy") for name in status.missing]
-    absent = (await context.network.reach(GLANCE_S)).unreached if status.text else ()
+    absent = (await context.network.reach(OFFLINE_CHECK_S)).unreached if status.text else ()
     off = [replace(each, detail="off or cut off") for each in absent if each.cause == "off"]
     return zmesh.security.Reach((), (*silent, *(each for each in off if each.node_id not in status.missing)))
 
 
 def _refusals(status: PolicyStatus) -> list[Report]:
-    """What the observed policy would change comes first."""
+    """A report for each kind of refusal. Those that the observed policy would change come first."""
     refusals = sorted(status.refusals, key=lambda each: each.observed, reverse=True)
     rows = table([[f"{_verb(each, status)} {each.count:,} x", _who_did_what(each)] for each in refusals])
     reports = [
@@ -151,9 +151,9 @@ def _was_allowed(refusal: Refusal, status: PolicyStatus) -> bool:
 
 
 def _verb(refusal: Refusal, status: PolicyStatus) -> str:
-    return (
-        "would be refused" if _was_allowed(refusal, status) else "would be allowed" if refusal.observed else "refused"
-    )
+    if _was_allowed(refusal, status):
+        return "would be refused"
+    return "would be allowed" if refusal.observed else "refused"
 
 
 def _who_did_what(refusal: Refusal) -> str:
@@ -170,7 +170,7 @@ async def put_in_force(
     context: CommandContext, text: bytes, name: str, what: str, *, observe: bool = False
 ) -> Iterator[Report]:
     """Apply a policy to all nodes. Its reports end with ``Incomplete`` if some do not have it in time."""
-    await context.until_settled()
+    await context.wait_for_sync()
     before = await context.network.policy_status()
     try:
         status = await context.network.apply_policy(text, observe=observe, timeout_s=context.timeout_s)
@@ -192,7 +192,7 @@ async def put_in_force(
     elif before.observed_text and not observe and before.observed_text != status.text:
         lines.append("the policy that was observed is observed no longer")
     report = Report("policy_applied", lines, {**_fields(status), "changes": changes})
-    return told(report, status.reach, status.warnings, says_where=True)
+    return decision_reports(report, status.reach, status.warnings, says_where=True)
 
 
 def _in_force(status: PolicyStatus) -> str:
@@ -215,14 +215,14 @@ def _fields(status: PolicyStatus) -> dict[str, object]:
     Argument("version", "an earlier one from 'zmesh policy history', or 'observed'", "VERSION", str, {"nargs": "?"}),
 )
 async def show(context: CommandContext, version: str | None = None) -> Reports:
-    """A pipe or file only gets the policy itself."""
+    """Print the policy. A pipe or file gets only the policy itself, without the comments about its status."""
     if version is not None:
         text = await _text_of(context, version)
         shown = text.decode("utf-8-sig", "replace")
         fields = {"version": version_of(text), "text": shown}
         yield Report("policy_version", shown.expandtabs().splitlines() or [ALL_ALLOWED], fields, data=text or None)
         return
-    await context.until_settled()
+    await context.wait_for_sync()
     status = await context.network.policy_status()
     if not status.number or not status.text:
         yield Report("policy_status", [ALL_ALLOWED], _fields(status))
@@ -231,7 +231,8 @@ async def show(context: CommandContext, version: str | None = None) -> Reports:
     about = [f"# {what}, as signed on {status.by} at {clock_time(status.at_ms)}"]
     if status.observed_text and not status.is_observed:
         about.append("# another is observed beside it: 'zmesh policy diff observed' compares them")
-    about += [f"# not in force yet on {', '.join(status.missing)}"] if status.missing else []
+    if status.missing:
+        about.append(f"# not in force yet on {', '.join(status.missing)}")
     about += [f"# {line}" for line in _unenforced(status)]
     yield Report("", about, beside_output=True)
     yield Report("policy_status", status.text.expandtabs().splitlines(), _fields(status), data=status.text.encode())
@@ -254,14 +255,14 @@ async def _changes(old: bytes, new: bytes) -> list[str]:
 
 
 async def _history(context: CommandContext) -> list[PolicyOrder]:
-    await context.until_settled()
+    await context.wait_for_sync()
     return await context.network.policy_history()
 
 
 async def _text_of(context: CommandContext, version: str) -> bytes:
     """A policy of the history, or the observed one. Raises ``UsageError``."""
     if version == "observed":
-        await context.until_settled()
+        await context.wait_for_sync()
         if not (text := (await context.network.policy_status()).observed_text):
             raise UsageError(NONE_OBSERVED)
         return text.encode()
@@ -321,7 +322,7 @@ async def diff(context: CommandContext, one: Path, other: Path | None) -> Report
         new = await text_of(other)
         about = f"from {one.name} to {other.name}"
     else:
-        await context.until_settled()
+        await context.wait_for_sync()
         status = await context.network.policy_status()
         old = _in_force(status).encode()
         new = await text_of(one)
@@ -351,12 +352,12 @@ async def undo(context: CommandContext, version: str | None) -> Reports:
 # -- questions ---------------------------------------------------------------------------------------------------------
 
 
-def explain_on_disk(choice: ClientChoice, words: Sequence[str], file: Path | None) -> list[Report] | None:
+def explain_on_disk(settings: ClientSettings, words: Sequence[str], file: Path | None) -> list[Report] | None:
     """Answer from a file, or from the policy stored on this machine. None if only the mesh knows the named node."""
     if file is not None:
         text = read_file(file)
     else:
-        config = choice.network_config()
+        config = settings.network_config()
         text = keystore_of(config).policy()
         if not text:
             return [Report("", [ALL_ALLOWED])]
@@ -381,7 +382,7 @@ async def explain(context: CommandContext, words: Sequence[str], file: Path | No
         sentence = zmesh.security.parse_sentence(" ".join(words), policy)
         yield answer_report(sentence, zmesh.security.ask_policy(policy, sentence))
         return
-    await context.until_settled()
+    await context.wait_for_sync()
     yield answer_report(*context.network.explain_policy(" ".join(words)))
 
 

@@ -1,4 +1,4 @@
-"""``zmesh raft``, which looks after the nodes that hold the strong store."""
+"""``zmesh raft``, which shows and manages the Raft voters and the leader of the strong store."""
 
 from __future__ import annotations
 
@@ -69,10 +69,13 @@ def _raft_report(status: StrongStatus) -> Report:
         *(f"  {line}" for line in table(rows)),
         f"{status.keys:,} keys at revision {status.revision}",
         f"{log}, snapshot at {status.snapshot_index}",
-        *([f"added by 'zmesh raft add': {', '.join(status.added)}"] if status.added else []),
-        *([f"removed by 'zmesh raft remove': {', '.join(status.removed)}"] if status.removed else []),
-        *([status.absence] if status.absence else []),
     ]
+    if status.added:
+        lines.append(f"added by 'zmesh raft add': {', '.join(status.added)}")
+    if status.removed:
+        lines.append(f"removed by 'zmesh raft remove': {', '.join(status.removed)}")
+    if status.absence:
+        lines.append(status.absence)
     return Report("raft", lines, fields)
 
 

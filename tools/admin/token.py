@@ -14,14 +14,14 @@ from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.options import (
     Argument,
-    ClientChoice,
+    ClientSettings,
     Reports,
     disk_command,
     keystore_of,
     network_command,
     seconds,
 )
-from zmesh.tools.framework.output import clock_time, table, warned
+from zmesh.tools.framework.output import clock_time, table, warning_reports
 
 if TYPE_CHECKING:
     from zmesh.security import Token, Tokens
@@ -31,10 +31,10 @@ REPEATED: Final = {"action": "append", "default": []}
 
 
 def make_on_disk(
-    choice: ClientChoice, name: str | None, valid: float, role: Sequence[str], may: Sequence[str]
+    settings: ClientSettings, name: str | None, valid: float, role: Sequence[str], may: Sequence[str]
 ) -> list[Report]:
-    """Prints only the token to standard output, for scripts, and its usage beside it."""
-    return _make(choice.network_config(), name, valid, role, may)
+    """Create a token. Only the token goes to standard output, for scripts; its usage goes to standard error."""
+    return _make(settings.network_config(), name, valid, role, may)
 
 
 def _make(
@@ -46,7 +46,7 @@ def _make(
 ) -> list[Report]:
     tokens = _tokens(config)
     keystore = keystore_of(config)
-    warnings = warned(keystore.inventory().warnings_of(list(dict.fromkeys(role))) if keystore.policy() else ())
+    warnings = warning_reports(keystore.inventory().warnings_of(list(dict.fromkeys(role))) if keystore.policy() else ())
     text, token = tokens.make(name, now_ms(), valid, role, may)
     lines = [f"the token {token.name!r} is good until {clock_time(token.expires_ms)}, and is not shown again"]
     if role and not keystore_of(config).policy():
@@ -89,8 +89,8 @@ async def make_token(context: CommandContext, name: str | None = None) -> Report
         yield report
 
 
-def list_on_disk(choice: ClientChoice) -> list[Report]:
-    return _list(choice.network_config())
+def list_on_disk(settings: ClientSettings) -> list[Report]:
+    return _list(settings.network_config())
 
 
 def _list(config: NetworkConfig) -> list[Report]:
@@ -108,8 +108,8 @@ async def list_tokens(context: CommandContext) -> Reports:
         yield report
 
 
-def revoke_on_disk(choice: ClientChoice, name: str) -> list[Report]:
-    return _revoke(choice.network_config(), name)
+def revoke_on_disk(settings: ClientSettings, name: str) -> list[Report]:
+    return _revoke(settings.network_config(), name)
 
 
 def _revoke(config: NetworkConfig, name: str) -> list[Report]:
@@ -136,7 +136,8 @@ async def revoke_token(context: CommandContext, name: str) -> Reports:
 def _rights(token: Token) -> str:
     """The token's rights, in words."""
     rights = [f"as {' or '.join(token.roles)}"] if token.roles else []
-    rights += [f"only {', '.join(token.may)}"] if token.may else []
+    if token.may:
+        rights.append(f"only {', '.join(token.may)}")
     return "; ".join(rights) or "what this machine may"
 
 
@@ -164,8 +165,8 @@ def _tokens(config: NetworkConfig) -> Tokens:
     "print a certificate for the gateway of another machine, with its key, or the mesh's own for browsers to trust",
     Argument("hosts", "names and addresses of that machine, such as desk.local", "HOST", str, {"nargs": "*"}),
 )
-def certificate(choice: ClientChoice, hosts: Sequence[str]) -> list[Report]:
-    """Prints PEM. Only works on the machine that founded the mesh."""
-    authority = keystore_of(choice.network_config()).authority().web_authority()
+def certificate(settings: ClientSettings, hosts: Sequence[str]) -> list[Report]:
+    """Print a certificate in PEM. Only works on the machine that created the mesh."""
+    authority = keystore_of(settings.network_config()).authority().web_authority()
     pem = (authority.issue(hosts) if hosts else authority.certificate()).decode()
     return [Report("certificate", pem.splitlines(), {"pem": pem, "hosts": list(hosts)})]

@@ -1,1 +1,18 @@
-"""commands."""
+"""The commands for using and inspecting a mesh.
+
+Each module has the commands of one subject, and registers them when it is imported. To add a command, write a function
+with ``@network_command`` or ``@disk_command``, and add its first word to ``TOPICS`` (``framework/options.py``). A new
+module must be imported by ``cli.py``.
+
+- ``members.py``: ``members``, ``agents``, ``drain`` and ``maintenance``.
+- ``functions.py``: ``functions`` and ``call``.
+- ``jobs.py``: ``jobs``.
+- ``messages.py``: ``send``, ``request``, ``publish``, ``listen`` and ``why``; ``say``, ``join`` and ``leave`` at the
+  prompt.
+- ``dead_letters.py``: ``dead-letters``, ``replay`` and ``purge``.
+- ``state.py``: ``state``, which reads, writes and watches shared state.
+- ``monitoring.py``: ``top``, ``events``, ``losses``, ``ping``, ``bench``, ``ready`` and ``report``.
+- ``doctor.py``: ``doctor``, which diagnoses faults.
+- ``mcp.py``: ``mcp``, the MCP server on standard input and output.
+- ``completion.py``: ``completion``, the scripts for Tab completion.
+"""

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from zmesh.base.config import CLIENT_SETTINGS, NODE_SETTINGS, Setting, ValueKind
 from zmesh.tools.framework.console import Report
-from zmesh.tools.framework.options import GROUPS, Argument, ClientChoice, disk_command, listed_commands, parse_as
+from zmesh.tools.framework.options import GROUPS, Argument, ClientSettings, disk_command, listed_commands, parse_as
 
 SHELLS = ("bash", "zsh", "fish")
 
@@ -21,13 +21,13 @@ SHELL = Argument("shell", "which shell", "|".join(SHELLS), parse_as(_known, "bas
 
 
 @disk_command("completion", "print a script by which the Tab key completes these commands", SHELL)
-def completion(choice: ClientChoice, shell: str) -> list[Report]:
+def completion(choice: ClientSettings, shell: str) -> list[Report]:
     """For the shell's start-up file: eval "$(zmesh completion bash)", or in fish: zmesh completion fish | source."""
     return [Report("completion", fields={"shell": shell}, data=_script(shell).encode())]
 
 
-class Word(NamedTuple):
-    """A command, an option, or one of the few values that an argument can have."""
+class Completion(NamedTuple):
+    """One word that Tab can offer: a command, an option, or one of the few values of an argument."""
 
     text: str
     help: str
@@ -35,32 +35,32 @@ class Word(NamedTuple):
     choices: Sequence[str] = ()  # of that value, if there are only a few
 
 
-def _words() -> Iterator[tuple[str, list[Word]]]:
+def _words() -> Iterator[tuple[str, list[Completion]]]:
     """For each start of a command line, the words that may follow."""
     yield "zmesh-node", _flags(NODE_SETTINGS)
     commands = {name: each for name, each in listed_commands().items() if each.in_shell}
-    inner: dict[str, list[Word]] = {group: [] for group in GROUPS}
+    inner: dict[str, list[Completion]] = {group: [] for group in GROUPS}
     for name, command in commands.items():
         group, _, last = name.rpartition(" ")
         if group:
-            inner[group].append(Word(last, command.help))
+            inner[group].append(Completion(last, command.help))
         own = {word.text: word for each in command.all_arguments() for word in _words_of(each)}
         yield f"zmesh {name}", [*own.values(), *(flag for flag in _flags(CLIENT_SETTINGS) if flag.text not in own)]
     for group, words in inner.items():
         yield f"zmesh {group}", words
-    plain = [Word(name, each.help) for name, each in commands.items() if " " not in name]
-    yield "zmesh", plain + [Word(group, text) for group, text in GROUPS.items()] + _flags(CLIENT_SETTINGS)
+    plain = [Completion(name, each.help) for name, each in commands.items() if " " not in name]
+    yield "zmesh", plain + [Completion(group, text) for group, text in GROUPS.items()] + _flags(CLIENT_SETTINGS)
 
 
-def _words_of(argument: Argument) -> list[Word]:
+def _words_of(argument: Argument) -> list[Completion]:
     choices = argument.metavar.split("|") if re.fullmatch(r"[a-z]+(\|[a-z]+)+", argument.metavar) else []
     if argument.name.startswith("--"):
-        return [Word(argument.name, argument.help, argument.options.get("action") != "store_true", choices)]
-    return [Word(choice, argument.help) for choice in choices]
+        return [Completion(argument.name, argument.help, argument.options.get("action") != "store_true", choices)]
+    return [Completion(choice, argument.help) for choice in choices]
 
 
-def _flags(settings: Sequence[Setting]) -> list[Word]:
-    return [Word(each.flag, each.help, each.kind is not ValueKind.SWITCH, each.choices) for each in settings]
+def _flags(settings: Sequence[Setting]) -> list[Completion]:
+    return [Completion(each.flag, each.help, each.kind is not ValueKind.SWITCH, each.choices) for each in settings]
 
 
 def _script(shell: str) -> str:
@@ -87,7 +87,7 @@ def _script(shell: str) -> str:
     return (_ZSH if shell == "zsh" else "") + _BASH % (cases, values)
 
 
-def _joined(words: Iterable[Word]) -> str:
+def _joined(words: Iterable[Completion]) -> str:
     return " ".join(word.text for word in words)
 
 

@@ -1,4 +1,10 @@
-"""``zmesh dead-letters``: at the prompt of a running node, or in a shell for a running or stopped one."""
+"""``zmesh dead-letters``: lists, replays and purges the durable messages that handlers could not process.
+
+Dead letters are in the journal of the receiving node, and a running node locks that file. So each command has three
+variants. ``*_on_disk`` opens the journal of a stopped node, or asks the file service of the program that has it open.
+``*_in_node`` runs inside ``zmesh-node``, for a shell. ``dead_letters``, ``replay`` and ``purge`` are typed at its
+prompt.
+"""
 
 from __future__ import annotations
 
@@ -11,14 +17,14 @@ import zmesh
 from zmesh.base.model import Capability
 from zmesh.errors import UsageError
 from zmesh.tools.commands.messages import parse_agent_id, parse_destination
-from zmesh.tools.framework.command_socket import door_of
+from zmesh.tools.framework.command_socket import command_socket_path
 from zmesh.tools.framework.console import Report
-from zmesh.tools.framework.context import CommandContext, in_rows
+from zmesh.tools.framework.context import CommandContext, table_reports
 from zmesh.tools.framework.options import (
     SWITCH,
     Argument,
-    ClientChoice,
-    NodeRuns,
+    ClientSettings,
+    NodeIsRunning,
     Reports,
     disk_command,
     keystore_of,
@@ -35,7 +41,7 @@ if TYPE_CHECKING:
     from zmesh.node.files.file_service import FileClient
     from zmesh.security import Keystore
 
-MOST_NAMED: Final = 20  # numbers of letters in the text of an error
+MAX_NAMED: Final = 20  # an error message lists at most this many dead-letter ids
 
 
 @network_command(
@@ -49,12 +55,14 @@ async def dead_letters(context: CommandContext) -> Reports:
         yield report
 
 
-def _letter_and_taker(words: str) -> tuple[int | None, int | Capability | None]:
-    """The number of a letter or None for all, and the new receiver if one is given."""
+def _parse_letter_and_receiver(words: str) -> tuple[int | None, int | Capability | None]:
+    """The id of a dead letter or None for all, and the new receiver if one is given."""
     if not 1 <= len(words.split()) <= 2:
         raise UsageError(f"{words!r} is not the number of a dead letter, or a number and the agent that gets it")
-    letter, *takers = words.split()
-    return None if letter == "all" else whole_number(letter), parse_destination(takers[0]) if takers else None
+    letter, *receivers = words.split()
+    number = None if letter == "all" else whole_number(letter)
+    receiver = parse_destination(receivers[0]) if receivers else None
+    return number, receiver
 
 
 @network_command(
@@ -64,7 +72,7 @@ def _letter_and_taker(words: str) -> tuple[int | None, int | Capability | None]:
         "which",
         "a number that 'dead-letters' shows, and the id or capability of the agent that gets it",
         "N|all [TO]",
-        _letter_and_taker,
+        _parse_letter_and_receiver,
     ),
     in_shell=False,
 )
@@ -81,15 +89,16 @@ async def replay(context: CommandContext, which: tuple[int | None, int | Capabil
     in_shell=False,
 )
 async def purge(context: CommandContext, letter: int | None) -> Reports:
-    """``letter`` is None for all of them."""
+    """Delete a dead letter. ``letter`` is None for all of them."""
     async for report in purge_in_node(context, None, [] if letter is None else [letter], letter is None):
         yield report
 
 
 async def list_in_node(context: CommandContext, node: str | None, waiting: bool = False) -> Reports:
-    """``node`` is this node, here and in the next functions, if ``NodeRuns`` passed the command on to it.
+    """List the dead letters of this running node.
 
-    That never happens with ``waiting``, which needs a stopped node.
+    Here and in the next functions, ``node`` is this node, since ``NodeIsRunning`` has passed the command on to it. That
+    never happens with ``waiting``, which needs a stopped node.
     """
     for report in _letter_reports(await context.network.dead_letters()):
         yield report
@@ -102,24 +111,26 @@ async def replay_in_node(
     to: int | Capability | None = None,
     every: bool = False,
 ) -> Reports:
-    wanted = _found(_chosen("replay", letters, every), await context.network.dead_letters())
-    replayed = await context.network.replay_dead_letters(wanted, to=to)
-    for report in _replay_reports(wanted, to, replayed, not isinstance(to, int) or context.is_there(to)):
+    selected = _found(_chosen("replay", letters, every), await context.network.dead_letters())
+    replayed = await context.network.replay_dead_letters(selected, to=to)
+    for report in _replay_reports(selected, to, replayed, not isinstance(to, int) or context.has_agent(to)):
         yield report
 
 
-def _replay_reports(wanted: list[int], to: int | Capability | None, replayed: int, is_there: bool) -> Iterator[Report]:
-    if not is_there:
+def _replay_reports(
+    selected: list[int], to: int | Capability | None, replayed: int, receiver_exists: bool
+) -> Iterator[Report]:
+    if not receiver_exists:
         waiting = f"no agent has the id {to} now: messages to it wait on this node's disk until one has"
         yield Report("", [waiting], beside_output=True, is_for_logs=True)
-    if to is None and replayed < len(wanted):
-        kept = f"{len(wanted) - replayed} stay: the policy still forbids their receivers to hear the group"
+    if to is None and replayed < len(selected):
+        kept = f"{len(selected) - replayed} stay: the policy still forbids their receivers to hear the group"
         yield Report("", [kept], beside_output=True, is_for_logs=True)
-    line = f"{replayed} handed out again" if to is None else f"{replayed} sent to {_taker(to)}"
-    yield Report("replayed", [line], {"letters": wanted, "replayed": replayed})
+    line = f"{replayed} handed out again" if to is None else f"{replayed} sent to {_describe_receiver(to)}"
+    yield Report("replayed", [line], {"letters": selected, "replayed": replayed})
 
 
-def _taker(to: int | Capability) -> str:
+def _describe_receiver(to: int | Capability) -> str:
     return f"an agent that can {to.name}" if isinstance(to, Capability) else f"agent {to}"
 
 
@@ -131,33 +142,33 @@ async def purge_in_node(
     waiting: bool = False,
     to: int | None = None,
 ) -> Reports:
-    wanted = _chosen("purge", letters, every)
-    _check_there(wanted or [], await context.network.dead_letters())
-    yield _purge_report(wanted, await context.network.purge_dead_letters(wanted))
+    selected = _chosen("purge", letters, every)
+    _check_exist(selected or [], await context.network.dead_letters())
+    yield _purge_report(selected, await context.network.purge_dead_letters(selected))
 
 
 def _chosen(verb: str, letters: Sequence[int], every: bool) -> list[int] | None:
-    """The letters to replay or purge, or None for all. Raises ``UsageError`` unless the choice is clear."""
-    if bool(letters) is every:
+    """The dead letters to replay or purge, or None for all. Raises ``UsageError`` unless the choice is clear."""
+    if bool(letters) == every:  # exactly one of the two must be given
         raise UsageError(f"say which to {verb}: their numbers, which 'zmesh dead-letters list' shows, or --all")
     return None if every else list(dict.fromkeys(letters))
 
 
-KEPT_BY = Argument("--node", "the node (default: the only one here with stored messages)", "NAME")
+NODE = Argument("--node", "the node (default: the only one here with stored messages)", "NAME")
 
 
 @disk_command(
     "dead-letters list",
     "list the messages that handlers could not process, after all attempts",
-    KEPT_BY,
+    NODE,
     Argument("--waiting", "instead count the messages that a stopped node has yet to deliver", options=SWITCH),
     in_node=list_in_node,
 )
-def list_on_disk(choice: ClientChoice, node: str | None, waiting: bool = False) -> list[Report]:
+def list_on_disk(settings: ClientSettings, node: str | None, waiting: bool = False) -> list[Report]:
     if waiting:
-        return _with_stopped(choice, node, lambda stored: _waiting_reports(stored.waiting() if stored else {}))
+        return _with_stopped(settings, node, lambda stored: _waiting_reports(stored.waiting() if stored else {}))
     return _with_letters(
-        choice,
+        settings,
         node,
         lambda stored: _letter_reports(stored.all() if stored else []),
         lambda running: _letter_reports(running.dead_letters()),
@@ -167,41 +178,41 @@ def list_on_disk(choice: ClientChoice, node: str | None, waiting: bool = False) 
 @disk_command(
     "dead-letters replay",
     "give messages to their handlers again, at once or when the node starts, or to another agent",
-    KEPT_BY,
+    NODE,
     Argument("letters", "a number that 'list' shows", "LETTER", whole_number, {"nargs": "*"}),
     Argument("--all", "all of them, oldest first", options=SWITCH | {"dest": "every"}),
     Argument("--to", "the id or capability of another agent that gets them", "TO", parse_destination),
     in_node=replay_in_node,
 )
 def replay_on_disk(
-    choice: ClientChoice, node: str | None, letters: Sequence[int], to: int | Capability | None, every: bool = False
+    settings: ClientSettings, node: str | None, letters: Sequence[int], to: int | Capability | None, every: bool = False
 ) -> list[Report]:
     chosen = _chosen("replay", letters, every)
 
     def replay(stored: StoredDeadLetters | None) -> list[Report]:
-        wanted = _found(chosen, stored.all() if stored else [])
+        selected = _found(chosen, stored.all() if stored else [])
         if isinstance(to, Capability):
             raise UsageError(
                 f"the node is stopped, and cannot choose an agent that can {to.name}: start it first, or name an agent "
                 "by its id"
             )
-        replayed = stored.replay(wanted, to) if stored else 0
-        line = f"{replayed} of {len(wanted)} put back: handed out again when the node starts"
+        replayed = stored.replay(selected, to) if stored else 0
+        line = f"{replayed} of {len(selected)} put back: handed out again when the node starts"
         if to is not None:
-            line = f"{replayed} of {len(wanted)} go to agent {to} when the node starts"
-        return [Report("replayed", [line], {"letters": wanted, "replayed": replayed})]
+            line = f"{replayed} of {len(selected)} go to agent {to} when the node starts"
+        return [Report("replayed", [line], {"letters": selected, "replayed": replayed})]
 
     def replay_running(running: FileClient) -> list[Report]:
-        wanted = _found(chosen, running.dead_letters())
-        return list(_replay_reports(wanted, to, *running.replay(wanted, to)))
+        selected = _found(chosen, running.dead_letters())
+        return list(_replay_reports(selected, to, *running.replay(selected, to)))
 
-    return _with_letters(choice, node, replay, replay_running)
+    return _with_letters(settings, node, replay, replay_running)
 
 
 @disk_command(
     "dead-letters purge",
     "delete messages",
-    KEPT_BY,
+    NODE,
     Argument("letters", "a number that 'list' shows", "LETTER", whole_number, {"nargs": "*"}),
     Argument("--all", "all of them", options=SWITCH | {"dest": "every"}),
     Argument("--waiting", "instead delete the messages that a stopped node has yet to deliver", options=SWITCH),
@@ -209,7 +220,7 @@ def replay_on_disk(
     in_node=purge_in_node,
 )
 def purge_on_disk(
-    choice: ClientChoice,
+    settings: ClientSettings,
     node: str | None,
     letters: Sequence[int],
     every: bool,
@@ -221,24 +232,24 @@ def purge_on_disk(
             raise UsageError(
                 "--waiting deletes all waiting messages, or with --to AGENT those for one agent: give only that"
             )
-        return _with_stopped(choice, node, lambda stored: _purge_waiting(stored, to))
+        return _with_stopped(settings, node, lambda stored: _purge_waiting(stored, to))
     if to is not None:
         raise UsageError("--to chooses among the messages that wait to be delivered: add --waiting")
-    wanted = _chosen("purge", letters, every)
+    selected = _chosen("purge", letters, every)
 
     def purge(stored: StoredDeadLetters | None) -> list[Report]:
-        _check_there(wanted or [], stored.all() if stored else [])
-        return [_purge_report(wanted, stored.purge(wanted) if stored else 0)]
+        _check_exist(selected or [], stored.all() if stored else [])
+        return [_purge_report(selected, stored.purge(selected) if stored else 0)]
 
     def purge_running(running: FileClient) -> list[Report]:
-        _check_there(wanted or [], running.dead_letters())
-        return [_purge_report(wanted, running.purge(wanted))]
+        _check_exist(selected or [], running.dead_letters())
+        return [_purge_report(selected, running.purge(selected))]
 
-    return _with_letters(choice, node, purge, purge_running)
+    return _with_letters(settings, node, purge, purge_running)
 
 
-def _purge_report(wanted: list[int] | None, purged: int) -> Report:
-    return Report("purged", [f"{purged} purged"], {"letters": wanted, "purged": purged})
+def _purge_report(selected: list[int] | None, purged: int) -> Report:
+    return Report("purged", [f"{purged} purged"], {"letters": selected, "purged": purged})
 
 
 def _waiting_reports(counts: Mapping[int, int]) -> list[Report]:
@@ -253,51 +264,53 @@ def _purge_waiting(stored: StoredDeadLetters | None, to: int | None) -> list[Rep
 
 
 def _with_letters(
-    choice: ClientChoice,
+    settings: ClientSettings,
     node: str | None,
     on_stopped: Callable[[StoredDeadLetters | None], list[Report]],
     on_running: Callable[[FileClient], list[Report]],
 ) -> list[Report]:
-    """Act on a node's file, or ask the program that has it open. Raises ``NodeRuns`` if that cannot be asked."""
+    """Act on a node's file, or ask the program that has it open. Raises ``NodeIsRunning`` if that cannot be asked."""
     from zmesh.node.files.file_service import FileClient, NoFileService  # slow to import
 
     try:
-        return _with_stored(choice, node, on_stopped)
-    except NodeRuns as error:
+        return _with_stored(settings, node, on_stopped)
+    except NodeIsRunning as error:
         name = error.node_id
-    config = choice.network_config()
+    config = settings.network_config()
     pid = next((each.pid for each in keystore_of(config).running() if each.node_id == name), None)
     if pid is None:
-        return _with_stored(choice, node, on_stopped)
+        return _with_stored(settings, node, on_stopped)
     try:
-        client = FileClient(door_of(config, name).parent, pid, choice.timeout, greeting_s=choice.timeout)
+        client = FileClient(
+            command_socket_path(config, name).parent, pid, settings.timeout, greeting_s=settings.timeout
+        )
     except NoFileService as error:
         text = f"the node {name!r} is running (process {pid}), and cannot be asked: {error}. Stop it first"
-        raise NodeRuns(name, text) from None
+        raise NodeIsRunning(name, text) from None
     with closing(client):
         return on_running(client)
 
 
 def _with_stopped(
-    choice: ClientChoice, node: str | None, act: Callable[[StoredDeadLetters | None], list[Report]]
+    settings: ClientSettings, node: str | None, act: Callable[[StoredDeadLetters | None], list[Report]]
 ) -> list[Report]:
     """Like ``_with_stored``, for work that a running node does not take over."""
     try:
-        return _with_stored(choice, node, act)
-    except NodeRuns as error:
+        return _with_stored(settings, node, act)
+    except NodeIsRunning as error:
         raise UsageError(
             f"the node {error.node_id!r} is running, and --waiting needs a stopped one: stop it first"
         ) from None
 
 
 def _with_stored(
-    choice: ClientChoice, node: str | None, act: Callable[[StoredDeadLetters | None], list[Report]]
+    settings: ClientSettings, node: str | None, act: Callable[[StoredDeadLetters | None], list[Report]]
 ) -> list[Report]:
     """Act on the dead letters of a stopped node, or on None if it has never stored a message.
 
     Damage found in the file is reported first. Raises ``UsageError``, ``JournalError``.
     """
-    config = choice.network_config()
+    config = settings.network_config()
     path = _journal_of(keystore_of(config), node)
     if path is None:
         return act(None)
@@ -316,12 +329,12 @@ def _journal_of(keystore: Keystore, name: str | None) -> Path | None:
     elif name not in journals and name not in keystore.names():
         raise UsageError(f"no node {name!r} here (--node; there are: {', '.join(keystore.names()) or 'none'})")
     if name in running:
-        raise NodeRuns(name, f"the node {name!r} is running (process {running[name]}): stop it first")
+        raise NodeIsRunning(name, f"the node {name!r} is running (process {running[name]}): stop it first")
     return None if name is None else journals.get(name)
 
 
 def _letter_reports(letters: Sequence[DeadLetter]) -> list[Report]:
-    return list(in_rows("dead_letter", letters, _letter_row, _letter_fields)) or [Report("", ["no dead letters"])]
+    return list(table_reports("dead_letter", letters, _letter_row, _letter_fields)) or [Report("", ["no dead letters"])]
 
 
 def _letter_row(letter: DeadLetter) -> list[str]:
@@ -353,18 +366,18 @@ def _letter_fields(letter: DeadLetter) -> dict[str, object]:
 
 
 def _found(chosen: list[int] | None, letters: Sequence[DeadLetter]) -> list[int]:
-    """The numbers of the chosen letters, or of all. Raises ``UsageError`` if one is not there."""
-    _check_there(chosen or [], letters)
+    """The ids of the chosen dead letters, or of all. Raises ``UsageError`` if one does not exist."""
+    _check_exist(chosen or [], letters)
     return sorted(letter.letter for letter in letters) if chosen is None else chosen
 
 
-def _check_there(wanted: Sequence[int], letters: Sequence[DeadLetter]) -> None:
-    there = dict.fromkeys(letter.letter for letter in letters)
-    missing = [number for number in wanted if number not in there]
+def _check_exist(selected: Sequence[int], letters: Sequence[DeadLetter]) -> None:
+    existing = dict.fromkeys(letter.letter for letter in letters)
+    missing = [number for number in selected if number not in existing]
     if missing:
-        raise UsageError(f"no dead letter {_some(missing)} here (there are {_some(list(there)) or 'none'})")
+        raise UsageError(f"no dead letter {_some(missing)} here (there are {_some(list(existing)) or 'none'})")
 
 
 def _some(numbers: list[int]) -> str:
-    more = f" and {len(numbers) - MOST_NAMED:,} more" if len(numbers) > MOST_NAMED else ""
-    return ", ".join(map(str, numbers[:MOST_NAMED])) + more
+    more = f" and {len(numbers) - MAX_NAMED:,} more" if len(numbers) > MAX_NAMED else ""
+    return ", ".join(map(str, numbers[:MAX_NAMED])) + more

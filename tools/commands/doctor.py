@@ -1,4 +1,8 @@
-"""``zmesh doctor`` finds what is wrong on any node, and why machines do not meet. Each finding says what to do."""
+"""``zmesh doctor``, which finds what is wrong on any node, and why machines do not connect.
+
+Each check is a function that returns ``Finding`` objects, with advice for each fault. ``_findings`` runs the checks on
+a node of the mesh, and ``without_node`` those that are possible while no node runs on this machine.
+"""
 
 from __future__ import annotations
 
@@ -19,22 +23,22 @@ from zmesh.base.config import PORTS_PER_NODE, parse_peer_address
 from zmesh.base.model import NodeStatus
 from zmesh.base.process.portability import open_descriptors
 from zmesh.errors import JournalError, NetworkError, RequestTimeout, UsageError
-from zmesh.tools.framework.command_socket import silent_node
+from zmesh.tools.framework.command_socket import describe_unresponsive_node
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
-from zmesh.tools.framework.options import Argument, ClientChoice, Reports, keystore_of, network_command
-from zmesh.tools.framework.output import clock_time, node_address, node_way
+from zmesh.tools.framework.options import Argument, ClientSettings, Reports, keystore_of, network_command
+from zmesh.tools.framework.output import clock_time, node_address, node_route
 
 if TYPE_CHECKING:
     from zmesh import AgentNetwork, DialCheck, Incident, NetworkInfo, NodeActivity, NodeInfo
 
-CONNECT_S: Final = 3.0
-ANSWER_S: Final = 5.0
+CONNECT_TIMEOUT_S: Final = 3.0
+ANSWER_TIMEOUT_S: Final = 5.0
 ASKED_AT_ONCE: Final = 100  # nodes
 NAMED_NODES: Final = 8
 UNUSED_PREFIX: Final = "~doctor/"  # of strong keys; every node may read it
 WITHOUT_STORE: Final = "until then, strong keys, locks, singletons and keyed agents stand still"
-LEAST_DISK_BYTES: Final = 256 * 1024 * 1024
+MIN_DISK_BYTES: Final = 256 * 1024 * 1024
 SPARE_FILES: Final = 200
 ZMTP_START: Final = b"\xff"  # the first byte of any ZeroMQ connection, from either side
 PURPOSES: Final = ("introductions", "heartbeats", "messages", "groups")
@@ -58,8 +62,15 @@ class Finding(Struct, frozen=True):
     advice: str = ""
 
     def report(self) -> Report:
-        mark = {True: "ok", False: "!!", None: "??"}[self.is_well]
-        lines = [f"{mark}  {self.text}", *([f"    {self.advice}"] if self.advice else [])]
+        if self.is_well is None:
+            mark = "??"
+        elif self.is_well:
+            mark = "ok"
+        else:
+            mark = "!!"
+        lines = [f"{mark}  {self.text}"]
+        if self.advice:
+            lines.append(f"    {self.advice}")
         return Report("finding", lines, {"ok": self.is_well, "text": self.text, "advice": self.advice or None})
 
 
@@ -70,9 +81,9 @@ class FaultsFound(NetworkError):
         super().__init__(f"{count} fault{'s' if count > 1 else ''} found")
 
 
-def without_node(choice: ClientChoice, addresses: Sequence[str]) -> Iterator[Report] | None:
+def without_node(settings: ClientSettings, addresses: Sequence[str]) -> Iterator[Report] | None:
     """The checks that are possible without a running node; None if a node is running, because it knows more."""
-    config = choice.network_config()
+    config = settings.network_config()
     keystore = keystore_of(config)
     if keystore.exists() and keystore.running():
         return None
@@ -80,20 +91,20 @@ def without_node(choice: ClientChoice, addresses: Sequence[str]) -> Iterator[Rep
     findings = [Finding(False, "no node of the mesh runs on this machine", advice)]
     findings += [*local_findings(str(config.home.parent)), *asyncio.run(ports_of(addresses))]
     if keystore.exists() and (config.bootstrap or keystore.remembered()):
-        findings += zmesh.run(_as_visitor(choice))
-    return _judged(findings)
+        findings += zmesh.run(_check_as_client(settings))
+    return _reports_then_raise(findings)
 
 
-async def _as_visitor(choice: ClientChoice) -> list[Finding]:
-    """Join for a moment, to see whether a node of this machine could take part."""
-    network = zmesh.AgentNetwork(choice.network_config())
+async def _check_as_client(settings: ClientSettings) -> list[Finding]:
+    """Join briefly as a client, to see whether a node of this machine could take part."""
+    network = zmesh.AgentNetwork(settings.network_config())
     quiet = logging.NullHandler()
     logging.getLogger("zmesh").addHandler(quiet)  # else Python prints the incidents, which become findings
     try:
         await network.join_network()
         with suppress(RequestTimeout):
-            await network.registry.wait_for_others(choice.timeout)
-        return [*await dialling(network), *(incident_finding(each) for each in _without_way(network))]
+            await network.registry.wait_for_others(settings.timeout)
+        return [*await dialling(network), *(incident_finding(each) for each in _one_way_problems(network))]
     except NetworkError as error:
         return [Finding(False, f"this machine cannot join its mesh: {error}")]
     finally:
@@ -101,7 +112,7 @@ async def _as_visitor(choice: ClientChoice) -> list[Finding]:
         logging.getLogger("zmesh").removeHandler(quiet)
 
 
-def _judged(findings: Sequence[Finding]) -> Iterator[Report]:
+def _reports_then_raise(findings: Sequence[Finding]) -> Iterator[Report]:
     """Yield all reports, then raise ``FaultsFound`` if there are any faults."""
     yield from (finding.report() for finding in findings)
     if faults := sum(finding.is_well is False for finding in findings):
@@ -117,13 +128,15 @@ def _judged(findings: Sequence[Finding]) -> Iterator[Report]:
 )
 async def doctor(context: CommandContext, addresses: Sequence[str] = ()) -> Reports:
     faults = 0
-    await context.until_settled()
-    if context.is_client and (silence := await asyncio.to_thread(silent_node, context.config)):
+    await context.wait_for_sync()
+    silence = await asyncio.to_thread(describe_unresponsive_node, context.config) if context.is_client else ""
+    if silence:
         faults += 1
         advice = "it is stopped, or an agent's handler blocks it: look at its log, and restart it if it stays silent"
         yield Finding(False, silence, advice).report()
     async for finding in _findings(context.network, addresses):
-        faults += finding.is_well is False
+        if finding.is_well is False:
+            faults += 1
         yield finding.report()
     if faults and context.is_shell:
         raise FaultsFound(faults)
@@ -135,7 +148,7 @@ async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIte
         *members(network),
         store,
         *dialled,
-        *ways(network),
+        *discovery_findings(network),
         *local_findings(str(network.config.home)),
     ):
         yield finding
@@ -170,13 +183,13 @@ async def problems(network: AgentNetwork, *, is_store_absent: bool = False) -> l
     answers: list[NodeActivity | Finding | None] = []
     for first in range(0, len(nodes), ASKED_AT_ONCE):
         answers += await asyncio.gather(*(_ask(network, node) for node in nodes[first : first + ASKED_AT_ONCE]))
-    told = [answer for answer in answers if isinstance(answer, zmesh.NodeActivity)]
+    activities = [answer for answer in answers if isinstance(answer, zmesh.NodeActivity)]
     # ``strong_store`` says it for all nodes that lack the store together with this one.
     findings = [answer for answer in answers if isinstance(answer, Finding)]
     findings += [
         problem_finding(activity, problem)
-        for activity in told
-        for problem in _once_each(activity.problems or ())
+        for activity in activities
+        for problem in _deduplicated(activity.problems or ())
         if not (is_store_absent and problem.kind == "strong_store_absent")
     ]
     up = {node.node_id for node in nodes}
@@ -186,7 +199,7 @@ async def problems(network: AgentNetwork, *, is_store_absent: bool = False) -> l
         if agent.status is NodeStatus.INACTIVE and agent.node_id in up
     ]
     clients = {node.node_id for node in nodes if node.is_client}
-    well = [activity.node_id for activity in told if not activity.problems and activity.node_id not in clients]
+    well = [activity.node_id for activity in activities if not activity.problems and activity.node_id not in clients]
     if well:
         names = ", ".join(well) if len(well) <= NAMED_NODES else f"{len(well):,} nodes"
         findings.insert(0, Finding(True, f"no lasting problem on {names}"))
@@ -195,9 +208,9 @@ async def problems(network: AgentNetwork, *, is_store_absent: bool = False) -> l
 
 async def _ask(network: AgentNetwork, node: NodeInfo) -> NodeActivity | Finding | None:
     """A node's answer, or why there is none. A client need not answer: it may be a command that has just ended."""
-    timeout_s = max(ANSWER_S, network.config.effective_timings.least_wait_s)
+    timeout_s = max(ANSWER_TIMEOUT_S, network.config.effective_timings.least_wait_s)
     try:
-        activity = await network.activity(node.node_id, ANSWER_S if node.is_client else timeout_s)
+        activity = await network.activity(node.node_id, ANSWER_TIMEOUT_S if node.is_client else timeout_s)
         if activity.problems is not None:
             return activity
     except UsageError:
@@ -213,8 +226,8 @@ async def _ask(network: AgentNetwork, node: NodeInfo) -> NodeActivity | Finding 
     return None if node.is_client else Finding(None, text)
 
 
-def _once_each(problems: Sequence[Incident]) -> Iterator[Incident]:
-    """Problems of one kind read alike if the policy withholds their details. The oldest stands for all of them."""
+def _deduplicated(problems: Sequence[Incident]) -> Iterator[Incident]:
+    """Merge problems that read alike because the policy withholds their details. The oldest stands for all of them."""
     alike: dict[tuple[str, str, str], list[Incident]] = {}
     for problem in problems:
         alike.setdefault((problem.kind, problem.source, problem.reason), []).append(problem)
@@ -270,25 +283,27 @@ def _local_nodes(network: AgentNetwork) -> set[str]:
 
 
 def members(network: AgentNetwork) -> list[Finding]:
-    """Check which nodes are there, and which are missing. Nodes that left properly are not a fault."""
+    """Check which nodes are up, and which are missing. A node that has shut down gracefully is not a fault."""
     others = [node for node in network.registry.nodes() if not (node.is_self or node.is_client or node.has_left)]
     advice = (
         "check that its machine is on and its node runs; if so, type 'zmesh doctor' there too, and look for a firewall"
     )
-    reasons = {problem.source: problem.reason for problem in _without_way(network)}
+    reasons = {problem.source: problem.reason for problem in _one_way_problems(network)}
     findings = [
         Finding(
-            False, f"{node.node_id} is {node.status.value}, last {node_way(node)}", reasons.get(node.node_id, advice)
+            False, f"{node.node_id} is {node.status.value}, last {node_route(node)}", reasons.get(node.node_id, advice)
         )
         for node in others
         if node.status not in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)
     ]
     up = [node.node_id for node in others if node.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)]
     local = _local_nodes(network).intersection(up)
-    there = len(up) - bool(network.config.client and local)  # a command's own node stands for one that runs here
-    if there:
+    present = len(up)
+    if network.config.client and local:
+        present -= 1  # a command's own node stands for one that runs here
+    if present:
         where = ", but none on another machine" if len(local) == len(up) else ""
-        findings.insert(0, Finding(True, f"this node sees {there} other{'s' if there > 1 else ''}{where}"))
+        findings.insert(0, Finding(True, f"this node sees {present} other{'s' if present > 1 else ''}{where}"))
     elif not (findings or reasons or network.info().relays):
         addresses = " or ".join(
             [node_address(node) for node in others if node.node_id in local and "127.0.0." not in node.address]
@@ -305,7 +320,7 @@ def members(network: AgentNetwork) -> list[Finding]:
 
 async def strong_store(network: AgentNetwork) -> Finding:
     """Read from the strong store, if the mesh has one. This does not create it."""
-    timeout_s = max(ANSWER_S, network.config.effective_timings.least_wait_s)
+    timeout_s = max(ANSWER_TIMEOUT_S, network.config.effective_timings.least_wait_s)
     try:
         if network.config.strong is not None:
             await network.state.strong_items(UNUSED_PREFIX, timeout_s=timeout_s)
@@ -332,32 +347,34 @@ async def jobs(network: AgentNetwork) -> list[Finding]:
         counts = await network.jobs.counts()
     except NetworkError as error:
         return [Finding(None, f"the jobs were not checked: {error}")]
-    waiting = [(each, each.queued + each.running + each.asking) for each in counts]
-    stuck = [
-        Finding(
-            False, f"no worker can take the {count:,} open job{'s' * (count > 1)} of {each.function}", each.obstacle
-        )
-        for each, count in waiting
-        if count and each.obstacle
-    ]
-    total = sum(count for _, count in waiting)
-    return stuck or [Finding(True, f"open jobs: {total:,}, and none lacks a worker")][: bool(counts)]
+    if not counts:
+        return []
+    stuck = []
+    total = 0
+    for each in counts:
+        count = each.queued + each.running + each.asking
+        total += count
+        if count and each.obstacle:
+            noun = "jobs" if count > 1 else "job"
+            text = f"no worker can take the {count:,} open {noun} of {each.function}"
+            stuck.append(Finding(False, text, each.obstacle))
+    return stuck or [Finding(True, f"open jobs: {total:,}, and none lacks a worker")]
 
 
-def ways(network: AgentNetwork) -> list[Finding]:
-    """Check the ways by which this node looks for others."""
-    return [Finding("failed" not in state, f"{way}: {state}") for way, state in network.info().discovery.items()]
+def discovery_findings(network: AgentNetwork) -> list[Finding]:
+    """Check each discovery method of this node."""
+    return [Finding("failed" not in state, f"{method}: {state}") for method, state in network.info().discovery.items()]
 
 
-def _without_way(network: AgentNetwork) -> list[Incident]:
-    """The problems with peers that have answered, but only in one direction. They say more than a general finding."""
+def _one_way_problems(network: AgentNetwork) -> list[Incident]:
+    """The problems with peers that can be reached in only one direction. They say more than a general finding."""
     kinds = (zmesh.IncidentKind.NOT_DIALLED, zmesh.IncidentKind.ONE_SIDED)
     return [problem for problem in network.problems() if problem.kind in kinds]
 
 
 async def dialling(network: AgentNetwork) -> list[Finding]:
-    """Ask other machines to dial back. If one cannot, an answer to a request proves its way through a relay."""
-    timeout_s = max(ANSWER_S, network.config.effective_timings.least_wait_s)
+    """Ask other machines to dial back. If one cannot, its answer to a request proves that a relay works."""
+    timeout_s = max(ANSWER_TIMEOUT_S, network.config.effective_timings.least_wait_s)
     check = await network.check_dialling(timeout_s)
     info = network.info()
     nodes = network.registry.nodes()
@@ -368,7 +385,7 @@ async def dialling(network: AgentNetwork) -> list[Finding]:
     answers = await asyncio.gather(*(_ask(network, node) for node in failed))
     served = [answer.node_id for answer in answers if isinstance(answer, zmesh.NodeActivity)]
     findings = dial_findings(check, network.info(), served)
-    if not findings and not _without_way(network):
+    if not findings and not _one_way_problems(network):
         why = f"the version of zmesh on {_some(check.outdated)} is too old to be asked" if check.outdated else ""
         why = why or "no node of another machine is there to ask"
         findings = [Finding(None, f"whether others can dial {', '.join(info.addresses)} was not checked: {why}")]
@@ -376,11 +393,11 @@ async def dialling(network: AgentNetwork) -> list[Finding]:
 
 
 def dial_findings(check: DialCheck, info: NetworkInfo, served: Container[str]) -> list[Finding]:
-    """``served`` has the members that cannot dial this node, and have answered a request nevertheless."""
+    """Explain a dial check. ``served`` has the members that cannot dial this node, but have answered a request."""
     own = "this command" if info.is_client else "this node"  # whose ports are not those of a running node
     findings = [Finding(True, f"{_some(check.reached_by)} can dial {own} directly")] if check.reached_by else []
-    for name, trouble in check.failures.items():
-        text = f"{name} cannot dial {own} ({trouble})"
+    for name, failure in check.failures.items():
+        text = f"{name} cannot dial {own} ({failure})"
         if name in served and info.relays:
             findings.append(Finding(True, f"{text}, and reaches it through the relay of {' or '.join(info.relays)}"))
         else:
@@ -396,13 +413,14 @@ def dial_findings(check: DialCheck, info: NetworkInfo, served: Container[str]) -
 
 def relay_findings(nodes: Sequence[NodeInfo], outdated: Sequence[str]) -> list[Finding]:
     """Name this node's relays if all are gone, and all members that need an update because any node has relays."""
-    there = {node.node_id: node for node in nodes if node.status is not NodeStatus.DISCONNECTED}
+    present = {node.node_id: node for node in nodes if node.status is not NodeStatus.DISCONNECTED}
     findings = [
         Finding(False, f"this node's relay, {' or '.join(node.relays)}, is gone", "start it, or check the way to it")
         for node in nodes
-        if node.is_self and node.relays and there.keys().isdisjoint(node.relays)
+        if node.is_self and node.relays and present.keys().isdisjoint(node.relays)
     ]
-    if outdated and (relayed := [name for name, node in there.items() if node.relays]):
+    relayed = [name for name, node in present.items() if node.relays]
+    if outdated and relayed:
         text = f"members with an earlier version of zmesh cannot use the relays of {_some(relayed)}"
         findings.append(Finding(False, text, f"update {', '.join(outdated)}"))
     return findings
@@ -420,7 +438,7 @@ def _outer(addresses: Sequence[str]) -> list[str]:
 def local_findings(directory: str) -> list[Finding]:
     """Check the free disk space and the free file descriptors."""
     free = shutil.disk_usage(directory).free
-    has_room = free >= LEAST_DISK_BYTES
+    has_room = free >= MIN_DISK_BYTES
     disk = f"{free // 1024**2:,} MB are free in {directory}"
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     spare = limit - len(open_descriptors())
@@ -461,8 +479,8 @@ def latest_incidents(incidents: Iterable[Incident], wanted: Container[str] | Non
 
 async def ports_of(addresses: Sequence[str]) -> list[Finding]:
     """Check whether the four ports of a node answer at each address."""
-    places = [(address, *parse_peer_address(address)) for address in dict.fromkeys(addresses)]
-    return [finding for place in places for finding in await _ports(*place)]
+    targets = [(address, *parse_peer_address(address)) for address in dict.fromkeys(addresses)]
+    return [finding for target in targets for finding in await _ports(*target)]
 
 
 async def _ports(address: str, host: str, port: int) -> list[Finding]:
@@ -497,7 +515,7 @@ async def _state(host: str, port: int) -> str:
     """Connect to a port, and describe what answers."""
     writer = None
     try:
-        async with asyncio.timeout(CONNECT_S):
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(host, port)
             writer.write(ZMTP_START + bytes(8) + b"\x7f")
             return ANSWERS if await reader.readexactly(1) == ZMTP_START else FOREIGN

@@ -1,4 +1,8 @@
-"""``zmesh functions`` and ``zmesh call``."""
+"""``zmesh functions``, which describes the functions of the mesh, and ``zmesh call``, which calls one.
+
+Both work from a function's JSON schemas, so they need none of its code. ``framework/value_parser.py`` turns the typed
+words into arguments.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ from zmesh.errors import (
     UnknownFunction,
     UsageError,
 )
-from zmesh.gateway.services.jobs import OutsiderJobs
+from zmesh.gateway.services.jobs import ClientJobs
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.options import SWITCH, Argument, Reports, network_command, seconds
@@ -54,10 +58,11 @@ async def functions(context: CommandContext, name: str | None = None) -> Reports
         info = await _described(context, name)
         yield Report("function", list(_description(info)), _fields(info))
         return
-    await context.until_settled()
+    await context.wait_for_sync()
     found = await context.network.functions()
     for info in found:
-        about = [f"{'durable, ' * info.durable}on {_nodes(info)}", *info.description.splitlines()[:1]]
+        durable = "durable, " if info.durable else ""
+        about = [f"{durable}on {_nodes(info)}", *info.description.splitlines()[:1]]
         yield Report("function", [signature_of(info), f"    {': '.join(about)}"], _fields(info))
     if not found:
         yield Report("", ["no node serves a function: start one with 'zmesh-node --agent MODULE'"], beside_output=True)
@@ -131,8 +136,8 @@ async def _spawn(
     files: Mapping[str, bytes],
     job_id: str | None,
 ) -> Reports:
-    """Only the id goes to standard output, for scripts."""
-    jobs = OutsiderJobs(context.rights)
+    """Start a job. Only its id goes to standard output, for scripts."""
+    jobs = ClientJobs(context.rights)
     try:
         schema: Schema = (await _described(context, name)).arguments
     except UnknownFunction:
@@ -150,7 +155,7 @@ async def _spawn(
 
 
 def _without_worker(name: str, assignments: Sequence[Assignment]) -> Schema:
-    """Only workers know the parameters. So each word names its own, and counts as for one without an annotation."""
+    """A schema for a function without a worker: each word must name its parameter, which counts as untyped."""
     if not all(each.name for each in assignments):
         raise UsageError(f"no worker of {name!r} runs to name its parameters: start one, or write each as NAME=VALUE")
     names = (each.name.partition(".")[0].replace("-", "_") for each in assignments)
@@ -158,15 +163,15 @@ def _without_worker(name: str, assignments: Sequence[Assignment]) -> Schema:
 
 
 async def _described(context: CommandContext, name: str) -> FunctionInfo:
-    """Raises ``Refused``, and ``UnknownFunction`` with the nearest names."""
+    """The description of a function. Raises ``Refused``, and ``UnknownFunction`` with the nearest names."""
     context.network.check_roles(None, zmesh.security.Act.ASK, name)
-    if not context.is_there(Capability(name)):
-        await context.until_settled()
+    if not context.has_agent(Capability(name)):
+        await context.wait_for_sync()
     for info in await context.network.functions(name):
         return info
     if any("function" in each.metadata for each in context.network.registry.agents(capability=name)):
         raise PeerError(f"the nodes that serve {name!r} do not answer: 'zmesh doctor' says what is wrong with them")
-    if context.is_there(Capability(name)):
+    if context.has_agent(Capability(name)):
         raise UnknownAgent(
             f"{name!r} is a capability of agents that take bytes: ask it with 'zmesh request {name} TEXT'"
         )
@@ -177,10 +182,10 @@ async def _described(context: CommandContext, name: str) -> FunctionInfo:
 
 
 def result_report(event: str, schema: Schema, payload: bytes) -> Report:
-    """A text is printed as it is, bytes as they are, and all else as JSON."""
+    """The report of a result. A string or bytes are printed as they are, and everything else as JSON."""
     try:
         value = msgspec.json.decode(payload)
-        msgspec.msgpack.encode(value)  # the local door carries MessagePack
+        msgspec.msgpack.encode(value)  # the command socket carries MessagePack
     except (msgspec.DecodeError, RecursionError, OverflowError):
         value = payload.decode(errors="backslashreplace").rstrip("\n")
     data = payload.rstrip(b"\n") + b"\n"
@@ -219,10 +224,10 @@ def signature_of(info: FunctionInfo) -> str:
     return f"{info.name}({parameters}) -> {f'Iterator[{result}]' if info.stream else result}"
 
 
-def _parameter(name: str, holder: Schema) -> str:
-    schema = holder["properties"][name]
+def _parameter(name: str, parent: Schema) -> str:
+    schema = parent["properties"][name]
     default = f" = {schema['default']!r:.60}" if "default" in schema else " = ..."
-    return f"{name}: {type_name(schema)}{'' if name in holder.get('required', ()) else default}"
+    return f"{name}: {type_name(schema)}{'' if name in parent.get('required', ()) else default}"
 
 
 def type_name(schema: Any) -> str:
@@ -230,8 +235,12 @@ def type_name(schema: Any) -> str:
 
 
 def _member_name(schema: Schema) -> str:
-    if choices := [schema["const"]] if "const" in schema else schema.get("enum"):
-        return " | ".join([*map(repr, choices[:SHOWN_CHOICES]), *["..."][: len(choices) > SHOWN_CHOICES]])
+    choices = [schema["const"]] if "const" in schema else schema.get("enum")
+    if choices:
+        shown = [repr(choice) for choice in choices[:SHOWN_CHOICES]]
+        if len(choices) > SHOWN_CHOICES:
+            shown.append("...")
+        return " | ".join(shown)
     kind = schema.get("type")
     if "properties" in schema:
         return str(schema.get("title", "dict"))
@@ -264,13 +273,15 @@ def _description(info: FunctionInfo) -> Iterator[str]:
 
 def members_of(schema: Any, level: int) -> Iterator[str]:
     """A line for each field of the classes in a schema."""
-    for each in alternatives(schema) if isinstance(schema, Mapping) and level <= SHOWN_LEVELS else ():
+    if not isinstance(schema, Mapping) or level > SHOWN_LEVELS:
+        return
+    for each in alternatives(schema):
         yield from members_of(each.get("items"), level)
         for name, field in each.get("properties", {}).items():
             limits = [f"{key} {json.dumps(field[key])}" for key in _LIMITS if key in field]
             samples = [f"such as {one!s:.60}" for part in alternatives(field) for one in part.get("examples", ())]
-            notes = "; ".join([*str(field.get("description", "")).splitlines()[:1], *limits, *samples[:1]])
-            yield "  " * level + _parameter(name, each) + (f"  # {notes}" if notes else "")
+            remarks = "; ".join([*str(field.get("description", "")).splitlines()[:1], *limits, *samples[:1]])
+            yield "  " * level + _parameter(name, each) + (f"  # {remarks}" if remarks else "")
             yield from members_of(field, level + 1)
 
 

@@ -14,7 +14,7 @@ import zmesh
 from zmesh.base.config import nearest
 from zmesh.base.model import clean
 from zmesh.errors import HandlerFailed, MinorityPartition, PeerError, RequestTimeout, UsageError, WrongJobState
-from zmesh.gateway.services.jobs import OutsiderJob, OutsiderJobs
+from zmesh.gateway.services.jobs import ClientJob, ClientJobs
 from zmesh.tools.commands.functions import members_of, result_report, type_name
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
@@ -29,9 +29,9 @@ STATES: Final = ("queued", "running", "asking", "done", "failed", "cancelled")  
 LISTED: Final = 20
 PAGE: Final = 1000  # jobs that are read at once
 SHORT_S: Final = 100.0  # a longer step is shown in hours, minutes and seconds
-NOTE_CHARACTERS: Final = 60  # of a question or an error in a list
+MAX_REMARK_CHARS: Final = 60  # of a question or an error in a list
 ANSWER: Final = "answer"
-AGAIN_S: Final = 0.5  # between two searches for a job, while the strong store cannot be used
+RETRY_INTERVAL_S: Final = 0.5  # between two searches for a job, while the strong store cannot be used
 
 
 def _state(word: str) -> str:
@@ -45,12 +45,12 @@ JOB: Final = Argument("job_id", "as 'zmesh jobs' lists it", "ID", lambda word: c
 FUNCTION: Final = Argument("--function", "whose job it is, if several have this id", "NAME")
 
 
-async def _jobs(context: CommandContext) -> OutsiderJobs:
-    await context.until_settled()
-    return OutsiderJobs(context.rights)
+async def _jobs(context: CommandContext) -> ClientJobs:
+    await context.wait_for_sync()
+    return ClientJobs(context.rights)
 
 
-async def _job(context: CommandContext, job_id: str, function: str | None) -> OutsiderJob:
+async def _job(context: CommandContext, job_id: str, function: str | None) -> ClientJob:
     try:
         return await (await _jobs(context)).job(job_id, function)
     except UsageError as error:
@@ -69,14 +69,14 @@ async def _job(context: CommandContext, job_id: str, function: str | None) -> Ou
 async def list_jobs(context: CommandContext, function: str | None, state: str | None, count: int) -> Reports:
     jobs = await _jobs(context)
     before = ""
-    wanted = None if state is None else zmesh.JobState(state)
+    state_filter = None if state is None else zmesh.JobState(state)
     every = await jobs.counts()
     counts = [each for each in every if function in (None, each.function)]
     for report in _counted(counts):
         yield report
     listed = 0
     while listed < count:
-        page = await jobs.list(function, state=wanted, limit=min(PAGE, count - listed), before=before)
+        page = await jobs.list(function, state=state_filter, limit=min(PAGE, count - listed), before=before)
         if page and not listed:
             yield Report("", [""], beside_output=True)
         for line, status in zip(table([_row(status) for status in page]), page, strict=True):
@@ -98,22 +98,21 @@ async def list_jobs(context: CommandContext, function: str | None, state: str | 
 def _counted(counts: Sequence[JobCounts]) -> Iterator[Report]:
     for each in counts:
         numbers = ", ".join(f"{number:,} {state}" for state in STATES if (number := getattr(each, state)))
-        workers = f"{each.workers:,} worker{'s' * (each.workers != 1)}"
-        lines = [
-            f"{each.function}: {numbers or 'no jobs'}; {workers}",
-            *[f"  ! {each.obstacle}"][: bool(each.obstacle)],
-        ]
+        noun = "worker" if each.workers == 1 else "workers"
+        lines = [f"{each.function}: {numbers or 'no jobs'}; {each.workers:,} {noun}"]
+        if each.obstacle:
+            lines.append(f"  ! {each.obstacle}")
         yield Report("job_counts", lines, msgspec.to_builtins(each))
 
 
 def _row(status: JobStatus) -> list[str]:
-    note = clean(" ".join(_note(status).split()))
-    note = note if len(note) <= NOTE_CHARACTERS else f"{note[: NOTE_CHARACTERS - 3]}..."
-    return [status.id, status.function, status.state.value, clock_time(status.created_ms), note]
+    remark = clean(" ".join(_remark(status).split()))
+    remark = remark if len(remark) <= MAX_REMARK_CHARS else f"{remark[: MAX_REMARK_CHARS - 3]}..."
+    return [status.id, status.function, status.state.value, clock_time(status.created_ms), remark]
 
 
-def _note(status: JobStatus) -> str:
-    """What matters most about a job beside its state."""
+def _remark(status: JobStatus) -> str:
+    """The most important fact about a job besides its state."""
     if status.obstacle:
         return status.obstacle.partition(":")[0]
     if status.question:
@@ -143,7 +142,7 @@ async def show(context: CommandContext, job_id: str, function: str | None) -> Re
     name = "result" if status.state == "done" else "arguments"
     data = await job.result_json() if name == "result" else await job.arguments_json()
     facts = {**_facts(status), name: payload_text(data or b"")}
-    lines = table([row for term, text in facts.items() for row in _wrapped(term, text)])
+    lines = table([row for label, text in facts.items() for row in _wrapped(label, text)])
     if steps:
         lines += ["", *table([_step_row(step) for step in steps])]
     if advice := list(_advice(status, function)):
@@ -152,10 +151,10 @@ async def show(context: CommandContext, job_id: str, function: str | None) -> Re
     yield Report("job", lines, fields | {name: data and result_report(name, {}, data).fields[name]})
 
 
-def _wrapped(term: str, text: str) -> Iterator[list[str]]:
-    """Further lines of a text are indented, so that none can pass for a fact."""
+def _wrapped(label: str, text: str) -> Iterator[list[str]]:
+    """The table rows for one fact. Only the first has the label, so that a further line cannot pose as another fact."""
     for number, line in enumerate(text.splitlines()):
-        yield ["" if number else term, line]
+        yield ["" if number else label, line]
 
 
 def _facts(status: JobStatus) -> dict[str, str]:
@@ -182,11 +181,14 @@ def _facts(status: JobStatus) -> dict[str, str]:
 def _step_row(step: JobStep) -> list[str]:
     took_s = max(0, step.ended_ms - step.began_ms) / 1000
     took = f"{took_s:.3f} s" if took_s < SHORT_S else str(timedelta(seconds=round(took_s)))
-    return [clock_time(step.began_ms), step.kind, clean(step.name)[:NOTE_CHARACTERS], step.node, took]
+    return [clock_time(step.began_ms), step.kind, clean(step.name)[:MAX_REMARK_CHARS], step.node, took]
 
 
 def _advice(status: JobStatus, function: str | None) -> Iterator[str]:
-    job = [*(["--function", function] if function else []), *["--"][: status.id.startswith("-")], status.id]
+    job = ["--function", function] if function else []
+    if status.id.startswith("-"):
+        job.append("--")
+    job.append(status.id)
     if status.state == "asking":
         schema = status.schema or {}
         words = [f"{name}=..." for name in schema.get("required", ())] or ["yes|no" if _is_bool(schema) else "VALUE"]
@@ -201,8 +203,8 @@ def _is_bool(schema: Schema) -> bool:
     return schema.get("type") == "boolean"
 
 
-async def _job_in_time(context: CommandContext, job_id: str, function: str | None) -> tuple[OutsiderJob, float]:
-    """Wait for a store that cannot be used, as ``Job.result`` does. Also returns what is left of the timeout."""
+async def _job_in_time(context: CommandContext, job_id: str, function: str | None) -> tuple[ClientJob, float]:
+    """Find a job, and retry while the store is unavailable, as ``Job.result`` does. Also returns the time left."""
     clock = asyncio.get_running_loop().time
     deadline = clock() + context.timeout_s
     left_s = context.timeout_s
@@ -210,9 +212,10 @@ async def _job_in_time(context: CommandContext, job_id: str, function: str | Non
         try:
             return await _job(context, job_id, function), left_s
         except MinorityPartition:
-            if (left_s := round(deadline - clock() - AGAIN_S, 1)) <= 0:
+            left_s = round(deadline - clock() - RETRY_INTERVAL_S, 1)
+            if left_s <= 0:
                 raise
-        await asyncio.sleep(AGAIN_S)
+        await asyncio.sleep(RETRY_INTERVAL_S)
 
 
 @network_command("jobs result", "wait for the end of a job, and print its result as 'zmesh call' does", JOB, FUNCTION)
@@ -261,7 +264,7 @@ async def answer(
 
 
 def answer_of(function: str, schema: Schema, words: Sequence[str], files: Mapping[str, bytes]) -> object:
-    """The words mean what they would for a parameter of this type. Only the fields of an object have names."""
+    """Parse an answer, as if the words were for a parameter of this type. Only the fields of an object have names."""
     kinds = {each.get("type") for each in alternatives(schema)} - {"null"}
     if kinds == {"string"} and len(words) > 1:
         return " ".join(word.removeprefix("@") if word.startswith("@@") else word for word in words)
@@ -290,5 +293,7 @@ async def retry(context: CommandContext, job_id: str, function: str | None) -> R
     job = await _job(context, job_id, function)
     await job.retry()
     obstacle = (await job.status()).obstacle
-    lines = [f"the job {job.id!r} goes on from its recorded steps", *[f"! {obstacle}"][: bool(obstacle)]]
+    lines = [f"the job {job.id!r} goes on from its recorded steps"]
+    if obstacle:
+        lines.append(f"! {obstacle}")
     yield Report("job_retried", lines, {"function": job.function, "id": job.id, "obstacle": obstacle})

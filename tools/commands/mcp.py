@@ -22,18 +22,18 @@ import msgspec
 import zmesh
 from zmesh.base.config import CLIENT_SETTINGS, LISTEN, NAME_FORM, NetworkConfig
 from zmesh.errors import UsageError
-from zmesh.gateway.mcp.assistant import Assistant, group_to_hear
-from zmesh.gateway.mcp.function_tools import patterns_in
+from zmesh.gateway.mcp.assistant import Assistant, parse_group
+from zmesh.gateway.mcp.function_tools import parse_patterns
 from zmesh.gateway.mcp.jsonrpc import LISTEN as LISTEN_METHOD
 from zmesh.gateway.mcp.jsonrpc import Message, Notify, RpcError, changes, read, respond
 from zmesh.tools.framework.console import ExitCode, Report, discard_output, run_program
 from zmesh.tools.framework.options import (
     Argument,
-    ClientChoice,
+    ClientSettings,
     Parser,
     add_flags,
-    choose,
     disk_command,
+    load_settings,
     local_addresses,
 )
 from zmesh.tools.framework.terminal import StopRequest, reading, stop_on_signals
@@ -55,33 +55,33 @@ ARGUMENTS: Final = (
         "--group",
         "also get the messages of this group; may be repeated",
         "GROUP",
-        group_to_hear,
+        parse_group,
         options={"dest": "groups", "action": "append", "default": []},
     ),
     Argument(
         "--functions",
         "list these functions as tools; * matches any text",
         "NAME,...",
-        patterns_in,
+        parse_patterns,
         options={"action": "append", "default": []},
     ),
 )
 
 
 HELP: Final = "let an AI assistant take part: it starts this command as a server of the Model Context Protocol (MCP)"
-HANDOVER_S: Final = 15.0  # for the process that served the assistant before to end
-LAST_ANSWERS_S: Final = 5.0  # after joining, for requests that are still open when standard input ends
+NAME_RELEASE_TIMEOUT_S: Final = 15.0  # for the process that served the assistant before to end
+SHUTDOWN_GRACE_S: Final = 5.0  # after joining, for requests that are still open when standard input ends
 
 
 @disk_command("mcp", HELP, *ARGUMENTS)
-def mcp(choice: ClientChoice, own_name: str, groups: Sequence[str], functions: Sequence[list[str]]) -> list[Report]:
+def mcp(settings: ClientSettings, own_name: str, groups: Sequence[str], functions: Sequence[list[str]]) -> list[Report]:
     """Serve the assistant until it ends."""
-    level = choice.log_level.upper()
+    level = settings.log_level.upper()
     handler = logging.StreamHandler()  # on standard error, because standard output carries the protocol
     handler.setLevel(level)  # the root logger's level does not limit libraries that set their own, such as zeroconf
     logging.basicConfig(level=level, handlers=[handler])
     with stop_on_signals() as stop:
-        asyncio.run(_until_stopped(partial(_serve, choice, own_name, groups, [*chain(*functions)]), stop))
+        asyncio.run(_until_stopped(partial(_serve, settings, own_name, groups, [*chain(*functions)]), stop))
     if stop.is_set:
         raise KeyboardInterrupt
     return []
@@ -98,7 +98,12 @@ def _main(argv: Sequence[str]) -> int:
     for argument in ARGUMENTS:
         argument.add_to(parser)
     parsed = parser.parse_args(argv)
-    mcp(choose(ClientChoice, (*CLIENT_SETTINGS, LISTEN), parsed), parsed.own_name, parsed.groups, parsed.functions)
+    mcp(
+        load_settings(ClientSettings, (*CLIENT_SETTINGS, LISTEN), parsed),
+        parsed.own_name,
+        parsed.groups,
+        parsed.functions,
+    )
     return ExitCode.OK
 
 
@@ -107,11 +112,11 @@ async def _until_stopped(serve: Callable[[], Coroutine[object, object, None]], s
     await stop.unless_set(serve())
 
 
-async def _serve(choice: ClientChoice, name: str, groups: Sequence[str], functions: Sequence[str]) -> None:
+async def _serve(settings: ClientSettings, name: str, groups: Sequence[str], functions: Sequence[str]) -> None:
     assistant = Assistant(name)
     serving = assistant.tasks.spawn(_serve_standard_streams(assistant, functions), "the assistant's standard streams")
     try:
-        config = await asyncio.to_thread(_config, choice, name)
+        config = await asyncio.to_thread(_config, settings, name)
         assistant.tasks.spawn(_join(assistant, config, groups), "joining the mesh")
         await serving
     finally:
@@ -119,16 +124,16 @@ async def _serve(choice: ClientChoice, name: str, groups: Sequence[str], functio
 
 
 async def _join(assistant: Assistant, config: NetworkConfig, groups: Sequence[str]) -> None:
-    """Import the library, join the mesh and stay in it. The tools tell the assistant of an error that prevents it."""
+    """Import the library, join the mesh and stay in it. If that fails, each tool returns the error."""
     try:
         await asyncio.to_thread(import_module, "zmesh.api")
         await _until_name_is_free(assistant, config)
         async with zmesh.AgentNetwork(config) as network:
-            await network.wait_for_news()  # otherwise the first look would show no other nodes
+            await network.wait_for_news()  # otherwise the first 'who' would show no other nodes
             await assistant.register(network)
-            await assistant.hear(groups, may_wait=True)
+            await assistant.join_groups(groups, may_wait=True)
             await asyncio.Event().wait()
-    except Exception as error:  # noqa: BLE001  # whatever it is, the assistant is told
+    except Exception as error:  # noqa: BLE001  # any error is reported to the assistant
         assistant.fail(error)
         logging.getLogger("zmesh.mcp").error("the mesh could not be joined: %s", error)  # for users
 
@@ -139,7 +144,7 @@ async def _until_name_is_free(assistant: Assistant, config: NetworkConfig) -> No
 
     keystore = Keystore(config.home, config.mesh_name)
     loop = asyncio.get_running_loop()
-    ends_at = loop.time() + HANDOVER_S
+    ends_at = loop.time() + NAME_RELEASE_TIMEOUT_S
     while keystore.exists() and any(node.node_id == config.node_id for node in keystore.running()):
         if loop.time() > ends_at:
             ends_at = inf
@@ -152,14 +157,14 @@ async def _until_name_is_free(assistant: Assistant, config: NetworkConfig) -> No
         await asyncio.sleep(0.2)
 
 
-def _config(choice: ClientChoice, name: str) -> NetworkConfig:
+def _config(settings: ClientSettings, name: str) -> NetworkConfig:
     """The configuration of a node named after the assistant, next to the machine's own.
 
     It keeps its keys and messages.
     """
     from zmesh.security import Keystore, default_node_name  # slow imports
 
-    config = choice.network_config()
+    config = settings.network_config()
     keystore = Keystore(config.home, config.mesh_name)
     machine = next((each for each in keystore.names() if "/" not in each), "") if keystore.exists() else ""
     own = config.with_changes(client=False, node_id=f"{machine or default_node_name()}/{name}")
@@ -169,8 +174,12 @@ def _config(choice: ClientChoice, name: str) -> NetworkConfig:
 # -- the streams -------------------------------------------------------------------------------------------------------
 
 
-class Requests:
-    """Answers the messages of one assistant."""
+class StdioServer:
+    """The MCP transport on standard input and output, for one assistant.
+
+    Each line of input is a JSON-RPC message or a batch. Each request is served by a task of its own, so that a slow
+    tool does not block the others, and can be cancelled.
+    """
 
     def __init__(self, assistant: Assistant, write: Callable[[object], None], functions: Sequence[str] = ()) -> None:
         self._functions = functions  # the names and patterns of those that are tools
@@ -179,7 +188,7 @@ class Requests:
         self._open: dict[object, asyncio.Task[None]] = {}  # by request id
         self._unfinished: dict[asyncio.Task[None], None] = {}
         self._last_read: Message | None = None  # the last answered 'read'
-        self._endless: set[asyncio.Task[None]] = set()  # they tell of changes, and have no answer to wait for
+        self._endless: set[asyncio.Task[None]] = set()  # they report changes, and have no answer to wait for
         self._is_initialized = False
 
     def receive(self, line: bytes) -> None:
@@ -191,11 +200,11 @@ class Requests:
         except RpcError as error:
             self._write(error.response())
             return
-        for given_up in received.cancelled:
-            if self._last_read is not None and given_up == self._last_read["id"]:
-                self._assistant.inbox.take_back(self._last_read)  # the answer came too late
-            if given_up in self._open:
-                self._open[given_up].cancel()
+        for cancelled_id in received.cancelled:
+            if self._last_read is not None and cancelled_id == self._last_read["id"]:
+                self._assistant.inbox.redeliver(self._last_read)  # the answer came too late
+            if cancelled_id in self._open:
+                self._open[cancelled_id].cancel()
         responses = list(received.errors)
         tasks = []
         for message in received.requests:
@@ -207,7 +216,7 @@ class Requests:
                 self._keep_open(task)
             elif message["method"] == "initialize" and self._functions and not self._is_initialized:
                 self._is_initialized = True
-                self._keep_open(self._start(self._tell_changes()))
+                self._keep_open(self._start(self._notify_changes()))
         if received.is_batch:
             self._start(self._answer_batch(tasks, responses))
 
@@ -221,8 +230,8 @@ class Requests:
         self._endless.add(task)
         task.add_done_callback(self._endless.discard)
 
-    async def _tell_changes(self) -> None:
-        """Clients that begin with ``initialize`` hear of changes without asking."""
+    async def _notify_changes(self) -> None:
+        """Send changes of the tool list. Clients that begin with ``initialize`` get them without subscribing."""
         async for change in changes(self._assistant, self._functions):
             self._write(change)
 
@@ -230,11 +239,11 @@ class Requests:
         if self._open.get(request) is task:  # else a later request has the same id
             del self._open[request]
 
-    async def _answer(self, message: Message, tell: Notify) -> None:
+    async def _answer(self, message: Message, emit: Notify) -> None:
         response = await respond(self._assistant, message, self._write, functions=self._functions)
         if message["params"].get("name") == "read":
             self._last_read = message
-        tell(response)
+        emit(response)
 
     async def _answer_batch(self, tasks: list[asyncio.Task[None]], responses: list[dict[str, object]]) -> None:
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -244,8 +253,8 @@ class Requests:
     async def finish(self) -> None:
         """Wait for the open answers after the end of input: with ``echo ... | zmesh mcp``, the output is still read."""
         if tasks := [task for task in self._unfinished if task not in self._endless]:
-            await self._assistant.entered()
-            await asyncio.wait(tasks, timeout=LAST_ANSWERS_S)
+            await self._assistant.wait_until_registered()
+            await asyncio.wait(tasks, timeout=SHUTDOWN_GRACE_S)
 
     async def close(self) -> None:
         """Cancel the open answers, because the assistant has gone."""
@@ -265,9 +274,9 @@ def _write(message: object) -> None:
 
 async def _serve_standard_streams(assistant: Assistant, functions: Sequence[str]) -> None:
     """Serve the assistant that started this program, one message a line, until it closes standard input."""
-    requests = Requests(assistant, _write, functions)
+    requests = StdioServer(assistant, _write, functions)
     ended = asyncio.Event()
-    parts = list[bytes]()
+    parts: list[bytes] = []
 
     def receive(data: bytes) -> None:
         for number, part in enumerate(data.split(b"\n")):

@@ -10,11 +10,11 @@ from msgspec.structs import replace
 
 from zmesh.base.model import AgentNode, NodeInfo, NodeStatus, now_ms
 from zmesh.errors import UsageError
-from zmesh.tools.framework.command_socket import silent_node
+from zmesh.tools.framework.command_socket import describe_unresponsive_node
 from zmesh.tools.framework.console import Incomplete, Report
-from zmesh.tools.framework.context import CommandContext, in_rows, is_unheard
+from zmesh.tools.framework.context import CommandContext, is_unheard, table_reports
 from zmesh.tools.framework.options import SWITCH, Argument, Reports, network_command, parse_as
-from zmesh.tools.framework.output import MINORITY, cut_line, node_address, node_way, relays_text
+from zmesh.tools.framework.output import MINORITY, node_address, node_route, partition_line, relays_text
 
 if TYPE_CHECKING:
     from zmesh import (
@@ -28,16 +28,16 @@ if TYPE_CHECKING:
 @network_command("members", "list the nodes of the mesh", listed_as="nodes")
 async def members(context: CommandContext) -> Reports:
     """JSON has all fields of ``NodeInfo``."""
-    await context.until_settled()
+    await context.wait_for_sync()
     nodes = [node for node in context.network.registry.nodes() if not (context.is_client and node.is_self)]
     if context.is_shell:  # hide the answering node's special role, and the clients of earlier commands
         nodes = [node for node in nodes if not node.is_client or node.status is NodeStatus.ACTIVE]
         nodes = [replace(node, is_self=False, last_heartbeat=now_ms()) if node.is_self else node for node in nodes]
     status = context.network.coordinator.status()
     missing = {node.node_id for node in status.missing}
-    for report in in_rows("member", nodes, lambda node: node_row(node, is_cut_off=node.node_id in missing)):
+    for report in table_reports("member", nodes, lambda node: node_row(node, is_cut_off=node.node_id in missing)):
         yield report
-    lines = [cut_line(status)] if missing else []
+    lines = [partition_line(status)] if missing else []
     if status.has_majority is False:
         lines.append(MINORITY)
     if lines:
@@ -50,18 +50,23 @@ CONNECTIONS = {"unix": ", by Unix socket", "tls": ", by TLS", "tcp": ", by TCP",
 
 def node_row(node: NodeInfo, *, is_cut_off: bool = False) -> list[str]:
     """The columns of ``members``."""
-    standing = "cut off" if is_cut_off else "left" if node.has_left else _standing(node)
+    if is_cut_off:
+        status_text = "cut off"
+    elif node.has_left:
+        status_text = "left"
+    else:
+        status_text = _status_text(node)
     return [
         node.node_id,
-        node.status.value if node.is_self else standing,
-        _way(node),
+        node.status.value if node.is_self else status_text,
+        _route(node),
         ", ".join(map(str, node.agents)) or "no agents",
     ]
 
 
-def _way(node: NodeInfo) -> str:
+def _route(node: NodeInfo) -> str:
     if node.relay:
-        return node_way(node) + CONNECTIONS[node.connection]
+        return node_route(node) + CONNECTIONS[node.connection]
     direct = "this node" if node.is_self else node_address(node) + CONNECTIONS[node.connection]
     return f"{direct}; relayed by {relays_text(node)}" if node.relays else direct
 
@@ -74,7 +79,7 @@ def _way(node: NodeInfo) -> str:
 )
 async def agents(context: CommandContext, capability: str | None = None) -> Reports:
     """JSON has all fields of ``AgentNode``, and the agent's routing data."""
-    await context.until_settled()
+    await context.wait_for_sync()
     network = context.network
     routes = {(route.agent_id, route.node_id): route for route in network.routes(capability)}
     found = [
@@ -83,20 +88,20 @@ async def agents(context: CommandContext, capability: str | None = None) -> Repo
     shared = Counter(agent.agent_id for agent, _ in found)
 
     def row(each: tuple[AgentNode, RouteInfo | None]) -> list[str]:
-        *columns, standing = agent_row(*each)
-        return [*columns, standing + (", on two nodes" if shared[each[0].agent_id] > 1 else "")]
+        *columns, status_text = agent_row(*each)
+        return [*columns, status_text + (", on two nodes" if shared[each[0].agent_id] > 1 else "")]
 
-    for report in in_rows("agent", found, row, lambda each: _agent_fields(*each)):
+    for report in table_reports("agent", found, row, lambda each: _agent_fields(*each)):
         yield report
 
 
 def agent_row(agent: AgentNode, route: RouteInfo | None = None) -> list[str]:
     """The columns of ``agents``."""
-    standing = _standing(agent)
+    status_text = _status_text(agent)
     if route is not None:
-        standing += f", load {route.load}" if route.load else ""
-        standing += f", breaker {route.breaker}" if route.breaker != "closed" else ""
-    return [str(agent.agent_id), ", ".join(agent.capabilities) or "-", agent.node_id, standing]
+        status_text += f", load {route.load}" if route.load else ""
+        status_text += f", breaker {route.breaker}" if route.breaker != "closed" else ""
+    return [str(agent.agent_id), ", ".join(agent.capabilities) or "-", agent.node_id, status_text]
 
 
 def _agent_fields(agent: AgentNode, route: RouteInfo | None) -> dict[str, object]:
@@ -104,7 +109,7 @@ def _agent_fields(agent: AgentNode, route: RouteInfo | None) -> dict[str, object
     return {**msgspec.to_builtins(agent), **known}
 
 
-def _standing(node: NodeInfo | AgentNode) -> str:
+def _status_text(node: NodeInfo | AgentNode) -> str:
     return f"{node.status.value}, not heard yet" if is_unheard(node) else node.status.value
 
 
@@ -134,7 +139,8 @@ async def maintenance(context: CommandContext, is_on: bool) -> Reports:
 async def drain(context: CommandContext, node: str | None = None, end: bool = False) -> Reports:
     if node is None and context.is_client:
         raise UsageError(
-            silent_node(context.config) or "no node of the mesh runs on this machine: say which one to drain"
+            describe_unresponsive_node(context.config)
+            or "no node of the mesh runs on this machine: say which one to drain"
         )
     node = node or context.network.node_id
     if end:

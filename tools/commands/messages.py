@@ -16,7 +16,7 @@ from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.options import (
     SWITCH,
     Argument,
-    ClientChoice,
+    ClientSettings,
     Reports,
     check_utf_8,
     keystore_of,
@@ -70,7 +70,7 @@ async def send(context: CommandContext, to: int | Capability, payload: bytes, du
     _check_disk(context, durable)
     async with context.agent() as agent:
         if not durable:
-            await context.until_known(to)
+            await context.wait_for_agent(to)
             context.check_alive(to)
         receipt = await agent.send(to, payload, durable=durable)
         if not durable:
@@ -103,7 +103,7 @@ async def request(
 ) -> Reports:
     """With ``idle_timeout``, in seconds, the answer may take any time, as long as the agent reports progress."""
     async with context.agent() as agent:
-        await context.until_known(to)
+        await context.wait_for_agent(to)
         if stream:
             silence_s = context.timeout_s if idle_timeout is None else idle_timeout
             async with agent.stream(to, payload, idle_timeout_s=silence_s, on_progress=context.show_progress) as items:
@@ -146,7 +146,7 @@ async def publish(
 ) -> Reports:
     _check_disk(context, durable)
     async with context.agent() as agent:
-        await context.until_settled()
+        await context.wait_for_sync()
         receipt = await agent.publish(
             group, payload, key=key, priority=zmesh.MessagePriority[priority.upper()], durable=durable
         )
@@ -250,12 +250,12 @@ async def say(context: CommandContext, words: tuple[str | None, str]) -> Reports
 # -- message states ----------------------------------------------------------------------------------------------------
 
 
-def why_on_disk(choice: ClientChoice, message_id: str, node: str | None) -> list[Report] | None:
+def why_on_disk(settings: ClientSettings, message_id: str, node: str | None) -> list[Report] | None:
     """What the journals of stopped nodes have about a message; None for nothing.
 
     Raises ``UsageError``, ``JournalError``.
     """
-    config = choice.network_config()
+    config = settings.network_config()
     keystore = keystore_of(config)
     journals = keystore.journals()
     running = [each.node_id for each in keystore.running()]
@@ -265,11 +265,13 @@ def why_on_disk(choice: ClientChoice, message_id: str, node: str | None) -> list
         if node not in journals:
             raise UsageError(f"no node {node!r} here has stored messages (there are: {', '.join(journals) or '-'})")
         journals = {node: journals[node]}
-    accounts = [
-        account
-        for name, path in journals.items()
-        if name not in running and (account := zmesh.why_in_journal(path, name, message_id)) is not None
-    ]
+    accounts = []
+    for name, path in journals.items():
+        if name in running:
+            continue
+        account = zmesh.why_in_journal(path, name, message_id)
+        if account is not None:
+            accounts.append(account)
     if not accounts and node is None:
         return None
     if not accounts:
@@ -293,7 +295,7 @@ def why_on_disk(choice: ClientChoice, message_id: str, node: str | None) -> list
 )
 async def why(context: CommandContext, message_id: str, node: None = None) -> Reports:
     """``node`` is only used by ``why_on_disk``, which answers if it is given."""
-    await context.until_settled()
+    await context.wait_for_sync()
     found = await context.network.why(message_id)
     if context.is_client:  # it has joined only to ask
         accounts = tuple(each for each in found.accounts if each.node_id != context.network.node_id)

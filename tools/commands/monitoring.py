@@ -23,11 +23,18 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.base.version import __version__
 from zmesh.errors import NetworkError, UsageError
 from zmesh.tools.commands.messages import parse_destination
-from zmesh.tools.framework.command_socket import silent_node
+from zmesh.tools.framework.command_socket import describe_unresponsive_node
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.options import SWITCH, Argument, Reports, network_command, seconds, whole_number
-from zmesh.tools.framework.output import RegistryReports, clock_time, gathered, incident_report, payload_text, table
+from zmesh.tools.framework.output import (
+    RegistryReports,
+    clock_time,
+    incident_report,
+    payload_text,
+    table,
+    unreached_reports,
+)
 
 if TYPE_CHECKING:
     from zmesh import AgentNetwork, Loss, Statistics
@@ -42,8 +49,8 @@ def percentiles(samples_s: Sequence[float]) -> dict[str, float]:
     ordered = sorted(samples_s)
     last = len(ordered) - 1
     return {
-        f"{name}_ms": round(1000 * ordered[min(last, int(len(ordered) * share))], 3)
-        for name, share in (("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("slowest", 1.0))
+        f"{name}_ms": round(1000 * ordered[min(last, int(len(ordered) * quantile))], 3)
+        for name, quantile in (("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("slowest", 1.0))
     }
 
 
@@ -59,7 +66,7 @@ async def ready(context: CommandContext) -> Reports:
     "ping", "measure the round trip to a node", Argument("node", "its name", "NODE"), COUNT, listed_as="answers"
 )
 async def ping(context: CommandContext, node: str, count: int | None = None) -> Reports:
-    await context.until_settled()
+    await context.wait_for_sync()
     samples_s = []
     for number in range(count or 5):
         if number:
@@ -83,12 +90,15 @@ async def bench(
     samples_s: list[float] = []
     failures: list[NetworkError] = []
     async with context.agent() as agent:
-        await context.until_known(to)
+        await context.wait_for_agent(to)
         await agent.request(to, bytes(size), timeout_s=context.timeout_s)  # the first request finds the route
         until = time.monotonic() + duration
 
         async def ask() -> None:
-            while (began := time.monotonic()) < until or not (samples_s or failures):
+            while True:
+                began = time.monotonic()
+                if began >= until and (samples_s or failures):
+                    return
                 try:
                     await agent.request(to, bytes(size), timeout_s=context.timeout_s)
                 except NetworkError as error:
@@ -156,7 +166,7 @@ async def _events(network: AgentNetwork) -> AsyncIterator[Report]:
 async def losses(context: CommandContext, every: bool = False, count: int | None = None) -> Reports:
     if not every:
         _check_running(context)
-    await context.until_settled()
+    await context.wait_for_sync()
     away: list[zmesh.security.Unreached] = []
     found = await context.network.all_losses(on_unreached=away.append) if every else context.network.losses()
     found = found[-(count or 50) :]
@@ -164,7 +174,7 @@ async def losses(context: CommandContext, every: bool = False, count: int | None
         yield Report("", ["the nodes that have answered have lost no message" if away else "no message was lost"])
     for line, loss in zip(table([_loss_row(loss) for loss in found]), found, strict=True):
         yield Report("loss", [line], msgspec.to_builtins(loss))
-    for report in gathered(zmesh.security.Reach((), tuple(away))):
+    for report in unreached_reports(zmesh.security.Reach((), tuple(away))):
         yield report
 
 
@@ -180,7 +190,7 @@ def _loss_row(loss: Loss) -> list[str]:
 
 def _check_running(context: CommandContext) -> None:
     if context.is_client:
-        silence = silent_node(context.config)
+        silence = describe_unresponsive_node(context.config)
         raise UsageError(
             silence or "no node of the mesh runs on this machine: start 'zmesh-node', or give the command there"
         )
@@ -213,11 +223,11 @@ COLUMNS: Final = (
 async def top(context: CommandContext, node: str = "", count: int | None = None) -> Reports:
     if not node:
         _check_running(context)
-    await context.until_settled()
+    await context.wait_for_sync()
     name = node or context.network.node_id
-    there = [each.node_id for each in context.network.registry.nodes()]
-    if name not in there:
-        raise UsageError(f"no node {name!r} is in the mesh{nearest(name, there)}")
+    node_ids = [each.node_id for each in context.network.registry.nodes()]
+    if name not in node_ids:
+        raise UsageError(f"no node {name!r} is in the mesh{nearest(name, node_ids)}")
     before = await context.network.activity(name, context.timeout_s)
     began = time.monotonic()
     shown = 0
@@ -230,8 +240,8 @@ async def top(context: CommandContext, node: str = "", count: int | None = None)
         row = [f"{value:,.0f}" for value in rates[:-1]] + [f"{rates[-1]:g}"]
         head = [" ".join(COLUMNS)] if shown % HEADER_EVERY == 0 else []  # 78 characters, as a terminal may have only 80
         line = " ".join(each.rjust(len(name)) for name, each in zip(COLUMNS, row, strict=True))
-        told = [round(each, 3) if isfinite(each) else None for each in rates]  # JSON has no infinity
-        yield Report("rates", [*head, line], dict(zip(COLUMNS, told, strict=True)))
+        rounded = [round(each, 3) if isfinite(each) else None for each in rates]  # JSON has no infinity
+        yield Report("rates", [*head, line], dict(zip(COLUMNS, rounded, strict=True)))
         before = current
         began = now
         shown = shown + 1
@@ -242,7 +252,7 @@ def _rates(before: Statistics, now: Statistics, took_s: float) -> list[float]:
         return sum(getattr(now, name) - getattr(before, name) for name in names) / took_s
 
     lost = [name for name in zmesh.Statistics.__struct_fields__ if name.startswith("lost_")]
-    lost.remove("lost_superseded")  # at its receiver's wish
+    lost.remove("lost_superseded")  # its receiver has asked for only the latest message
     return [
         rate("messages_sent"),
         rate("messages_delivered"),
@@ -261,7 +271,7 @@ def _rates(before: Statistics, now: Statistics, took_s: float) -> list[float]:
 @network_command("report", "print a report for somebody who helps you, without secrets and payloads")
 async def report(context: CommandContext) -> Reports:
     """Versions, members, counters, losses and incidents, as one JSON object."""
-    await context.until_settled()
+    await context.wait_for_sync()
     network = context.network
     # Fields with a token or password are also hidden in ``repr``.
     config = {each.name: getattr(network.config, each.name) for each in fields(network.config) if each.repr}

@@ -10,9 +10,9 @@ from typing import Any
 from zmesh.base.model import DistributedState, payload_fields
 from zmesh.errors import UsageError
 from zmesh.gateway.json_input import for_json
-from zmesh.gateway.services.state import OutsiderState
+from zmesh.gateway.services.state import ClientState
 from zmesh.tools.framework.console import NoSuchKey, Report
-from zmesh.tools.framework.context import CommandContext, in_rows
+from zmesh.tools.framework.context import CommandContext, table_reports
 from zmesh.tools.framework.options import SWITCH, Argument, Reports, network_command, parse_as, seconds, whole_number
 from zmesh.tools.framework.output import payload_text
 
@@ -34,13 +34,13 @@ PREFIX = Argument("prefix", "only keys that begin with this", "PREFIX", options=
 STRONG = Argument("--strong", "use the strong store, which all nodes agree on", options=SWITCH | {"dest": "is_strong"})
 
 
-def _shared(context: CommandContext) -> OutsiderState:
-    return OutsiderState(context.rights, context.timeout_s)
+def _state_of(context: CommandContext) -> ClientState:
+    return ClientState(context.rights, context.timeout_s)
 
 
 @network_command("state get", "print what a key holds; bytes go to a pipe or file as they are", KEY, STRONG)
 async def get(context: CommandContext, key: str, is_strong: bool) -> Reports:
-    state = _shared(context)
+    state = _state_of(context)
     if is_strong:
         item = await state.get_strong(key)
         found: dict[str, Any] = {} if item is None else {"strong": item[0]}
@@ -66,11 +66,11 @@ async def get(context: CommandContext, key: str, is_strong: bool) -> Reports:
 )
 async def put(context: CommandContext, key: str, payload: bytes, ttl: float | None, is_strong: bool) -> Reports:
     if is_strong:
-        revision = (await _shared(context).put_strong(key, payload, ttl_s=ttl)).version
+        revision = (await _state_of(context).put_strong(key, payload, ttl_s=ttl)).version
         line = f"written, as revision {revision}" if revision else "written"
         yield Report("written", [line], {"key": key, "revision": revision})
         return
-    written = await _shared(context).replace(key, payload, ttl_s=ttl)
+    written = await _state_of(context).replace(key, payload, ttl_s=ttl)
     replaced = [payload_text(each) for each in written.replaced]
     lines = [f"written, as version {written.version}" if written.version else "written"]
     if len(replaced) > 1:  # the user may not know that there were several
@@ -81,15 +81,15 @@ async def put(context: CommandContext, key: str, payload: bytes, ttl: float | No
 
 @network_command("state delete", "remove a key", KEY, STRONG)
 async def delete(context: CommandContext, key: str, is_strong: bool) -> Reports:
-    state = _shared(context)
-    was_there = await (state.delete_strong(key) if is_strong else state.delete(key))
-    yield Report("deleted", ["deleted" if was_there else "nothing was there"], {"key": key, "was_there": was_there})
+    state = _state_of(context)
+    existed = await (state.delete_strong(key) if is_strong else state.delete(key))
+    yield Report("deleted", ["deleted" if existed else "nothing was there"], {"key": key, "was_there": existed})
 
 
 @network_command("state list", "list keys with their kinds and values", PREFIX, STRONG)
 async def list_keys(context: CommandContext, prefix: str, is_strong: bool) -> Reports:
-    found = await _shared(context).items(prefix, is_strong=is_strong)
-    for report in in_rows(
+    found = await _state_of(context).items(prefix, is_strong=is_strong)
+    for report in table_reports(
         "value", found, lambda each: [each[0], each[1], _value_text(each[2])], lambda each: _value_fields(*each)
     ):
         yield report
@@ -108,7 +108,8 @@ async def watch(context: CommandContext, prefix: str, count: int | None, is_stro
     if is_strong and not prefix:
         raise UsageError("say which key to watch: 'zmesh state watch KEY --strong'")
     shown = 0
-    async with contextlib.aclosing((_strong_changes if is_strong else _changes)(context, prefix)) as changes:
+    changes = _strong_changes(context, prefix) if is_strong else _changes(context, prefix)
+    async with contextlib.aclosing(changes):
         async for key, kind, value in changes:
             line = f"{key}  {_value_text(value)}" if kind else f"{key}  (removed)"
             yield Report("changed", [line], _value_fields(key, kind, value), timed=True)
@@ -119,24 +120,24 @@ async def watch(context: CommandContext, prefix: str, count: int | None, is_stro
 
 async def _changes(context: CommandContext, prefix: str) -> AsyncGenerator[tuple[str, str, Any], None]:
     """Yield key, kind and value. The kind is empty for a key that has no value any more."""
-    async with contextlib.aclosing(_shared(context).watch(prefix)) as changes:
+    async with contextlib.aclosing(_state_of(context).watch(prefix)) as changes:
         async for key, contents in changes:
             for kind, value in contents.items() or [("", None)]:
                 yield key, kind, value
 
 
 async def _strong_changes(context: CommandContext, key: str) -> AsyncGenerator[tuple[str, str, Any], None]:
-    async with contextlib.aclosing(_shared(context).watch_strong(key)) as values:
+    async with contextlib.aclosing(_state_of(context).watch_strong(key)) as values:
         async for value in values:
             yield key, "" if value is None else "strong", value
 
 
 @network_command("state siblings", "print all values of a key that were written at the same time, the latest last", KEY)
 async def siblings(context: CommandContext, key: str) -> Reports:
-    found = await _shared(context).siblings(key)
+    found = await _state_of(context).siblings(key)
     if not found:
         raise NoSuchKey(f"there is no versioned value under {key!r} ('zmesh state list' has all keys)")
-    for report in in_rows("sibling", found, _sibling_row, _sibling_fields):
+    for report in table_reports("sibling", found, _sibling_row, _sibling_fields):
         yield report
 
 
@@ -156,6 +157,6 @@ def _sibling_fields(state: DistributedState) -> dict[str, object]:
     Argument("--add", "add a whole number first", "N", parse_as(int, "a whole number"), {"default": 0}),
 )
 async def counter(context: CommandContext, key: str, add: int) -> Reports:
-    value = await (_shared(context).add(key, add) if add else _shared(context).count(key))
+    value = await (_state_of(context).add(key, add) if add else _state_of(context).count(key))
     line = "added; this node may not read the sum" if value is None else str(value)
     yield Report("counter", [line], {"key": key, "value": value})

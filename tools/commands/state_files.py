@@ -11,7 +11,7 @@ import zmesh
 from zmesh.base.config import user_path
 from zmesh.errors import UsageError
 from zmesh.tools.framework.console import Report
-from zmesh.tools.framework.options import SWITCH, Argument, ClientChoice, disk_command, keystore_of
+from zmesh.tools.framework.options import SWITCH, Argument, ClientSettings, disk_command, keystore_of
 from zmesh.tools.framework.output import damage_reports
 
 if TYPE_CHECKING:
@@ -30,8 +30,8 @@ OF_COPY = (
 
 
 @disk_command("state backup", "copy a stopped node's shared state to a new file", *OF_COPY)
-def back_up(choice: ClientChoice, file: Path, node: str | None, is_strong: bool) -> list[Report]:
-    name, files = _files_of(choice, node)
+def back_up(settings: ClientSettings, file: Path, node: str | None, is_strong: bool) -> list[Report]:
+    name, files = _files_of(settings, node)
     if is_strong:
         path = files.strong
         what = "strong store"
@@ -45,8 +45,8 @@ def back_up(choice: ClientChoice, file: Path, node: str | None, is_strong: bool)
 
 
 @disk_command("state restore", "replace a stopped node's shared state by such a copy", *OF_COPY)
-def restore(choice: ClientChoice, file: Path, node: str | None, is_strong: bool) -> list[Report]:
-    name, files = _files_of(choice, node)
+def restore(settings: ClientSettings, file: Path, node: str | None, is_strong: bool) -> list[Report]:
+    name, files = _files_of(settings, node)
     if is_strong:
         replaced = zmesh.restore_strong_state(file, files.strong, name)
         lines = [f"{name} will start the strong store from {file}: first remove strong.sqlite of all other nodes"]
@@ -59,9 +59,9 @@ def restore(choice: ClientChoice, file: Path, node: str | None, is_strong: bool)
     return [Report("restored", lines, fields)]
 
 
-def _files_of(choice: ClientChoice, name: str | None) -> tuple[str, StateFiles]:
+def _files_of(settings: ClientSettings, name: str | None) -> tuple[str, StateFiles]:
     """The stopped node that the user means, and its files. Raises ``UsageError``."""
-    config = choice.network_config()
+    config = settings.network_config()
     keystore = keystore_of(config)
     files = keystore.state_files()
     if name is None and len(files) > 1:
@@ -76,8 +76,8 @@ def _files_of(choice: ClientChoice, name: str | None) -> tuple[str, StateFiles]:
 
 
 @disk_command("encrypt", "encrypt what the stopped nodes of this machine have stored, and will store")
-def encrypt(choice: ClientChoice) -> list[Report]:
-    config = choice.network_config()
+def encrypt(settings: ClientSettings) -> list[Report]:
+    config = settings.network_config()
     done = keystore_of(config).encrypt()
     lines = [
         f"encrypted {len(done.files)} files and the audit log; what the nodes store from now on is encrypted too",

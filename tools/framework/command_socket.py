@@ -1,4 +1,7 @@
-"""The socket of the local door (``zmesh.tools.main``), and which node does not answer there."""
+"""What both sides of the command socket share: its path, and checks of the process at the other end.
+
+``zmesh.tools.main`` describes the protocol.
+"""
 
 from __future__ import annotations
 
@@ -10,24 +13,27 @@ from typing import Any, Final
 from zmesh.base.config import NetworkConfig
 from zmesh.base.process.portability import PeerProcess, is_process_stopped, socket_path
 
-DOOR: Final = "door"  # the socket's name in the directory of a node
-SILENCE_S: Final = 3.0  # a node that is silent for this long is stopped, or blocked by a handler
+SOCKET_NAME: Final = "door"  # in the directory of a node; other versions of zmesh expect this name
+UNRESPONSIVE_S: Final = 3.0  # a node that is silent for this long is stopped, or blocked by a handler
 
 
-def door_of(config: NetworkConfig, node_id: str) -> Path:
+def command_socket_path(config: NetworkConfig, node_id: str) -> Path:
     """The path of the socket of the node with this name."""
-    return config.home / config.mesh_name / "nodes" / node_id.replace("/", "+") / DOOR
+    return config.home / config.mesh_name / "nodes" / node_id.replace("/", "+") / SOCKET_NAME
 
 
-def silent_node(config: NetworkConfig) -> str:
-    """Which running node of this machine does not answer, as words for the user; empty if there is none."""
+def describe_unresponsive_node(config: NetworkConfig) -> str:
+    """A sentence that names a running node of this machine that does not answer; "" if there is none."""
     from zmesh.security import Keystore  # slow to import, and needed only here
 
     keystore = Keystore(config.home, config.mesh_name)
     for node in keystore.running() if keystore.exists() else ():
         try:
-            with socket_path(door_of(config, node.node_id)) as name, socket.socket(socket.AF_UNIX) as connection:
-                connection.settimeout(SILENCE_S)
+            with (
+                socket_path(command_socket_path(config, node.node_id)) as name,
+                socket.socket(socket.AF_UNIX) as connection,
+            ):
+                connection.settimeout(UNRESPONSIVE_S)
                 connection.connect(name)
                 connection.recv(1)
         except TimeoutError:

@@ -38,7 +38,10 @@ from zmesh.errors import (
 
 
 class Report(msgspec.Struct, frozen=True):
-    """One item to print."""
+    """One item of a command's output, in two forms: lines for people, and fields for ``--json``.
+
+    A running node sends reports to ``zmesh`` over the command socket, so the names of these fields must not change.
+    """
 
     event: str  # its name in JSON; "" if it is only for people
     lines: Sequence[str] = ()  # for people; empty if it is only for JSON
@@ -75,13 +78,13 @@ class Console:
     def report(self, report: Report) -> None:
         """Write one report."""
         if report.is_for_logs:
-            _print_beside(report)
+            _print_to_stderr(report)
         elif self.as_json:
             if report.event:
                 self._write(json.dumps({"event": report.event, "time_ms": now_ms(), **report.fields}) + "\n")
         elif report.beside_output:
             if sys.stderr.isatty():
-                _print_beside(report)
+                _print_to_stderr(report)
         elif report.data is None:
             now = time.strftime("%H:%M:%S  ") if report.timed else ""
             self.lines([now + line for line in report.lines])
@@ -140,11 +143,11 @@ class Console:
             return NARROW_COLUMNS
 
 
-def _print_beside(report: Report) -> None:
-    complain(*report.lines)
+def _print_to_stderr(report: Report) -> None:
+    print_error(*report.lines)
 
 
-def complain(*lines: str) -> None:
+def print_error(*lines: str) -> None:
     """Write to standard error, with escapes as ``Console.lines`` does. If that fails, only these lines are lost."""
     with contextlib.suppress(OSError):
         print(*map(clean, lines), sep="\n", file=sys.stderr, flush=True)
@@ -232,7 +235,7 @@ class NoSuchMessage(NetworkError):
 
 
 class Incomplete(NetworkError):
-    """A command has done its work, but not on all machines, or not all of it. Its reports came before this."""
+    """A command has done its work, but not on all machines, or not all of it. Raised after the command's reports."""
 
 
 # All other errors are failures at run time.
@@ -269,7 +272,7 @@ def run_program(program: str, body: Callable[[], int]) -> int:
         return body()
     except NetworkError as error:
         first, *more = error_lines(error)
-        complain(f"{program}: {first}", *more)
+        print_error(f"{program}: {first}", *more)
         return exit_code_of(error)
     except KeyboardInterrupt:
         # A second interruption, while Python exits, would change the code.

@@ -1,8 +1,8 @@
-"""What the commands of ``zmesh`` and of the prompt of ``zmesh-node`` share. Each is in the file of its subject.
+"""``CommandContext``, through which a command uses the network, and helpers that commands share.
 
 A command is a function that yields reports, each with lines for people and fields for JSON. The decorator above it has
-its name, its help and its arguments. The same function serves both programs; a ``CommandContext`` has what differs
-between them.
+its name, its help and its arguments. The same function serves ``zmesh`` and the prompt of ``zmesh-node``; a
+``CommandContext`` has what differs between them.
 """
 
 from __future__ import annotations
@@ -35,8 +35,9 @@ if TYPE_CHECKING:
 class CommandContext:
     """The network that a command works with.
 
-    A client has only joined for this one command. It waits until it has learned the state of the mesh, and registers
-    its own agent. On a running node, the command uses ``agent``.
+    A command runs in one of three situations: at the prompt of a node, in a node on behalf of a shell, or in a *client*
+    that has joined only for this command. A client must first wait until it has learned the state of the mesh
+    (``wait_for_sync``), and registers an agent of its own. A running node already has both.
     """
 
     def __init__(
@@ -85,7 +86,7 @@ class CommandContext:
         finally:
             await agent.close()
 
-    async def until_known(self, to: int | Capability) -> None:
+    async def wait_for_agent(self, to: int | Capability) -> None:
         """Wait until an agent has that id or capability. Raises ``UnknownAgent``."""
         if not self.is_shell:
             return
@@ -94,50 +95,52 @@ class CommandContext:
             async with asyncio.timeout(self.timeout_s):
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(SILENT_WAIT_S):
-                        await self._until_there(to)
+                        await self._wait_for_agent(to)
                         return
-                waiting = f"no agent has {what}{self._meant(to)}: waiting for one, {self.timeout_s:g} s at most"
+                waiting = f"no agent has {what}{self._did_you_mean(to)}: waiting for one, {self.timeout_s:g} s at most"
                 self.show(Report("", [waiting], beside_output=True, is_for_logs=True))
-                await self._until_there(to)
+                await self._wait_for_agent(to)
                 return
-        raise UnknownAgent(f"no agent has {what}{self._meant(to)} ('zmesh agents' lists them){self.why_missing()}")
+        raise UnknownAgent(
+            f"no agent has {what}{self._did_you_mean(to)} ('zmesh agents' lists them){self.why_missing()}"
+        )
 
     def why_missing(self) -> str:
         """The end of an error about an unknown agent, if connections to a peer work in only one direction."""
         kinds = ("not_dialled", "one_sided")
         return "".join([f"; {each.reason}" for each in self.network.problems() if each.kind in kinds][:1])
 
-    async def _until_there(self, to: int | Capability) -> None:
+    async def _wait_for_agent(self, to: int | Capability) -> None:
         async for _ in self.network.registry.watch():  # yields the existing agents first
-            if self.is_there(to):
+            if self.has_agent(to):
                 return
 
     def check_alive(self, to: int | Capability) -> None:
         """Raise ``PeerLost`` if the agent's node is dead, because then nothing would be delivered."""
-        there = self.network.registry.agent(to) if isinstance(to, int) else None
-        if there is not None:
-            self.network.registry.check_alive(there.node_id)
+        known = self.network.registry.agent(to) if isinstance(to, int) else None
+        if known is not None:
+            self.network.registry.check_alive(known.node_id)
 
-    def is_there(self, to: int | Capability) -> bool:
+    def has_agent(self, to: int | Capability) -> bool:
         registry = self.network.registry
         return bool(registry.agents(capability=to.name) if isinstance(to, Capability) else registry.agent(to))
 
-    def _meant(self, to: int | Capability) -> str:
+    def _did_you_mean(self, to: int | Capability) -> str:
         """Suggest the existing capability that is most similar to this one."""
-        there = {name for agent in self.network.registry.agents() for name in agent.capabilities}
-        close = difflib.get_close_matches(to.name, there, n=1) if isinstance(to, Capability) else []
+        known = {name for agent in self.network.registry.agents() for name in agent.capabilities}
+        close = difflib.get_close_matches(to.name, known, n=1) if isinstance(to, Capability) else []
         return f"; did you mean {close[0]!r}?" if close else ""
 
-    async def until_settled(self) -> None:
-        """Wait until the mesh sends no more news and every active node has been heard, or the time is over."""
+    async def wait_for_sync(self) -> None:
+        """In a client, wait until the registry is quiet and every active node has been heard, or until the timeout."""
         if not self.is_client:
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self.timeout_s):
-                news = self.network.registry.watch()
+                events = self.network.registry.watch()
                 with contextlib.suppress(TimeoutError):
                     while True:
-                        await asyncio.wait_for(anext(news), QUIET_S)
+                        await asyncio.wait_for(anext(events), QUIET_S)
                 while any(is_unheard(node) for node in self.network.registry.nodes()):  # noqa: ASYNC110 -- no event
                     await asyncio.sleep(UNHEARD_POLL_S)
 
@@ -149,7 +152,7 @@ class CommandContext:
         )
 
 
-# Members report other nodes in their heartbeats, four a second on a LAN. After two without news, all is known.
+# Members report other nodes in their heartbeats, four per second on a LAN. After two without changes, all is known.
 QUIET_S = 0.6
 SILENT_WAIT_S = 1.0  # after this, users want to know what a command waits for
 UNHEARD_POLL_S = 0.05  # the registry has no event for a heartbeat
@@ -168,7 +171,7 @@ def free_agent_id(network: AgentNetwork, name: str) -> int:
     return FIRST_ID + offset
 
 
-def in_rows(
+def table_reports(
     event: str,
     found: Sequence[Any],
     row: Callable[[Any], Sequence[str]],

@@ -1,4 +1,4 @@
-"""Importing a program takes a moment, in which an interrupt would end it with a traceback."""
+"""Ctrl-C during the imports at a program's start, which would otherwise print a traceback."""
 
 from __future__ import annotations
 

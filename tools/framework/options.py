@@ -1,4 +1,10 @@
-"""How the programs declare options and commands: the settings of ``zmesh.base.config``, and commands' arguments."""
+"""How the programs get their settings, and how commands are declared and parsed.
+
+The settings classes hold what the user has given by flags, variables and the configuration file; ``zmesh.base.config``
+defines those flags. The decorators ``network_command`` and ``disk_command`` add a ``Command`` with its ``Argument``
+objects to ``COMMANDS``. The parsers of the shell and of the prompt, the help, and the completion scripts are all built
+from that table.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +45,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MeshChoice:
+class CommonSettings:
     """The settings that both programs have. None means the default of ``NetworkConfig``."""
 
     mesh: str | None = None
@@ -63,7 +69,7 @@ class MeshChoice:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NodeChoice(MeshChoice):
+class NodeSettings(CommonSettings):
     """The settings of ``zmesh-node``."""
 
     name: str | None = None
@@ -90,7 +96,7 @@ class NodeChoice(MeshChoice):
         """The configuration for joining. Raises ``ConfigurationError``."""
         # zero-argument super() does not work in a dataclass with slots before Python 3.14
         own = {field.name: getattr(self, field.name) for field in fields(self) if field.name.startswith("durable_")}
-        return MeshChoice.network_config(self).with_changes(
+        return CommonSettings.network_config(self).with_changes(
             node_id=self.name,
             listen=self.listen,
             advertise=self.advertise,
@@ -104,7 +110,7 @@ class NodeChoice(MeshChoice):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ClientChoice(MeshChoice):
+class ClientSettings(CommonSettings):
     """The settings of ``zmesh``."""
 
     timeout: float = 10.0
@@ -112,22 +118,22 @@ class ClientChoice(MeshChoice):
 
     def network_config(self) -> NetworkConfig:
         """The configuration for joining. Raises ``ConfigurationError``."""
-        config = MeshChoice.network_config(self).with_changes(client=True)
+        config = CommonSettings.network_config(self).with_changes(client=True)
         if self.listen is None:
             return config
         host, _ = parse_address(self.listen)
         return config.with_changes(listen=f"tcp://[{host}]:0" if ":" in host else f"tcp://{host}:0")
 
 
-ChoiceT = TypeVar("ChoiceT", bound=MeshChoice)
+SettingsT = TypeVar("SettingsT", bound=CommonSettings)
 
 
-def choose(
-    kind: type[ChoiceT],
+def load_settings(
+    kind: type[SettingsT],
     settings: Sequence[Setting],
     arguments: argparse.Namespace,
     environment: Mapping[str, str] = os.environ,
-) -> ChoiceT:
+) -> SettingsT:
     """Collect the settings of a program from its arguments, the variables and the file.
 
     Raises ``ConfigurationError``.
@@ -226,8 +232,8 @@ class Parser(argparse.ArgumentParser):
     def _check_value(self, action: argparse.Action, value: Any) -> None:
         if action.choices is None or value in action.choices:
             return
-        if value in _HABITS and self.prog == "zmesh":
-            advice = f"; '{_HABITS[value]}' does that"
+        if value in _FOREIGN_COMMANDS and self.prog == "zmesh":
+            advice = f"; '{_FOREIGN_COMMANDS[value]}' does that"
         elif value in (*COMMANDS, "admit") and self.prog == "zmesh":  # ``admit`` is in ``zmesh.tools.node``
             advice = f"; it is typed at the prompt of '{NODE_PROGRAM}'"
         elif f"{self.prog} {value}" in COMMANDS:  # typed at the node's prompt
@@ -238,7 +244,7 @@ class Parser(argparse.ArgumentParser):
 
 
 NODE_PROGRAM = "zmesh-node"
-_HABITS = {  # commands of other programs, and the equivalents here
+_FOREIGN_COMMANDS = {  # commands of other tools, and their equivalents here
     "help": "zmesh --help",
     "version": "zmesh --version",
     **dict.fromkeys(("list", "ls", "nodes", "peers", "status"), "zmesh members"),
@@ -335,7 +341,7 @@ class Argument(msgspec.Struct, frozen=True):
 Reports = AsyncGenerator[Report, None]
 
 
-class NodeRuns(UsageError):
+class NodeIsRunning(UsageError):
     """A command needs the files of a running node, which has locked them."""
 
     def __init__(self, node_id: str, text: str) -> None:
@@ -346,8 +352,8 @@ class NodeRuns(UsageError):
 class Command(msgspec.Struct, frozen=True):
     """One command. ``state get`` is the command ``get`` of the group ``state``.
 
-    ``run(context, **arguments)`` works with a running network. ``on_disk(choice, **arguments)`` works with the files of
-    this machine's nodes. In a shell, ``on_disk`` is called first, and the mesh is only joined if there is none or it
+    ``run(context, **arguments)`` works with a running network. ``on_disk(settings, **arguments)`` works with the files
+    of this machine's nodes. In a shell, ``on_disk`` is called first, and the mesh is only joined if there is none or it
     returns None.
     """
 
@@ -390,14 +396,14 @@ class Command(msgspec.Struct, frozen=True):
         return {argument.parameter: getattr(parsed, argument.parameter) for argument in self.all_arguments()}
 
 
-def parse_as(parse: Callable[[str], T], wanted: str) -> Callable[[str], T]:
+def parse_as(parse: Callable[[str], T], expected: str) -> Callable[[str], T]:
     """Wrap ``parse`` so that a ``ValueError`` becomes a ``UsageError`` that names the wanted form."""
 
     def parsed(text: str) -> T:
         try:
             return parse(text)
         except ValueError:
-            raise UsageError(f"{text!r} is not {wanted}") from None
+            raise UsageError(f"{text!r} is not {expected}") from None
 
     return parsed
 
@@ -478,14 +484,14 @@ GROUPS = {
 }
 DEFAULTS = {"jobs": "list"}  # the command that a group's name means alone
 
-Run = TypeVar("Run", bound=Callable[..., Reports])
-OnDisk = TypeVar("OnDisk", bound=Callable[..., Iterable[Report] | None])
+RunT = TypeVar("RunT", bound=Callable[..., Reports])
+OnDiskT = TypeVar("OnDiskT", bound=Callable[..., Iterable[Report] | None])
 
 
 def listed_commands() -> dict[str, Command]:
     """``COMMANDS`` in the order in which they are shown, whichever module was imported first."""
-    places = {word: place for place, word in enumerate(word for words in TOPICS.values() for word in words)}
-    listed = sorted(COMMANDS.values(), key=lambda each: places[each.name.partition(" ")[0]])
+    positions = {word: position for position, word in enumerate(word for words in TOPICS.values() for word in words)}
+    listed = sorted(COMMANDS.values(), key=lambda each: positions[each.name.partition(" ")[0]])
     return {each.name: each for each in listed}
 
 
@@ -497,20 +503,20 @@ def by_topic(items: Mapping[str, T]) -> dict[str, list[T]]:
 
 def network_command(
     name: str, text: str, *arguments: Argument | tuple[Argument, ...], **more: Any
-) -> Callable[[Run], Run]:
+) -> Callable[[RunT], RunT]:
     """Register the decorated function as a command. ``more`` has further fields of ``Command``."""
 
-    def add(run: Run) -> Run:
+    def add(run: RunT) -> RunT:
         COMMANDS[name] = Command(name, text, arguments, run, **more)
         return run
 
     return add
 
 
-def disk_command(name: str, text: str, *arguments: Argument, **more: Any) -> Callable[[OnDisk], OnDisk]:
+def disk_command(name: str, text: str, *arguments: Argument, **more: Any) -> Callable[[OnDiskT], OnDiskT]:
     """Register the decorated function as a command that never joins the mesh."""
 
-    def add(on_disk: OnDisk) -> OnDisk:
+    def add(on_disk: OnDiskT) -> OnDiskT:
         COMMANDS[name] = Command(name, text, arguments, on_disk=on_disk, **more)
         return on_disk
 

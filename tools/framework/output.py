@@ -27,8 +27,6 @@ from zmesh.tools.framework.console import Incomplete, Report
 
 if TYPE_CHECKING:
     from zmesh import Agent, Incident, NetworkInfo, RegistryEvent, RegistryEventKind
-
-if TYPE_CHECKING:
     from zmesh.security import Reach
 
 # -- text and fields ---------------------------------------------------------------------------------------------------
@@ -62,8 +60,8 @@ def node_address(node: NodeInfo) -> str:
     return f"tcp://[{node.address}]:{node.port}" if ":" in node.address else f"tcp://{node.address}:{node.port}"
 
 
-def node_way(node: NodeInfo) -> str:
-    """How a node is reached. The address of a relayed one means nothing here."""
+def node_route(node: NodeInfo) -> str:
+    """How a node is reached: at its address, or through a relay."""
     return f"through {node.relay}" if node.relay else f"at {node_address(node)}"
 
 
@@ -86,7 +84,7 @@ class RegistryReports:
         self._agents: dict[tuple[str, int], AgentNode] = {}
 
     def report(self, event: RegistryEvent) -> Report | None:
-        """The report of an event; None for events of this node, which the banner describes, but for its relays."""
+        """The report of an event. None for this node, which the banner describes, unless its relays change."""
         node = event.node
         agent = event.agent
         lines = self._lines(event)
@@ -100,8 +98,8 @@ class RegistryReports:
             self._agents[node.node_id, agent.agent_id] = agent
         if not node.is_self:
             return Report(event.kind.name.lower(), lines, _registry_fields(event), timed=True)
-        is_news = bool(node.relays) != bool(before and before.relays) and not node.is_client
-        return _relays_report(node) if is_news else None
+        has_changed = bool(node.relays) != bool(before and before.relays) and not node.is_client
+        return _relays_report(node) if has_changed else None
 
     def _lines(self, event: RegistryEvent) -> list[str]:
         node = event.node
@@ -109,8 +107,8 @@ class RegistryReports:
         because = f": {event.reason}" if event.reason else ""
         if agent is not None:
             sign, verb = _agent_phrase(event.kind, agent, self._agents.get((node.node_id, agent.agent_id)))
-            able = f" ({', '.join(agent.capabilities)})" if agent.capabilities else ""
-            return [f"{sign} agent {agent.agent_id}{able} on {node.node_id} {verb}{because}"]
+            capabilities = f" ({', '.join(agent.capabilities)})" if agent.capabilities else ""
+            return [f"{sign} agent {agent.agent_id}{capabilities} on {node.node_id} {verb}{because}"]
         what = f"{'client' if node.is_client else 'node'} {node.node_id}"
         if event.kind is zmesh.RegistryEventKind.NODE_CHANGED:
             return [f"{sign} {what} {phrase}" for sign, phrase in _changes(self._nodes.get(node.node_id, node), node)]
@@ -121,7 +119,7 @@ class RegistryReports:
             self._known.discard(node.node_id)
             phrase = "is there, {way}"
         is_out = ", in maintenance" if node.status is NodeStatus.MAINTENANCE else ""
-        return [f"{sign} {what} {phrase.format(way=node_way(node))}{is_out}{because}"]
+        return [f"{sign} {what} {phrase.format(way=node_route(node))}{is_out}{because}"]
 
 
 def _relays_report(own: NodeInfo) -> Report:
@@ -143,11 +141,12 @@ def mesh_report(before: MeshStatus, now: MeshStatus) -> Report:
     """Describe the changes: nodes that are cut off or reachable again, and whether strong keys can be used."""
     lines = []
     if now.missing and now.missing != before.missing:
-        lines.append(f"! {cut_line(now)}")
+        lines.append(f"! {partition_line(now)}")
     elif before.missing and not now.missing:
         lines.append("+ no node is cut off any more")
     if now.has_majority is False:
-        lines += [f"! {MINORITY}"] if before.has_majority is not False else []
+        if before.has_majority is not False:
+            lines.append(f"! {MINORITY}")
     elif before.has_majority is False:
         lines.append("+ strong keys and locks can be used again")
     return Report("mesh_status", lines, {**msgspec.to_builtins(now), "is_whole": now.is_whole}, timed=True)
@@ -157,7 +156,7 @@ SHOWN_MISSING = 5
 MINORITY = "strong keys and locks cannot be used here: most of the nodes that hold them are missing"
 
 
-def cut_line(status: MeshStatus) -> str:
+def partition_line(status: MeshStatus) -> str:
     """Which nodes are cut off, and since when."""
     names = [node.node_id for node in status.missing]
     more = f" and {len(names) - SHOWN_MISSING} more" if len(names) > SHOWN_MISSING else ""
@@ -210,8 +209,8 @@ def _changes(before: NodeInfo, now: NodeInfo) -> Iterator[tuple[str, str]]:
     if now.status is not before.status and NodeStatus.MAINTENANCE in (now.status, before.status):
         is_out = now.status is NodeStatus.MAINTENANCE
         yield ("?", "is in maintenance") if is_out else ("+", "is out of maintenance")
-    if node_way(now) != node_way(before):
-        yield "+", f"is {'reached ' if now.relay else ''}{node_way(now)} now"
+    if node_route(now) != node_route(before):
+        yield "+", f"is {'reached ' if now.relay else ''}{node_route(now)} now"
 
 
 def _agent_phrase(kind: RegistryEventKind, agent: AgentNode, before: AgentNode | None) -> tuple[str, str]:
@@ -287,8 +286,8 @@ CODE_ADVICE = (
 )
 
 
-def hidden_authority(relays: Sequence[str]) -> list[str]:
-    """The warning for a machine that can invite and has these relays. A relay only serves members."""
+def relayed_authority_warning(relays: Sequence[str]) -> list[str]:
+    """The warning for a machine that can invite, but is reached through relays. A relay only serves members."""
     if not relays:
         return []
     machine = relays[0].partition("/")[0]
@@ -317,27 +316,30 @@ def _item(label: str, values: Sequence[str]) -> list[str]:
 UNREACHED = "unreached"  # the event, and the field, in JSON
 
 
-def told(report: Report, reach: Reach, warnings: Sequence[str] = (), *, says_where: bool = False) -> Iterator[Report]:
-    """The report of a decision, with the nodes that have it. Raises ``Incomplete`` after that if others do not.
+def decision_reports(
+    report: Report, reach: Reach, warnings: Sequence[str] = (), *, says_where: bool = False
+) -> Iterator[Report]:
+    """Yield the report of a decision, with the nodes that have confirmed it. Then raise ``Incomplete`` if some have
+    not.
 
     ``says_where`` means that its lines name those nodes already.
     """
     where = [f"confirmed by {zmesh.security.some_of(reach.reached)}"] if reach.reached and not says_where else []
     fields = {**report.fields, **msgspec.to_builtins(reach), "warnings": list(warnings)}
     yield replace(report, lines=[*report.lines[:1], *where, *report.lines[1:]], fields=fields)
-    yield from warned(warnings)
+    yield from warning_reports(warnings)
     if not reach.is_complete:
         raise Incomplete(f"done, but not everywhere. Not reached: {reach.shortfall()}")
 
 
-def gathered(reach: Reach) -> Iterator[Report]:
-    """End a list that other machines contribute to. Raises ``Incomplete`` if some have not."""
+def unreached_reports(reach: Reach) -> Iterator[Report]:
+    """End a list that was gathered from several machines. Raises ``Incomplete`` if some have not answered."""
     for each in reach.unreached:
         yield Report(UNREACHED, [], msgspec.to_builtins(each))
     if not reach.is_complete:
         raise Incomplete(f"this may not be all. Not reached: {reach.shortfall()}")
 
 
-def warned(warnings: Sequence[str]) -> list[Report]:
+def warning_reports(warnings: Sequence[str]) -> list[Report]:
     """Warnings for standard error."""
     return [Report("", list(warnings), beside_output=True, is_for_logs=True)] if warnings else []

@@ -191,13 +191,13 @@ def reading(descriptor: int, receive: Callable[[bytes], None]) -> Iterator[None]
     loop = asyncio.get_running_loop()
     wake_reader, wake_writer = os.pipe()
 
-    def hand_over() -> None:
+    def forward_input() -> None:
         while data := _read(descriptor, wake_reader):
             loop.call_soon_threadsafe(receive, data)
         if data is not None:
             loop.call_soon_threadsafe(receive, b"")
 
-    thread = threading.Thread(target=hand_over, name="zmesh-keyboard", daemon=True)
+    thread = threading.Thread(target=forward_input, name="zmesh-keyboard", daemon=True)
     thread.start()
     try:
         yield
@@ -335,11 +335,11 @@ async def cancelled(task: asyncio.Future[Any]) -> None:
 @contextlib.contextmanager
 def stop_on_signals() -> Iterator[StopRequest]:
     """Provide a ``StopRequest`` that signals set while the context is open. The loop must call its ``attach``."""
-    wanted = [signal.SIGINT, signal.SIGTERM]
+    signums = [signal.SIGINT, signal.SIGTERM]
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # nohup ignores it, and this must stay so
-        wanted.append(signal.SIGHUP)
-    request = StopRequest(wanted)
-    previous = {signum: signal.signal(signum, request.receive) for signum in wanted}
+        signums.append(signal.SIGHUP)
+    request = StopRequest(signums)
+    previous = {signum: signal.signal(signum, request.receive) for signum in signums}
     try:
         yield request
     finally:

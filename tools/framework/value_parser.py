@@ -1,7 +1,7 @@
-"""The arguments of a function from words as people type them, such as ``text=@notes.txt max_words=10``.
+"""Builds the arguments of a function from words as people type them, such as ``text=@notes.txt max_words=10``.
 
-The function's schema decides what a word means, so ``007`` is a number for an ``int`` and stays text for a ``str``.
-A word that does not fit is passed on as text: the function's node refuses it, as it does for every other caller.
+The function's schema decides what a word means, so ``007`` is a number for an ``int`` and stays a string for a ``str``.
+A word that does not fit is passed on as a string: the function's node refuses it, as it does for every other caller.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from zmesh.tools.framework.options import check_utf_8, duration
 Schema = Mapping[str, Any]
 
 _NAMED: Final = re.compile(r"([^\W\d][\w.-]*)(:?)=(.*)", re.DOTALL)
-_TRUTH: Final = dict.fromkeys(("true", "yes", "y", "on", "1"), True) | dict.fromkeys(
+_BOOLEANS: Final = dict.fromkeys(("true", "yes", "y", "on", "1"), True) | dict.fromkeys(
     ("false", "no", "n", "off", "0"), False
 )
-_NOTHING: Final = ("", "null", "none")
-_UNFIT: Final = object()
+_NULL_WORDS: Final = ("", "null", "none")
+_NO_MATCH: Final = object()
 
 
 class Assignment(msgspec.Struct, frozen=True):
@@ -42,7 +42,7 @@ class Assignment(msgspec.Struct, frozen=True):
 
 
 def parse_assignment(word: str) -> Assignment:
-    """Raises ``UsageError``."""
+    """Parse one word of the command line. Raises ``UsageError``."""
     named = _NAMED.fullmatch(word)
     name, colon, text = named.groups() if named else ("", "", word)
     if text.startswith("@") and not text.startswith("@@") and text != "@":
@@ -53,24 +53,26 @@ def parse_assignment(word: str) -> Assignment:
 def arguments_of(
     function: str, schema: Schema, assignments: Sequence[Assignment], files: Mapping[str, bytes]
 ) -> dict[str, Any]:
-    """The arguments, ready for JSON. Values alone go to the parameters that no word names. Raises ``UsageError``."""
+    """The arguments, ready for JSON. Positional values fill the unnamed parameters. Raises ``UsageError``."""
     known = list(schema.get("properties", ()))
     by_name: dict[str, list[Assignment]] = {}
     for each in assignments:
         if each.name:
             first, dot, rest = each.name.partition(".")
-            if (first := first.replace("-", "_")) not in known:
+            first = first.replace("-", "_")
+            if first not in known:
                 advice = nearest(first, known) if known else "; it takes no arguments"
                 raise _refusal(function, first, f"unknown{advice} (a text with = in it is written NAME=TEXT)")
             by_name.setdefault(first + dot + rest, []).append(each)
-    alone = [each for each in assignments if not each.name]
+    positional = [each for each in assignments if not each.name]
     free = [name for name in known if name not in {path.partition(".")[0] for path in by_name}]
-    if len(alone) > len(free):
+    if len(positional) > len(free):
+        surplus = positional[len(free)].text
         raise InvalidArguments(
-            f"{function}: no parameter is left for {alone[len(free)].text!r:.60}: it takes {', '.join(known) or 'none'}"
+            f"{function}: no parameter is left for {surplus!r:.60}: it takes {', '.join(known) or 'none'}"
             "; put a text with blanks in quotes"
         )
-    by_name |= {name: [each] for name, each in zip(free, alone, strict=False)}
+    by_name |= {name: [each] for name, each in zip(free, positional, strict=False)}
 
     arguments: dict[str, Any] = {}
     for path, given in by_name.items():
@@ -85,12 +87,12 @@ def _refusal(function: str, path: str, problem: str) -> InvalidArguments:
     return InvalidArguments(f"{function}: argument `{path}`: {problem}")
 
 
-def _put(holder: Any, path: Sequence[str], value: Any) -> None:
+def _put(parent: Any, path: Sequence[str], value: Any) -> None:
     for step in path[:-1]:
-        holder = holder.setdefault(step, {}) if isinstance(holder, dict) else None
-    if not isinstance(holder, dict) or path[-1] in holder:
+        parent = parent.setdefault(step, {}) if isinstance(parent, dict) else None
+    if not isinstance(parent, dict) or path[-1] in parent:
         raise ValueError("given twice")
-    holder[path[-1]] = value
+    parent[path[-1]] = value
 
 
 def _schema_at(schema: Schema, path: str) -> Schema:
@@ -100,7 +102,12 @@ def _schema_at(schema: Schema, path: str) -> Schema:
         if not found and objects and all("properties" in each for each in objects):
             # The function would ignore it, and the user would believe that it had an effect.
             raise ValueError(f"unknown{nearest(step, [name for each in objects for name in each['properties']])}")
-        schema = {"anyOf": found} if found else _part(objects[0], "additionalProperties") if objects else {}
+        if found:
+            schema = {"anyOf": found}
+        elif objects:
+            schema = _part(objects[0], "additionalProperties")
+        else:
+            schema = {}
     return schema
 
 
@@ -116,7 +123,8 @@ def alternatives(schema: Schema) -> Iterator[Schema]:
 
 
 def _part(schema: Schema, key: str) -> Schema:
-    return part if isinstance(part := schema.get(key), Mapping) else {}
+    part = schema.get(key)
+    return part if isinstance(part, Mapping) else {}
 
 
 def _item(array: Schema, at: int) -> Schema:
@@ -125,7 +133,7 @@ def _item(array: Schema, at: int) -> Schema:
 
 
 def _combined(schema: Schema, given: Sequence[Assignment], files: Mapping[str, bytes]) -> Any:
-    """A name that is repeated makes a list."""
+    """The value of one parameter. A name that is given several times makes a list."""
     if len(given) == 1:
         return _value(schema, given[0], files)
     for array in alternatives(schema):
@@ -164,10 +172,10 @@ def _from_text(schema: Schema, text: str) -> Any:
     is_text = any(each.get("type", "string") == "string" and not _choices(each) for each in members)
     for each in members:
         if is_text and not _choices(each):
-            value = _unmistakable(each, text)
+            value = _exact_json(each, text)
         else:
             value = _chosen(each, text) if _choices(each) else _converted(each, text)
-        if value is not _UNFIT:
+        if value is not _NO_MATCH:
             return value
     return _time(members, text)
 
@@ -200,12 +208,12 @@ def _chosen(schema: Schema, text: str) -> Any:
     if text in choices:
         return text
     word = text.strip().casefold()
-    alike = [each for each in choices if word == str(each).casefold() or (each is None and word in _NOTHING)]
-    return alike[0] if len(alike) == 1 else _UNFIT
+    alike = [each for each in choices if word == str(each).casefold() or (each is None and word in _NULL_WORDS)]
+    return alike[0] if len(alike) == 1 else _NO_MATCH
 
 
-def _unmistakable(schema: Schema, text: str) -> Any:
-    """Where text is allowed too, only what JSON writes in exactly this way is something else: 7, but not 007."""
+def _exact_json(schema: Schema, text: str) -> Any:
+    """Convert a word for a union with ``str``, but only if it is exactly how JSON writes the value: 7, but not 007."""
     kind = schema.get("type")
     if kind not in ("string", "null"):
         with suppress(msgspec.DecodeError, RecursionError):
@@ -213,7 +221,7 @@ def _unmistakable(schema: Schema, text: str) -> Any:
             is_exact = text.strip() in (msgspec.json.encode(value).decode(), f"{value}".removesuffix(".0"))
             if isinstance(value, list | dict) or (is_exact and not isinstance(value, str)):
                 return value
-    return _UNFIT
+    return _NO_MATCH
 
 
 _TYPES: Final[Mapping[Any, Any]] = {"integer": int, "number": float, "boolean": bool, "array": list, "object": dict}
@@ -223,14 +231,14 @@ def _converted(schema: Schema, text: str) -> Any:
     kind = schema.get("type")
     word = text.strip()
     if kind == "null":
-        return None if word.lower() in _NOTHING else _UNFIT
+        return None if word.lower() in _NULL_WORDS else _NO_MATCH
     if kind == "boolean":
-        return _TRUTH.get(word.lower(), _UNFIT)
+        return _BOOLEANS.get(word.lower(), _NO_MATCH)
     if kind in ("integer", "number"):
         return _number(word)
     if kind == "array" and not word.startswith("[") and word.lower() not in ("null", "none"):
         return _listed(schema, word)
-    return _structure(word) if word.startswith("[" if kind == "array" else "{") else _UNFIT
+    return _structure(word) if word.startswith("[" if kind == "array" else "{") else _NO_MATCH
 
 
 def _number(word: str) -> Any:
@@ -238,13 +246,14 @@ def _number(word: str) -> Any:
     with suppress(ValueError):
         return int(word)
     with suppress(ValueError):
-        if math.isfinite(number := float(word)):
+        number = float(word)
+        if math.isfinite(number):
             return number
-    return _UNFIT
+    return _NO_MATCH
 
 
 def _structure(word: str) -> Any:
-    """JSON, or the same as Python prints it."""
+    """Parse a list or an object, written as JSON or as a Python literal."""
     try:
         return msgspec.json.decode(word)
     except RecursionError:
@@ -285,7 +294,10 @@ def _table(lines: Sequence[str]) -> list[Any]:
 
 def _cell(text: str, line: int) -> Any:
     word = text.strip().strip('"').lower()
-    if (value := _WORDS_IN_TABLES[word] if word in _WORDS_IN_TABLES else _number(word)) is _UNFIT:
+    if word in _WORDS_IN_TABLES:
+        return _WORDS_IN_TABLES[word]
+    value = _number(word)
+    if value is _NO_MATCH:
         raise ValueError(f"expected a number such as 1.5 in line {line}, got {text!r:.60}")
     return value
 

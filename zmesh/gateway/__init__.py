@@ -1,13 +1,28 @@
-"""The gateway: HTTP and WebSocket for programs, browsers and assistants that are not nodes themselves.
+"""The gateway: HTTP, WebSocket, MCP and A2A for programs, browsers and AI assistants that are not nodes.
 
-``app(network)`` returns an ASGI application, which you serve or mount. ``zmesh-node --http`` serves it (``server.py``).
+A client of the gateway needs no zmesh and no certificate, only a bearer token from ``zmesh token``. The gateway runs
+inside a node, checks each request against the token's rights, and then performs it with the node's public API. Each
+protocol is a *frontend*, which only parses and formats. What a client may see and do is decided once, in ``services/``,
+so it is the same on all of them. ``app(network)`` returns an ASGI application, which you serve or mount; ``zmesh-node
+--http`` serves it.
 
-To extend the HTTP API, write an ``operation`` (``operations.py``). For other routes, write a module with a list
+- ``application.py``: assembles the routes and the middleware, and maps errors to HTTP statuses.
+- ``server.py``: serves the application with uvicorn, with TLS and with limits on connections.
+- ``limits.py``: rate limits, and limits on open requests and their memory.
+- ``errors.py``: the gateway's own errors, and their names in responses.
+- ``json_input.py``: JSON that is nested too deeply, or has lone surrogates.
+- ``coercion.py``: typed values from the free text that language models write.
+- ``metrics.py``: the node's Prometheus metrics.
+- ``services/``: authorization, and the operations that all frontends share.
+- ``http/``, ``websocket/``, ``mcp/``, ``a2a/``: the frontends.
+- ``static/``: the live page, the JavaScript client ``zmesh.js``, a Grafana dashboard and Prometheus alerts.
+
+To extend the HTTP API, write an ``operation`` (``http/operations.py``). For other routes, write a module with a list
 ``routes`` of Starlette routes, and add it to ``ROUTES`` in ``application.py``. In both cases, handlers are only called
 for requests with a valid token. ``caller_of(request)`` returns the caller, whose ``check(act, target)`` raises
-``Refused`` if the token does not allow the act; the request is interrupted if that changes later (``rights.py``).
+``Refused`` if the token does not allow the act; the request is interrupted if that changes later.
 ``gateway_of(request)`` has the network. A ``NetworkError`` that a handler raises becomes an error response with its
-text. Each route needs a row in ``tests/gateway/test_doors.py``.
+text. Each route needs a row in ``tests/gateway/test_authorization.py``.
 
 Public pages and scripts go into a list ``open_routes``. So do WebSockets, because browsers cannot send their token in a
 header: ``gateway_of(socket).caller(token)`` returns the owner of a token.

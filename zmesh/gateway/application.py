@@ -1,4 +1,9 @@
-"""``app``, the gateway as an ASGI application."""
+"""``app``, which assembles the gateway as an ASGI application.
+
+Every request first passes ``_RequestFilter``, which checks its origin and the load. Unless its route is public, it then
+passes ``_Authenticator``, which checks its token. A ``NetworkError`` from a handler becomes a JSON response, with the
+status from ``_STATUS``.
+"""
 
 from __future__ import annotations
 
@@ -42,27 +47,25 @@ from zmesh import (
 )
 from zmesh.base.public import exported_from
 from zmesh.gateway.a2a import endpoint as a2a
-from zmesh.gateway.http import dashboard as page
-from zmesh.gateway.http import jobs as job_api
-from zmesh.gateway.http import rest
-from zmesh.gateway.http.context import Gateway, NoSuchKey, gateway_of
+from zmesh.gateway.errors import KeyNotFound, Overloaded, Unauthenticated, ValueChanged
+from zmesh.gateway.http import dashboard, jobs, rest
+from zmesh.gateway.http.context import Gateway, gateway_of
 from zmesh.gateway.http.operations import OPERATIONS
-from zmesh.gateway.limits import Limits, TooMuch
-from zmesh.gateway.mcp import endpoint as mcp_http
-from zmesh.gateway.services.authorization import AuthorizedRequest, NotLetIn
+from zmesh.gateway.limits import Limits
+from zmesh.gateway.mcp import endpoint as mcp
+from zmesh.gateway.services.authorization import AuthorizedRequest
 from zmesh.gateway.services.functions import problem_of
-from zmesh.gateway.services.state import ValueChanged
 from zmesh.gateway.websocket import endpoint as websocket
 
-ROUTES: Final = (rest, job_api, mcp_http, a2a, page, websocket)  # modules with lists ``routes`` and ``open_routes``
+ROUTES: Final = (rest, jobs, mcp, a2a, dashboard, websocket)  # modules with lists ``routes`` and ``open_routes``
 PREFLIGHT_S: Final = 600  # how long browsers cache the permissions of pages from other origins
 CLIENT_HAS_GONE: Final = 499  # not a standard status; the client has disconnected, and does not read it
 
 _STATUS: Final[tuple[tuple[type[NetworkError], int], ...]] = (  # the first match counts
-    (NotLetIn, 401),
+    (Unauthenticated, 401),
     (Refused, 403),
     (UnknownAgent, 404),
-    (NoSuchKey, 404),
+    (KeyNotFound, 404),
     (UnknownJob, 404),
     (ConcurrentWrites, 409),
     (WrongJobState, 409),
@@ -90,20 +93,24 @@ def app(network: AgentNetwork, *, origins: Sequence[str] = (), limits: Limits | 
     Callers must send a token, which ``zmesh token`` creates on this machine. ``origins`` lists other websites whose
     scripts may call, such as ``https://app.example.org``. The gateway answers once the network has joined.
     """
-    inside: list[BaseRoute] = [operation.route() for operation in OPERATIONS]
-    inside += [route for module in ROUTES for route in getattr(module, "routes", ())]
-    outside: list[BaseRoute] = [route for module in ROUTES for route in getattr(module, "open_routes", ())]
+    protected: list[BaseRoute] = [operation.route() for operation in OPERATIONS]
+    protected += [route for module in ROUTES for route in getattr(module, "routes", ())]
+    public: list[BaseRoute] = [route for module in ROUTES for route in getattr(module, "open_routes", ())]
     origins = [origin.lower().removesuffix("/") for origin in origins]  # the form that browsers use
     gateway = Gateway(network, limits or Limits())
-    made = Starlette(
-        routes=[*outside, Mount("", app=Router(inside, middleware=[Middleware(_Authenticator)]))],
+    application = Starlette(
+        routes=[*public, Mount("", app=Router(protected, middleware=[Middleware(_Authenticator)]))],
         middleware=[Middleware(_RequestFilter, gateway=gateway, origins=frozenset(origins)), *_cross_origin(origins)],
-        exception_handlers={NetworkError: _explain, HTTPException: _explain_http, ClientDisconnect: _drop},
+        exception_handlers={
+            NetworkError: _handle_error,
+            HTTPException: _handle_http_error,
+            ClientDisconnect: _handle_disconnect,
+        },
     )
-    made.state.gateway = gateway
-    made.state.routes = [route for route in inside if isinstance(route, Route)]
-    made.state.sessions = websocket.SessionTable(gateway)
-    return made
+    application.state.gateway = gateway
+    application.state.routes = [route for route in protected if isinstance(route, Route)]
+    application.state.sessions = websocket.SessionTable(gateway)
+    return application
 
 
 def _cross_origin(origins: Sequence[str]) -> list[Middleware]:
@@ -138,19 +145,19 @@ class _RequestFilter:
             with self._gateway.load.request() as body:
                 scope.setdefault("state", {})["body"] = body
                 await self._app(scope, receive, _with_headers(scope, send) if scope["type"] == "http" else send)
-        except (Refused, TooMuch) as error:
-            await _explained(error)(scope, receive, send)
+        except (Refused, Overloaded) as error:
+            await _error_response(error)(scope, receive, send)
         except asyncio.CancelledError:
             if scope["type"] != "http" or not self._gateway.closing.done():
                 raise
             if "has_begun" not in scope["state"]:  # otherwise the response is cut off
-                await _explained(NotJoined("this node leaves the mesh: ask another one"))(scope, receive, send)
+                await _error_response(NotJoined("this node leaves the mesh: ask another one"))(scope, receive, send)
 
     def _check_origin(self, connection: HTTPConnection) -> None:
         """Check the header ``Origin``, in which browsers name the page whose script calls. Other clients omit it.
 
-        Behind a proxy, ``Host`` may be the gateway's own address. Then ``Sec-Fetch-Site`` tells how the browser sees
-        it.
+        Behind a proxy, ``Host`` may be the gateway's own address. Then ``Sec-Fetch-Site`` shows whether the browser
+        regards the request as same-origin.
         """
         headers = connection.headers
         origin = headers.get("origin")
@@ -166,8 +173,8 @@ def _with_headers(scope: Scope, send: Send) -> Send:
     async def sending(message: Message) -> None:
         if message["type"] == "http.response.start":
             scope["state"]["has_begun"] = True
-            if (permit := scope["state"].get("permit")) is not None:
-                permit.stop_cancelling()
+            if (authorized := scope["state"].get("authorized")) is not None:
+                authorized.stop_cancelling()
             headers = MutableHeaders(scope=message)
             headers.setdefault("X-Content-Type-Options", "nosniff")
             headers.setdefault("Content-Security-Policy", "default-src 'none'; frame-ancestors 'none'")
@@ -191,37 +198,37 @@ class _Authenticator:
         gateway = gateway_of(connection)
         scope["state"]["caller"] = caller = gateway.authenticate(connection)
         gateway.load.count(caller.name)
-        scope["state"]["permit"] = permit = AuthorizedRequest(caller)
-        with permit, gateway.network.continue_trace(connection.headers if scope["type"] == "http" else {}):
+        scope["state"]["authorized"] = authorized = AuthorizedRequest(caller)
+        with authorized, gateway.network.continue_trace(connection.headers if scope["type"] == "http" else {}):
             await self._app(scope, receive, send)
 
 
 def status_of(error: NetworkError) -> int:
     """The HTTP status for an error."""
-    if isinstance(error, TooMuch):
+    if isinstance(error, Overloaded):
         return error.status
-    if isinstance(error, HandlerFailed) and error.is_expected:  # the function works, and has said no
+    if isinstance(error, HandlerFailed) and error.is_expected:  # an error that the function declares in ``raises``
         return HTTPStatus.CONFLICT
     return next((status for kind, status in _STATUS if isinstance(error, kind)), 500)
 
 
-def _explained(error: NetworkError) -> Response:
+def _error_response(error: NetworkError) -> Response:
     status = status_of(error)
     headers = {}
-    if isinstance(error, NotLetIn):
+    if isinstance(error, Unauthenticated):
         headers["WWW-Authenticate"] = "Bearer"
-    if isinstance(error, TooMuch):
+    if isinstance(error, Overloaded):
         headers["Retry-After"] = str(error.retry_s)
     return JSONResponse(msgspec.to_builtins(problem_of(error)), status, headers)
 
 
-async def _explain(request: Request, error: Exception) -> Response:
+async def _handle_error(request: Request, error: Exception) -> Response:
     if (caller := request.scope["state"].get("caller")) is not None:
-        caller.note(error)
-    return _explained(error if isinstance(error, NetworkError) else NetworkError(str(error)))
+        caller.record_refusal(error)
+    return _error_response(error if isinstance(error, NetworkError) else NetworkError(str(error)))
 
 
-async def _explain_http(request: Request, error: Exception) -> Response:
+async def _handle_http_error(request: Request, error: Exception) -> Response:
     """Explain Starlette's own errors: an unknown path, or a method that the path does not support."""
     status, headers = (error.status_code, error.headers) if isinstance(error, HTTPException) else (500, None)
     text = f"there is no {request.url.path} here: {request.scope.get('root_path', '')}/openapi.json lists what there is"
@@ -232,5 +239,5 @@ async def _explain_http(request: Request, error: Exception) -> Response:
     return JSONResponse({"error": HTTPStatus(status).phrase.replace(" ", ""), "text": text}, status, headers)
 
 
-async def _drop(_: Request, __: Exception) -> Response:
+async def _handle_disconnect(_: Request, __: Exception) -> Response:
     return Response(status_code=CLIENT_HAS_GONE)

@@ -1,4 +1,8 @@
-"""JSON and values of users that are nested more deeply than Python's parsers and printers can follow."""
+"""Handles JSON that Python's parsers and encoders fail on: very deep nesting, and lone surrogates.
+
+Deep nesting raises ``RecursionError``, which must become an ordinary error for the client. A lone surrogate is half of
+a UTF-16 character. JavaScript produces one when it cuts a string, and msgspec refuses it.
+"""
 
 from __future__ import annotations
 
@@ -9,46 +13,49 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-MOST_LEVELS: Final = 500  # of a value that is shown: each takes one of the 1,000 calls that Python allows
+MAX_LEVELS: Final = 500  # of a value that is shown: each takes one of the 1,000 calls that Python allows
 TOO_DEEP: Final = "nested too deeply"
-OUTLINED_CHARS: Final = 256 * 1024  # an outline of so much takes some 50 ms
+MAX_OUTLINE_CHARS: Final = 256 * 1024  # an outline of this length takes about 50 ms
 
 _TOKENS: Final = re.compile(r'"(?:[^"\\]|\\.)*+"?|[\[{]|[\]}]|[^"\[\]{}]+', re.DOTALL)
 
 
 def for_json(value: object) -> Any:
-    """A shared value in a form for JSON. A text stands in for each part below ``MOST_LEVELS``."""
+    """Convert a shared value for JSON. Each part below ``MAX_LEVELS`` is replaced by a string that says so."""
     top: list[Any] = [value]
-    places: list[tuple[Any, Any, int]] = [(top, 0, 0)]
-    while places:
-        holder, key, level = places.pop()
-        part = holder[key]
+    pending: list[tuple[Any, Any, int]] = [(top, 0, 0)]
+    while pending:
+        parent, key, level = pending.pop()
+        part = parent[key]
         if not isinstance(part, dict | list | tuple):
             continue
-        if level == MOST_LEVELS:
-            holder[key] = f"({TOO_DEEP} to be shown)"
+        if level == MAX_LEVELS:
+            parent[key] = f"({TOO_DEEP} to be shown)"
             continue
-        copy = holder[key] = dict(part) if isinstance(part, dict) else list(part)
-        places += [(copy, each, level + 1) for each in (copy if isinstance(copy, dict) else range(len(copy)))]
+        copy = parent[key] = dict(part) if isinstance(part, dict) else list(part)
+        pending += [(copy, each, level + 1) for each in (copy if isinstance(copy, dict) else range(len(copy)))]
     return msgspec.to_builtins(top[0])
 
 
 def outline(text: str | bytes) -> dict[str, Any]:
-    """The outermost fields of a JSON object that cannot be decoded, with None for lists and objects; else nothing.
+    """The top-level fields of a JSON object that cannot be decoded, with None for nested lists and objects.
 
-    With its ``id``, an error reaches the call that waits for it.
+    This recovers the ``id`` of a request, so that the error reaches the call that waits for it. The result is empty if
+    even the top level is invalid.
     """
-    if len(text) > OUTLINED_CHARS:
+    if len(text) > MAX_OUTLINE_CHARS:
         return {}
     level = 0
     kept = []
     for token in _TOKENS.findall(text if isinstance(text, str) else text.decode(errors="replace")):
-        level += token in "[{"
+        if token in "[{":
+            level += 1
         if level < 2:
             kept.append(token)
         elif level == 2 and token in "]}":
             kept.append("null")
-        level -= token in "]}"
+        if token in "]}":
+            level -= 1
     with suppress(msgspec.DecodeError):
         return msgspec.json.decode("".join(kept), type=dict[str, Any])
     return {}
@@ -61,21 +68,21 @@ _ESCAPES: Final = re.compile(r"\\(?:u[dD][89abAB]..\\u[dD][c-fC-F]..|(u[dD][89a-
 
 
 def decode_json(decode: Callable[[str | bytes], T], text: str | bytes) -> T:
-    """Decode JSON, with U+FFFD for each half of a character. Raises ``msgspec.DecodeError``."""
+    """Decode JSON, with U+FFFD for each lone surrogate. Raises ``msgspec.DecodeError``."""
     try:
-        return _with_whole_characters(decode, text)
+        return _replacing_lone_surrogates(decode, text)
     except RecursionError:
         raise msgspec.DecodeError(f"the JSON is {TOO_DEEP}") from None
     except UnicodeError as error:
         raise msgspec.DecodeError(f"the JSON is not in UTF-8: {error}") from None
 
 
-def _with_whole_characters(decode: Callable[[str | bytes], T], text: str | bytes) -> T:
+def _replacing_lone_surrogates(decode: Callable[[str | bytes], T], text: str | bytes) -> T:
     try:
         return decode(text)
     except msgspec.DecodeError:
         given = text if isinstance(text, str) else text.decode(errors="surrogateescape")
-        whole = _ESCAPES.sub(lambda match: r"\ufffd" if match[1] else match[0], given)
-        if whole == given:
+        repaired = _ESCAPES.sub(lambda match: r"\ufffd" if match[1] else match[0], given)
+        if repaired == given:
             raise
-        return decode(whole.encode(errors="surrogateescape"))
+        return decode(repaired.encode(errors="surrogateescape"))

@@ -39,8 +39,8 @@ try:
 except ModuleNotFoundError:
     raise ConfigurationError("metrics need prometheus_client: pip install 'zmesh-agents[metrics]'") from None
 
-ANSWER_S: Final = 5.0  # for the event loop, when another thread asks; Prometheus gives up after 10 s
-JOBS_S: Final = 2.0  # for the strong store; without its answer, a scrape has all but the numbers of jobs
+LOOP_TIMEOUT_S: Final = 5.0  # for the event loop, when another thread asks; Prometheus gives up after 10 s
+JOBS_TIMEOUT_S: Final = 2.0  # for the strong store; without its answer, a scrape has all but the numbers of jobs
 MAX_FUNCTIONS: Final = 200  # whose jobs have series
 # Counters that share one metric. The rest of their name, after the prefix, becomes a label.
 FAMILIES: Final[Mapping[str, tuple[str, str, str]]] = {
@@ -70,9 +70,9 @@ AUDIT_FAULTS: Final[Mapping[str, str]] = {
     IncidentKind.AUDIT_FAILED: "not_written",
     IncidentKind.AUDIT_REWOUND: "damaged_elsewhere",
 }
-ENDING_MS: Final = 60 * 86_400_000  # only machines whose certificates end so soon have a series,
-MAX_ENDING: Final = 20  # and only so many
-MACHINES_MS: Final = 60_000  # between two readings of the inventory, which checks a signature for each machine
+EXPIRING_MS: Final = 60 * 86_400_000  # only machines whose certificates end so soon have a series,
+MAX_EXPIRING: Final = 20  # and only so many
+INVENTORY_CACHE_MS: Final = 60_000  # between two readings of the inventory, which checks a signature for each machine
 HISTOGRAMS: Final[Mapping[str, tuple[str, str]]] = {
     "request_times": ("zmesh_request_duration_seconds", "From a request of this node to its answer."),
     "loop_delays": ("zmesh_event_loop_delay_seconds", "How late the event loop runs what is due."),
@@ -82,7 +82,7 @@ HISTOGRAMS: Final[Mapping[str, tuple[str, str]]] = {
 async def counted_jobs(network: AgentNetwork) -> list[JobCounts]:
     """The numbers of the mesh's jobs for ``exposition``; none while the strong store does not answer."""
     try:
-        async with asyncio.timeout(JOBS_S):
+        async with asyncio.timeout(JOBS_TIMEOUT_S):
             return await network.jobs.counts()
     except (NetworkError, TimeoutError):
         return []
@@ -120,7 +120,9 @@ class MeshCollector(Collector):
     def __init__(self, network: AgentNetwork) -> None:
         self._network = network
         self._loop = asyncio.get_running_loop()
-        self._tasks = Tasks(IncidentLog(lambda told: network.report_incident(told.kind, told.reason, told.source)))
+        self._tasks = Tasks(
+            IncidentLog(lambda incident: network.report_incident(incident.kind, incident.reason, incident.source))
+        )
         self._jobs: list[JobCounts] = []
         self._counting: asyncio.Task[None] | None = None
 
@@ -155,7 +157,7 @@ class MeshCollector(Collector):
         if self._loop.is_closed():
             return []
         self._loop.call_soon_threadsafe(lambda: self._count_jobs().add_done_callback(work))
-        return answer.result(ANSWER_S)
+        return answer.result(LOOP_TIMEOUT_S)
 
 
 def _metrics(network: AgentNetwork, jobs: Sequence[JobCounts]) -> list[Metric]:
@@ -224,17 +226,17 @@ def _refusals(network: AgentNetwork, statistics: Statistics, node: Mapping[str, 
     for name, cause in REFUSALS.items():
         family.add_metric([*node.values(), cause], getattr(statistics, name))
     text = "Callers with tokens, and commands, that were refused."
-    doors = CounterMetricFamily("zmesh_door_refusals", text, labels=[*node, "door", "cause"])
+    by_frontend = CounterMetricFamily("zmesh_door_refusals", text, labels=[*node, "door", "cause"])
     counts = network.refusals_by_door()
-    for (door, cause), count in counts.items():
-        doors.add_metric([*node.values(), door, cause], count)
+    for (frontend, cause), count in counts.items():
+        by_frontend.add_metric([*node.values(), frontend, cause], count)
     for name, cause in (("token", "token"), ("token_limits", "limits")):
         family.add_metric([*node.values(), name], sum(count for key, count in counts.items() if key[1] == cause))
-    yield from (family, doors)
+    yield from (family, by_frontend)
 
 
 def _jobs(counts: Sequence[JobCounts], node: Mapping[str, str]) -> Iterator[Metric]:
-    """Every node has the numbers of the whole mesh."""
+    """Every node reports the job counts of the whole mesh."""
     labels = [*node, "function"]
     jobs = GaugeMetricFamily("zmesh_jobs", "Jobs of the mesh, by state.", labels=[*labels, "state"])
     workers = GaugeMetricFamily("zmesh_job_workers", "Nodes that can run the jobs of a function.", labels=labels)
@@ -263,13 +265,13 @@ def _certificates(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Me
     yield _gauge("zmesh_certificate_left_seconds", text, (info.certificate_end_ms - now) / 1000, node)
     text = "Time until the certificate of a machine ends, if that is soon. Only from holders of the authority."
     family = GaugeMetricFamily("zmesh_machine_certificate_left_seconds", text, labels=[*node, "machine"])
-    for machine, end_ms in _ending(network.config.home, info.mesh, now - now % MACHINES_MS).items():
+    for machine, end_ms in _expiring(network.config.home, info.mesh, now - now % INVENTORY_CACHE_MS).items():
         family.add_metric([*node.values(), machine], (end_ms - now) / 1000)
     yield family
 
 
 @lru_cache(maxsize=8)
-def _ending(home: Path, mesh: str, now: int) -> dict[str, int]:
+def _expiring(home: Path, mesh: str, now: int) -> dict[str, int]:
     """The machines whose certificates end soon, or have ended. A name counts with its latest certificate."""
     keystore = Keystore(home, mesh)
     try:
@@ -278,15 +280,15 @@ def _ending(home: Path, mesh: str, now: int) -> dict[str, int]:
         return {}
     members = (each for each in machines if each.expires_ms and not (each.is_revoked or each.home))
     ends = {each.name: each.expires_ms for each in sorted(members, key=lambda each: each.expires_ms)}
-    soon = sorted((abs(end - now), name) for name, end in ends.items() if end < now + ENDING_MS)
-    return {name: ends[name] for _, name in soon[:MAX_ENDING]}
+    soon = sorted((abs(end - now), name) for name, end in ends.items() if end < now + EXPIRING_MS)
+    return {name: ends[name] for _, name in soon[:MAX_EXPIRING]}
 
 
 def _members(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
     """The number of nodes and agents in each state, as this node sees them."""
     listed = network.registry.nodes()
-    guests = sum(network.node_id in each.relays for each in listed if each.status is not NodeStatus.DISCONNECTED)
-    yield _gauge("zmesh_relay_guests", "Nodes that cannot be dialled, and for which this one relays.", guests, node)
+    relayed = sum(network.node_id in each.relays for each in listed if each.status is not NodeStatus.DISCONNECTED)
+    yield _gauge("zmesh_relay_guests", "Nodes that cannot be dialled, and for which this one relays.", relayed, node)
     nodes = Counter(each.status for each in listed if not (each.is_client or each.has_left))
     agents = Counter(each.status for each in network.registry.agents())
     for name, found in (("nodes", nodes), ("agents", agents)):
@@ -320,7 +322,8 @@ def _disk(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
 
 def _files(keystore: Keystore, node_id: str) -> dict[str, Path]:
     try:
-        state, journal = keystore.state_files().get(node_id), keystore.journals().get(node_id)
+        state = keystore.state_files().get(node_id)
+        journal = keystore.journals().get(node_id)
     except (KeystoreError, OSError):
         return {}
     found = {"messages": journal}
@@ -343,7 +346,7 @@ def _gauge(name: str, text: str, value: float, node: Mapping[str, str]) -> Metri
 
 
 def _histogram(name: str, text: str, durations: Durations, node: Mapping[str, str]) -> Metric:
-    """Convert to a histogram whose classes include all lower ones, as Prometheus requires."""
+    """Convert to a histogram with cumulative buckets, as Prometheus requires."""
     passed = 0
     buckets = []
     for bound, count in zip((*map(str, durations.bounds_s), "+Inf"), durations.counts, strict=True):

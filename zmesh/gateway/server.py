@@ -1,4 +1,9 @@
-"""Serves the gateway of a running node with uvicorn."""
+"""Serves the gateway of a running node with uvicorn. ``serving`` is the entry point.
+
+The server shares its process, and so its open files and memory, with the node. The subclasses of uvicorn's classes here
+limit what a client without a token can use up: idle connections, slow headers, TLS handshakes, and the first message of
+a WebSocket. The last section loads and renews TLS certificates.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +32,9 @@ from zmesh.base.process.memory import rare_collections
 from zmesh.base.process.portability import limit_unacknowledged
 from zmesh.base.process.tasks import Tasks
 from zmesh.gateway.application import app
+from zmesh.gateway.errors import BUSY_S
 from zmesh.gateway.http.context import Gateway
-from zmesh.gateway.limits import BUSY_S, Limits
+from zmesh.gateway.limits import Limits
 from zmesh.registry.discovery.addresses import is_loopback
 from zmesh.security import Keystore
 
@@ -37,17 +43,19 @@ logger = logging.getLogger("zmesh.gateway")
 BACKLOG: Final = 1024
 # New objects before a garbage collection. With Python's 700, collections take a quarter of the time of a busy gateway.
 COLLECT_AFTER: Final = 20_000
-LAST_ANSWERS_S: Final = 3  # for unfinished requests when the node stops
-HEADER_S: Final = 10.0  # between the start of a connection and the end of a request's header
+SHUTDOWN_GRACE_S: Final = 3  # for unfinished requests when the node stops
+HEADER_TIMEOUT_S: Final = 10.0  # between the start of a connection and the end of a request's header
 # Between two requests. A proxy must close first, or it sends requests into connections that are closing. nginx and
 # AWS's load balancers keep idle connections for 60 s, Google's for 600 s.
-IDLE_S: Final = 620
-IDLE_STRANGERS: Final = 1000  # idle connections over which no valid token has come; then the oldest is closed
-HELLO_BYTES: Final = 64 * 1024  # limit for a WebSocket's first message, which has the token; later ones may have 16 MiB
-HANDSHAKES: Final = 256  # simultaneous TLS handshakes, at 256 KiB each; further ones wait
-STANDSTILL_S: Final = 120.0  # a connection is closed if the client reads nothing for so long
-REPLACED_S: Final = 2.0  # time to replace both files of a certificate
-RENEWED_S: Final = 30 * 24 * 3600  # the mesh's certificates are valid for a year
+IDLE_TIMEOUT_S: Final = 620
+MAX_IDLE_ANONYMOUS: Final = 1000  # idle connections over which no valid token has come; then the oldest is closed
+MAX_HELLO_BYTES: Final = (
+    64 * 1024
+)  # limit for a WebSocket's first message, which has the token; later ones may have 16 MiB
+MAX_HANDSHAKES: Final = 256  # simultaneous TLS handshakes, at 256 KiB each; further ones wait
+STALL_TIMEOUT_S: Final = 120.0  # a connection is closed if the client reads nothing for so long
+REPLACEMENT_GRACE_S: Final = 2.0  # time to replace both files of a certificate
+RENEWAL_INTERVAL_S: Final = 30 * 24 * 3600  # the mesh's certificates are valid for a year
 
 
 class ServerSettings(Struct, frozen=True, kw_only=True):
@@ -68,24 +76,30 @@ class ServerSettings(Struct, frozen=True, kw_only=True):
 
 
 class IdleConnections:
-    """The connections that wait between two requests, the oldest first. They give way to others."""
+    """The keep-alive connections between two requests, oldest first. They are closed to make room for new ones.
+
+    Anonymous connections, over which no valid token has come, are closed first.
+    """
 
     def __init__(self) -> None:
-        self._strangers: dict[asyncio.Transport, None] = {}
-        self._known: dict[asyncio.Transport, None] = {}
+        self._anonymous: dict[asyncio.Transport, None] = {}
+        self._authenticated: dict[asyncio.Transport, None] = {}
 
-    def add(self, transport: asyncio.Transport, *, is_known: bool) -> None:
-        (self._known if is_known else self._strangers)[transport] = None
-        if len(self._strangers) > IDLE_STRANGERS:
+    def add(self, transport: asyncio.Transport, *, is_authenticated: bool) -> None:
+        if is_authenticated:
+            self._authenticated[transport] = None
+        else:
+            self._anonymous[transport] = None
+        if len(self._anonymous) > MAX_IDLE_ANONYMOUS:
             self.close_one()
 
     def discard(self, transport: asyncio.Transport) -> None:
-        self._strangers.pop(transport, None)
-        self._known.pop(transport, None)
+        self._anonymous.pop(transport, None)
+        self._authenticated.pop(transport, None)
 
     def close_one(self) -> bool:
-        """Close the oldest connection, of a stranger if there is one. Returns whether any was idle."""
-        oldest = next(iter(self._strangers or self._known), None)
+        """Close the oldest connection, an anonymous one if possible. Returns whether any was idle."""
+        oldest = next(iter(self._anonymous or self._authenticated), None)
         if oldest is not None:
             self.discard(oldest)
             oldest.close()
@@ -98,13 +112,13 @@ class _Connection(H11Protocol):
     def __init__(self, idle: IdleConnections, **arguments: Any) -> None:
         super().__init__(**arguments)
         self._idle = idle
-        self._silence: asyncio.TimerHandle | None = None
-        self._is_known = False  # a request with a valid token has come
+        self._header_timer: asyncio.TimerHandle | None = None
+        self._is_authenticated = False  # a request with a valid token has come
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as in uvicorn
         super().connection_made(transport)
         # Without this, streams that the client does not read would stay open for ever.
-        limit_unacknowledged(transport.get_extra_info("socket"), round(STANDSTILL_S * 1000))
+        limit_unacknowledged(transport.get_extra_info("socket"), round(STALL_TIMEOUT_S * 1000))
         if len(self.connections) > resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2 and not self._idle.close_one():
             transport.write(b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nContent-Length: 0\r\n\r\n")
             transport.close()
@@ -115,33 +129,34 @@ class _Connection(H11Protocol):
         self._wait_for_request()
 
     def on_response_complete(self) -> None:
-        self._is_known |= "caller" in self.cycle.scope.get("state", ())
+        if "caller" in self.cycle.scope.get("state", ()):
+            self._is_authenticated = True
         super().on_response_complete()
         self._wait_for_request()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._idle.discard(self.transport)
         self._unset_keepalive_if_required()  # uvicorn leaves its timer to a connection that was reset
-        if self._silence is not None:
-            self._silence.cancel()
+        if self._header_timer is not None:
+            self._header_timer.cancel()
         super().connection_lost(exc)
 
     def _wait_for_request(self) -> None:
         """Close the connection unless a request that has begun, or the first one, has its header in time."""
-        is_asking = bool(self.cycle) and not self.cycle.response_complete
-        is_here = self.transport.get_protocol() is self  # it has not become a WebSocket
-        is_waiting = is_here and not is_asking and not self.transport.is_closing()
+        has_open_request = bool(self.cycle) and not self.cycle.response_complete
+        is_http = self.transport.get_protocol() is self  # it has not become a WebSocket
+        is_waiting = is_http and not has_open_request and not self.transport.is_closing()
         self._idle.discard(self.transport)
         if is_waiting and bool(self.cycle) and self.conn.their_state is h11.IDLE and not self.conn.trailing_data[0]:
             is_waiting = False
             if self.timeout_keep_alive_task is None:  # the rest of a body has come after the response
-                self.timeout_keep_alive_task = self.loop.call_later(IDLE_S, self.transport.close)
-            self._idle.add(self.transport, is_known=self._is_known)
-        if self._silence is not None and not is_waiting:
-            self._silence.cancel()
-            self._silence = None
-        elif self._silence is None and is_waiting:
-            self._silence = self.loop.call_later(HEADER_S, self.transport.close)
+                self.timeout_keep_alive_task = self.loop.call_later(IDLE_TIMEOUT_S, self.transport.close)
+            self._idle.add(self.transport, is_authenticated=self._is_authenticated)
+        if self._header_timer is not None and not is_waiting:
+            self._header_timer.cancel()
+            self._header_timer = None
+        elif self._header_timer is None and is_waiting:
+            self._header_timer = self.loop.call_later(HEADER_TIMEOUT_S, self.transport.close)
 
 
 class _WebSocket(WebSocketsSansIOProtocol):
@@ -155,11 +170,13 @@ class _WebSocket(WebSocketsSansIOProtocol):
             self._before_hello = None
             return
         self._before_hello += len(data)
-        if self._before_hello > HELLO_BYTES:
+        if self._before_hello > MAX_HELLO_BYTES:
             self.transport.close()
 
 
 class _Server(uvicorn.Server):
+    """uvicorn's server, without its signal handlers, and with a limit on concurrent TLS handshakes."""
+
     def __init__(self, config: uvicorn.Config, tasks: Tasks) -> None:
         super().__init__(config)
         self._tasks = tasks
@@ -195,22 +212,22 @@ class _Server(uvicorn.Server):
     ) -> None:
         """Do a limited number of TLS handshakes at a time. Further clients wait in the system's backlog, at no cost."""
         loop = asyncio.get_running_loop()
-        room = asyncio.Semaphore(HANDSHAKES)
+        slots = asyncio.Semaphore(MAX_HANDSHAKES)
 
         def end(task: asyncio.Task[None]) -> None:
             self._handshakes.discard(task)
-            room.release()
+            slots.release()
 
         while True:
-            await room.acquire()
+            await slots.acquire()
             try:
                 accepted, _ = await loop.sock_accept(listener)
             except OSError as error:
-                room.release()
+                slots.release()
                 logger.warning("no connection can be accepted now, trying again: %s", error)
                 await asyncio.sleep(BUSY_S)
                 continue
-            task = self._tasks.spawn(_shake_hands(accepted, context, connect))
+            task = self._tasks.spawn(_handshake(accepted, context, connect))
             self._handshakes.add(task)
             task.add_done_callback(end)
 
@@ -224,10 +241,10 @@ class _Server(uvicorn.Server):
         await super().shutdown(sockets)
 
 
-async def _shake_hands(accepted: socket.socket, context: ssl.SSLContext, connect: Callable[[], _Connection]) -> None:
+async def _handshake(accepted: socket.socket, context: ssl.SSLContext, connect: Callable[[], _Connection]) -> None:
     try:
         await asyncio.get_running_loop().connect_accepted_socket(
-            connect, accepted, ssl=context, ssl_handshake_timeout=HEADER_S
+            connect, accepted, ssl=context, ssl_handshake_timeout=HEADER_TIMEOUT_S
         )
     except OSError as error:
         logger.debug("the TLS handshake with a client failed: %s", error)
@@ -251,8 +268,8 @@ async def serving(network: AgentNetwork, settings: ServerSettings) -> AsyncItera
             access_log=False,
             server_header=False,
             proxy_headers=False,
-            timeout_keep_alive=IDLE_S,
-            timeout_graceful_shutdown=LAST_ANSWERS_S,
+            timeout_keep_alive=IDLE_TIMEOUT_S,
+            timeout_graceful_shutdown=SHUTDOWN_GRACE_S,
         )
         config.load()
         gateway: Gateway = application.state.gateway
@@ -278,8 +295,8 @@ async def serving(network: AgentNetwork, settings: ServerSettings) -> AsyncItera
 
 def _listen(host: str, port: int) -> list[socket.socket]:
     """Listen at each usable address of the host. Many machines have two addresses for localhost."""
-    listeners = list[socket.socket]()
-    failures = list[OSError]()
+    listeners: list[socket.socket] = []
+    failures: list[OSError] = []
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except socket.gaierror as error:
@@ -320,7 +337,7 @@ async def _tls(gateway: Gateway, settings: ServerSettings) -> ssl.SSLContext:
         return CertificateFiles(settings.certificate, settings.key, report).context
     issue = _issuer(network)
     certificate = await asyncio.to_thread(issue)
-    gateway.tasks.supervise("renewing the gateway's certificate", Renewal(issue).run)
+    gateway.tasks.supervise("renewing the gateway's certificate", CertificateRenewal(issue).run)
     return CertificateFiles(certificate).context
 
 
@@ -341,10 +358,10 @@ def _issuer(network: AgentNetwork) -> Callable[[], Path]:
     return lambda: keystore.issue_web_certificate(info.node_id, hosts)
 
 
-class Renewal:
+class CertificateRenewal:
     """Issues a new certificate each month."""
 
-    def __init__(self, issue: Callable[[], Path], every_s: float = RENEWED_S) -> None:
+    def __init__(self, issue: Callable[[], Path], every_s: float = RENEWAL_INTERVAL_S) -> None:
         self._issue = issue
         self._every_s = every_s
         self._is_due = False  # stays true after a failure, so that the next attempt does not wait for another month
@@ -372,9 +389,9 @@ class CertificateFiles:
         self._certificate = certificate
         self._key = key
         self._report = report
-        self._state = self._look()
-        self._newest = self.context = self._load()
-        self.context.sni_callback = self._begin  # called for each connection, whether it names a server or not
+        self._state = self._stat_files()
+        self._current = self.context = self._load()
+        self.context.sni_callback = self._on_connection  # called for each connection, whether it names a server or not
 
     def _load(self) -> ssl.SSLContext:
         """Load the files. Raises ``ConfigurationError``, which says what to correct."""
@@ -407,22 +424,22 @@ class CertificateFiles:
             "NEW.pem' writes it without one"
         )
 
-    def _look(self) -> list[tuple[int, int, int] | None]:
+    def _stat_files(self) -> list[tuple[int, int, int] | None]:
         return [_state_of(path) for path in (self._certificate, self._key) if path is not None]
 
-    def _begin(self, connection: Any, _name: str | None, _context: ssl.SSLContext) -> None:
-        state = self._look()
+    def _on_connection(self, connection: Any, _name: str | None, _context: ssl.SSLContext) -> None:
+        state = self._stat_files()
         if state != self._state:
             try:
-                self._newest = self._load()
+                self._current = self._load()
                 logger.info("the certificate in %s is used from now on", self)
             except ConfigurationError as error:
-                asyncio.get_running_loop().call_later(REPLACED_S, self._complain, state, error)
+                asyncio.get_running_loop().call_later(REPLACEMENT_GRACE_S, self._report_if_unchanged, state, error)
             self._state = state
-        connection.context = self._newest
+        connection.context = self._current
 
-    def _complain(self, state: list[tuple[int, int, int] | None], error: ConfigurationError) -> None:
-        if self._look() == state:
+    def _report_if_unchanged(self, state: list[tuple[int, int, int] | None], error: ConfigurationError) -> None:
+        if self._stat_files() == state:
             self._report(f"the gateway keeps using its earlier certificate: {error}")
 
     def __str__(self) -> str:

@@ -44,7 +44,7 @@ def queries() -> dict[str, str]:
 
 @contextmanager
 def prometheus(home: Path, url: str, tls_url: str, token: str) -> Iterator[str]:
-    """The address of a Prometheus set up as docs/monitoring.md says, which looks at a node four times a second.
+    """The address of a Prometheus set up as docs/monitoring.md says, which scrapes a node four times per second.
 
     It does so over both of the node's addresses. ``home`` has the certificate of the mesh, ``mesh.pem``.
     """
@@ -185,7 +185,7 @@ def test_the_alerts_fire_for_what_they_name_and_not_for_a_node_that_is_well(tmp_
 
 
 async def check_queries(server: str, *agents: Agent) -> None:
-    """Each must find something soon: a rate needs two looks at the node."""
+    """Each must find something soon: a rate needs two scrapes of the node."""
     waiting = queries() | {"over TLS": 'up{job="zmesh-desk"} == 1'}
     async with aiohttp.ClientSession(server) as client:
         while waiting:

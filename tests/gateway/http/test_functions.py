@@ -21,9 +21,9 @@ from tests.gateway.support.shop import FUNCTIONS, label
 from tests.gateway.support.simulated import at_desk
 from tests.support.real_meshes import PATIENCE_S, in_loop, node_of
 from zmesh.gateway.mcp.assistant import Assistant
-from zmesh.gateway.mcp.function_tools import MOST_COLLECTED_BYTES
-from zmesh.gateway.mcp.jsonrpc import LISTEN, LOOK_AGAIN_S, SUBSCRIPTION
-from zmesh.tools.commands.mcp import LAST_ANSWERS_S, Requests
+from zmesh.gateway.mcp.function_tools import MAX_COLLECTED_BYTES
+from zmesh.gateway.mcp.jsonrpc import LISTEN, SUBSCRIPTION, TOOL_POLL_S
+from zmesh.tools.commands.mcp import SHUTDOWN_GRACE_S, StdioServer
 
 EVENTS = {"Accept": "text/event-stream"}
 CHANGED = "notifications/tools/list_changed"
@@ -133,10 +133,10 @@ async def test_an_agent_that_poses_as_a_function_forges_no_events_and_spoils_no_
     assert listed == ["forger", "label", "pretty", "shop.reserve", "spell"]
 
 
-@pytest.mark.parametrize("door", ["http", "websocket", "call", "ask"])
+@pytest.mark.parametrize("frontend", ["http", "websocket", "call", "ask"])
 @pytest.mark.parametrize(("concurrency", "apart_s"), [(1, 0.0), (None, 0.3)])
 @at_desk
-async def test_work_goes_to_whoever_is_free(desk, door, concurrency, apart_s):
+async def test_work_goes_to_whoever_is_free(desk, frontend, concurrency, apart_s):
     def worker(seconds):
         async def work() -> float:
             await asyncio.sleep(seconds)
@@ -150,13 +150,13 @@ async def test_work_goes_to_whoever_is_free(desk, door, concurrency, apart_s):
 
     async def call(number):
         await asyncio.sleep(number * apart_s)
-        if door == "http":
+        if frontend == "http":
             return (await post(desk, token, "work", {}))[2]
-        if door == "websocket":
+        if frontend == "websocket":
             async with await Client(desk).begin(token=token) as client:
                 return (await client.ask("request", to="work", text="{}"))["text"]
-        arguments = {"name": "work"} if door == "call" else {"to": "work", "text": "{}"}
-        return (await told(desk, token, door, **arguments))["result"]
+        arguments = {"name": "work"} if frontend == "call" else {"to": "work", "text": "{}"}
+        return (await told(desk, token, frontend, **arguments))["result"]
 
     assert sorted(map(float, await asyncio.gather(*map(call, range(8)))))[:7] == [0.1] * 7
 
@@ -165,7 +165,7 @@ async def test_work_goes_to_whoever_is_free(desk, door, concurrency, apart_s):
 
 
 @at_desk
-async def test_a_token_sees_only_the_functions_that_it_may_ask_at_every_door(desk):
+async def test_a_token_sees_only_the_functions_that_it_may_ask_at_every_frontend(desk):
     await open_shop(desk)
     token, seen = desk.token(may=["ask shop.>"]), {}
     for path in ("/v1/functions", "/v1/agents", "/openapi.json"):
@@ -204,7 +204,7 @@ async def test_an_unknown_name_gets_the_nearest_ones(desk):
 
 
 @at_desk
-async def test_an_unknown_name_hints_at_a_node_without_a_way_and_does_not_name_it(desk):
+async def test_an_unknown_name_hints_at_a_one_way_connection_and_does_not_name_it(desk):
     token = await open_shop(desk)
     node_of(desk.network).plane.runtime.incidents.begin(
         zmesh.IncidentKind.ONE_SIDED, source="laptop", reason="laptop is hidden"
@@ -306,7 +306,7 @@ async def test_an_assistant_describes_and_calls_functions(desk):
 async def test_an_endless_stream_is_stopped_for_an_assistant(desk):
     async def endless() -> AsyncIterator[str]:
         while True:
-            yield "x" * (MOST_COLLECTED_BYTES // 4)
+            yield "x" * (MAX_COLLECTED_BYTES // 4)
 
     await desk.network.serve(endless)
     assert "ask for less" in await told(desk, desk.token(), "call", name="endless")
@@ -352,8 +352,8 @@ def listening(number):
 @at_desk
 async def test_assistants_hear_when_their_tools_change(desk):
     token, bob, written = desk.token(), Assistant("bob"), []
-    await bob.enter(desk.network)
-    by_pipe = Requests(bob, written.append, ["label"])
+    await bob.register(desk.network)
+    by_pipe = StdioServer(bob, written.append, ["label"])
     by_pipe.receive(b'{"id": 1, "method": "initialize"}')
     by_pipe.receive(listening(2))
     earlier = desk.begin("GET", "/mcp?functions=label", token)
@@ -362,14 +362,14 @@ async def test_assistants_hear_when_their_tools_change(desk):
     assert (await earlier.status(), await current.status()) == (200, 200)
     assert (await current.event())[1]["method"] == "notifications/subscriptions/acknowledged"
     await desk.network.serve(label, name="other")
-    await asyncio.sleep(2 * LOOK_AGAIN_S)
+    await asyncio.sleep(2 * TOOL_POLL_S)
     assert CHANGED not in repr(written)
     await desk.network.serve(label)
     assert (await earlier.event())[1]["method"] == CHANGED
     assert (await current.event())[1] == {"jsonrpc": "2.0", "method": CHANGED, "params": {"_meta": {SUBSCRIPTION: 3}}}
-    await asyncio.sleep(2 * LOOK_AGAIN_S)
+    await asyncio.sleep(2 * TOOL_POLL_S)
     assert repr(written).count(CHANGED) == 2
-    async with asyncio.timeout(LAST_ANSWERS_S / 2):  # nobody waits for these at the end
+    async with asyncio.timeout(SHUTDOWN_GRACE_S / 2):  # nobody waits for these at the end
         await by_pipe.finish()
         desk.application.state.gateway.close()
         assert (await current.part(), await earlier.part()) == (b"", b"")

@@ -8,7 +8,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 from tests.gateway.http.test_rest import check
 from tests.gateway.support.office import FUNCTIONS, double, report
 from tests.gateway.support.simulated import at_desk
-from tests.gateway.test_doors import MOMENT_S, Attempt, policy, with_store
+from tests.gateway.test_authorization import MOMENT_S, Attempt, policy, with_store
 from tests.gateway.test_metrics import samples
 from zmesh.gateway.metrics import MeshCollector
 from zmesh.tools.framework.context import CommandContext
@@ -184,7 +184,7 @@ async def test_metrics_and_the_doctor_name_jobs_that_no_worker_can_take(desk):
 
 
 @at_desk
-async def test_the_live_page_is_told_of_jobs_without_a_worker_and_only_operators_whose_they_are(desk):
+async def test_the_live_page_hears_of_jobs_without_a_worker_and_only_operators_whose_they_are(desk):
     served, *_ = await open_office(desk)
     operator, bob = client(desk), client(desk, "bob", "ask double")
 

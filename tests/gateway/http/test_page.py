@@ -64,7 +64,7 @@ def page(served: Served, window: Page) -> Page:
 
 
 def visit(window: Page, url: str) -> Page:
-    """Open a page anew, as somebody whom it does not know."""
+    """Open a page afresh, as somebody whom it does not know."""
     window.goto(url)
     window.evaluate("sessionStorage.clear()")
     window.goto("about:blank")
@@ -79,7 +79,7 @@ def test_a_node_that_comes_and_goes_is_shown(served: Served, page: Page) -> None
         expect(page.locator("#summary")).to_contain_text("2 nodes")
         node.type("maintenance on")
         expect(second).to_have_attribute("data-state", "maintenance")
-        node.signal(signal.SIGINT)  # a second one would end it before its goodbye on a busy machine
+        node.signal(signal.SIGINT)  # a second one would end it before its graceful shutdown on a busy machine
         node.wait()
     expect(second).to_have_attribute("data-state", "left")
     expect(page.locator("#summary")).to_contain_text("1 node,")
@@ -187,7 +187,7 @@ def test_a_keyboard_is_enough(served: Served, window: Page) -> None:
 def test_a_link_works_in_a_window_that_asks_who_you_are(served: Served, window: Page) -> None:
     page = visit(window, served.url)
     expect(page.get_by_role("heading", name="Sign in")).to_be_visible()
-    page.goto(f"{served.url}/#{served.token}")  # which does not load the page anew
+    page.goto(f"{served.url}/#{served.token}")  # which does not reload the page
     expect(page.get_by_role("button", name="desk: active")).to_be_visible()
     assert served.token not in page.url
 
@@ -207,7 +207,7 @@ def test_a_telephone_shows_it_without_scrolling_sideways(page: Page) -> None:
         assert page.evaluate("document.documentElement.scrollWidth <= window.innerWidth"), tab.inner_text()
 
 
-def test_who_may_not_see_something_is_told_so(served: Served, window: Page) -> None:
+def test_who_may_not_see_something_gets_a_refusal(served: Served, window: Page) -> None:
     page = visit(window, f"{served.url}/#{new_token(served.home, 'guest', '--may', 'ask echo')}")
     expect(page.get_by_role("tabpanel", name="Nodes")).to_contain_text("desk")
     page.get_by_role("tab", name="Audit log").click()

@@ -19,8 +19,8 @@ from tests.gateway.support.simulated import at_desk
 from tests.support.real_meshes import PATIENCE_S, in_loop, until
 from zmesh.base.config import JOINED_LAST
 from zmesh.base.model import now_ms
-from zmesh.gateway.http.rest import AHEAD, AHEAD_BYTES
-from zmesh.gateway.http.sse import SILENCE_S
+from zmesh.gateway.http.rest import MAX_BACKLOG, MAX_BACKLOG_BYTES
+from zmesh.gateway.http.sse import KEEPALIVE_S
 from zmesh.security import Keystore
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.node import run_line
@@ -278,9 +278,9 @@ async def test_a_group_is_heard_until_the_listener_goes(tmp_path: Path) -> None:
         )
 
 
-@pytest.mark.parametrize(("kept", "size"), [(AHEAD, 4), (8, AHEAD_BYTES // 8)])
+@pytest.mark.parametrize(("kept", "size"), [(MAX_BACKLOG, 4), (8, MAX_BACKLOG_BYTES // 8)])
 @at_desk
-async def test_a_slow_listener_gets_the_newest_messages_and_is_told_what_it_has_missed(desk, kept, size):
+async def test_a_slow_listener_gets_the_newest_messages_and_learns_what_it_has_missed(desk, kept, size):
     token, speaker = desk.token(), await desk.network.register_agent()
     description = json.loads((await desk.call("GET", "/openapi.json", token))[1])
     listener = desk.begin("GET", "/v1/listen/news", token)
@@ -426,13 +426,13 @@ async def test_a_token_that_is_revoked_ends_what_it_has_begun(desk):
     assert (await listener.status(), await listener.part()) == (200, b": zmesh\n\n")
     assert await listener.part() == b":\n\n"  # which keeps proxies connected
     desk.revoke("guest")
-    async with asyncio.timeout(SILENCE_S + 1):
+    async with asyncio.timeout(KEEPALIVE_S + 1):
         assert (await listener.event())[1]["error"] == "NotLetIn"
     assert (await desk.call("GET", "/v1/nodes", guest))[0] == 401
 
 
 @in_loop
-async def test_a_wrong_method_is_told_all_that_the_path_takes(tmp_path: Path) -> None:
+async def test_a_wrong_method_is_answered_with_all_that_the_path_takes(tmp_path: Path) -> None:
     async with gateway(tmp_path) as (_, client):
         for method, path, allowed in (("POST", "/v1/state/a/b", "DELETE, GET, HEAD, PUT"), ("GET", "/mcp", "POST")):
             async with client.request(method, path) as answer:

@@ -19,20 +19,20 @@ import zmesh
 from tests.gateway.support.gateways import gateway, new_token, shown
 from tests.gateway.support.simulated import at_desk
 from tests.support.real_meshes import PATIENCE_S, in_loop, until
-from zmesh.gateway.http.context import VALID_S
+from zmesh.gateway.http.context import TOKEN_CHECK_S
 from zmesh.gateway.mcp.assistant import (
-    MOST_HELD,
-    MOST_HELD_BYTES,
-    MOST_LISTED,
-    MOST_MESSAGES,
-    MOST_PUBLISHED,
-    MOST_WAIT_S,
-    PATIENT_S,
+    CLIENT_TIMEOUT_S,
+    MAX_HELD,
+    MAX_HELD_BYTES,
+    MAX_LISTED,
+    MAX_MESSAGES,
+    MAX_PUBLISHED,
+    MAX_WAIT_S,
     Assistant,
 )
-from zmesh.gateway.mcp.jsonrpc import CAPABILITIES, CURRENT, MOST_BATCHED, SUPPORTED, VERSION
+from zmesh.gateway.mcp.jsonrpc import CAPABILITIES, CURRENT, MAX_BATCH_MESSAGES, SUPPORTED, VERSION
 from zmesh.gateway.services.authorization import ClientRights, Frontend
-from zmesh.tools.commands.mcp import Requests
+from zmesh.tools.commands.mcp import StdioServer
 
 ACCEPT = {"Accept": "application/json, text/event-stream"}
 
@@ -145,7 +145,7 @@ async def test_what_an_assistant_did_not_get_comes_again(tmp_path: Path) -> None
         speaker = await network.register_agent(7)
         first = await speaker.send(zmesh.Capability("bob"), b"first")
         assert [each["text"] for each in await read_by_hand(client, bob, wait_s=60, seen=0)] == ["first"]
-        # The laptop went to sleep, and its connection did not tell: it has seen nothing.
+        # The laptop went to sleep, and its connection did not show it: it has seen nothing.
         (message,) = await read_by_hand(client, bob, wait_s=60, seen=0)
         assert message["text"] == "first"
         await speaker.send(zmesh.Capability("bob"), b"second")
@@ -251,7 +251,7 @@ async def test_what_is_no_request_of_the_protocol_gets_its_error(
 
 
 @in_loop
-async def test_an_assistant_without_a_token_is_told_so_and_finds_no_login_page(tmp_path: Path) -> None:
+async def test_an_assistant_without_a_token_is_refused_and_finds_no_login_page(tmp_path: Path) -> None:
     async with gateway(tmp_path) as (_, client):
         for path, status in (("/mcp", 401), ("/.well-known/oauth-protected-resource/mcp", 404)):
             async with client.request(
@@ -305,7 +305,7 @@ async def test_an_assistant_leaves_the_mesh_when_its_token_is_revoked(desk):
         await told(desk, desk.token("bob"), "read")
         assert desk.network.registry.agents(capability="bob") != []
         desk.revoke("bob")
-        await asyncio.sleep(VALID_S + 1)
+        await asyncio.sleep(TOKEN_CHECK_S + 1)
         assert desk.network.registry.agents(capability="bob") == []
 
 
@@ -315,17 +315,17 @@ async def test_an_assistant_with_a_new_token_has_only_the_rights_of_that_token(d
     desk.revoke("bob")
     bob = desk.token("bob", may=["ask shout"])
     assert "does not allow to read door" in await told(desk, bob, "get", key="door")
-    await asyncio.sleep(VALID_S + 1)
+    await asyncio.sleep(TOKEN_CHECK_S + 1)
     assert await told(desk, bob, "ask", to="shout", text="a") == {"result": "A"}
 
 
 @pytest.mark.parametrize("more", [{}, {"not_listed": 1}])
 @at_desk
 async def test_a_list_that_is_cut_says_so(desk, more):
-    keys = [f"{number:03}" for number in range(MOST_LISTED + len(more))]
+    keys = [f"{number:03}" for number in range(MAX_LISTED + len(more))]
     for key in keys:
         await desk.network.state.put(key, b"")
-    assert await told(desk, desk.token(), "keys") == {"result": keys[:MOST_LISTED], **more}
+    assert await told(desk, desk.token(), "keys") == {"result": keys[:MAX_LISTED], **more}
 
 
 @pytest.mark.slow
@@ -333,13 +333,13 @@ async def test_a_list_that_is_cut_says_so(desk, more):
 async def test_an_assistant_reads_only_so_many_messages_at_once_and_waits_only_so_long(desk):
     bob, loop = desk.token("bob"), asyncio.get_running_loop()
     began = loop.time()
-    assert await told(desk, bob, "read", wait_s=MOST_WAIT_S + 10) == {"result": []}
-    assert loop.time() - began == pytest.approx(MOST_WAIT_S, abs=1)
-    for _ in range(MOST_MESSAGES + 1):
+    assert await told(desk, bob, "read", wait_s=MAX_WAIT_S + 10) == {"result": []}
+    assert loop.time() - began == pytest.approx(MAX_WAIT_S, abs=1)
+    for _ in range(MAX_MESSAGES + 1):
         await (await desk.network.register_agent()).send(zmesh.Capability("bob"), b"hi")
     await asyncio.sleep(1.0)
     first = await told(desk, bob, "read")
-    assert (len(first["result"]), first["unread_messages"]) == (MOST_MESSAGES, 1)
+    assert (len(first["result"]), first["unread_messages"]) == (MAX_MESSAGES, 1)
     assert len((await told(desk, bob, "read"))["result"]) == 1
 
 
@@ -447,11 +447,11 @@ async def test_only_the_latest_read_gets_a_message(desk):
 async def test_messages_that_went_to_a_read_after_a_wait_are_repeated_once(desk, how):
     bob, speaker = desk.token("bob"), await desk.network.register_agent()
     given_up = asyncio.ensure_future(desk.call("POST", "/mcp?group=team", bob, call_of("read", wait_s=600)))
-    await asyncio.sleep(2 * PATIENT_S)
+    await asyncio.sleep(2 * CLIENT_TIMEOUT_S)
     say = {"sent": speaker.send, "published": speaker.publish, "asked": speaker.request}[how]
     saying = asyncio.ensure_future(say("team" if how == "published" else zmesh.Capability("bob"), b"hi"))
     await given_up
-    again = await asyncio.wait_for(told(desk, bob, "read", wait_s=600), PATIENT_S)
+    again = await asyncio.wait_for(told(desk, bob, "read", wait_s=600), CLIENT_TIMEOUT_S)
     assert (texts(again), texts(again, "repeated")) == ([], ["hi"])
     assert await told(desk, bob, "read") == {"result": []}
     await told(desk, bob, "answer", message=again["repeated"][0]["message"], text="")
@@ -462,14 +462,14 @@ async def test_messages_that_went_to_a_read_after_a_wait_are_repeated_once(desk,
 async def test_a_message_that_the_assistant_has_seen_is_not_repeated(desk):
     bob = desk.token("bob")
     reading = asyncio.ensure_future(told(desk, bob, "read", wait_s=600))
-    await asyncio.sleep(2 * PATIENT_S)
+    await asyncio.sleep(2 * CLIENT_TIMEOUT_S)
     await (await desk.network.register_agent()).send(zmesh.Capability("bob"), b"hi")
     assert await told(desk, bob, "read", seen=(await reading)["result"][0]["message"]) == {"result": []}
 
 
-@pytest.mark.parametrize(("kept", "size"), [(MOST_PUBLISHED, 4), (8, 1024 * 1024)])
+@pytest.mark.parametrize(("kept", "size"), [(MAX_PUBLISHED, 4), (8, 1024 * 1024)])
 @at_desk
-async def test_a_closed_assistant_holds_up_no_group_and_is_told_what_it_has_missed(desk, kept, size):
+async def test_a_closed_assistant_holds_up_no_group_and_learns_what_it_has_missed(desk, kept, size):
     bob, speaker = desk.token("bob"), await desk.network.register_agent()
     await desk.call("POST", "/mcp?group=team", bob, call_of("keys"))
     for number in range(kept + 30):
@@ -479,7 +479,7 @@ async def test_a_closed_assistant_holds_up_no_group_and_is_told_what_it_has_miss
     assert (int(texts(first)[0]), first["missed_messages"]) == (30, 30)
 
 
-@pytest.mark.parametrize(("held", "size"), [(MOST_HELD, 1), (4, MOST_HELD_BYTES // 4)])
+@pytest.mark.parametrize(("held", "size"), [(MAX_HELD, 1), (4, MAX_HELD_BYTES // 4)])
 @at_desk
 async def test_senders_do_not_wait_for_a_closed_assistant_and_durable_messages_do(desk, held, size):
     bob, speaker = desk.token("bob"), await desk.network.register_agent()
@@ -542,10 +542,10 @@ async def test_a_batch_is_answered_in_the_versions_that_have_batches(desk):
     assert (status, [each.get("id", "none") for each in answers]) == (200, ["none", 1, 2])
     assert await exchange(desk, BATCH[1:2]) == (202, None)
     assert (await exchange(desk, BATCH, "2025-06-18"))[0] == 400
-    assert (await exchange(desk, BATCH[:1] * (MOST_BATCHED + 1)))[0] == 400
+    assert (await exchange(desk, BATCH[:1] * (MAX_BATCH_MESSAGES + 1)))[0] == 400
     bob, written = Assistant("bob"), []
     await bob.register(desk.network)
-    requests = Requests(bob, written.append)
+    requests = StdioServer(bob, written.append)
     requests.receive(json.dumps(BATCH).encode())
     await requests.finish()
     assert written == [answers]
@@ -577,7 +577,7 @@ async def test_a_tool_that_fails_unexpectedly_is_answered_and_reported(desk):
     bob, written = Assistant("bob"), []
     await bob.register(desk.network, BrokenRights(desk.network, Frontend.MCP))
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
-    requests = Requests(bob, written.append)
+    requests = StdioServer(bob, written.append)
     requests.receive(call_of("get", key="door"))
     await requests.finish()
     assert [each["error"]["code"] for each in written] == [-32603]

@@ -71,7 +71,7 @@ class Client:
         return self
 
     async def resume(self, **hello: Any) -> Self:
-        """Break the connection, and go on with another."""
+        """Break the connection, and continue with another."""
         self.break_off()
         return await self.come_back(**hello)
 

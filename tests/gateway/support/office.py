@@ -1,4 +1,4 @@
-"""Durable functions for the tests of the doors."""
+"""Durable functions for the tests of the frontends."""
 
 import dataclasses
 from typing import Annotated

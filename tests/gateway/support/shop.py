@@ -1,4 +1,4 @@
-"""Functions for the tests of the gateway's doors."""
+"""Functions for the tests of the gateway's frontends."""
 
 import asyncio
 import enum

@@ -85,7 +85,7 @@ class Desk:
         await exchange.task
         return answer
 
-    def speakers(self):
+    def sender_names(self):
         """The names of the tokens that have agents."""
         return sorted(agent.metadata["token"] for agent in self.network.registry.agents() if "token" in agent.metadata)
 

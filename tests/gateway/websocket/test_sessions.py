@@ -9,10 +9,10 @@ import pytest
 from tests.gateway.support.clients import Client, SimulatedSocket
 from tests.gateway.support.simulated import at_desk
 from zmesh import HandlerFailed, RequestTimeout
-from zmesh.gateway.http.context import VALID_S
+from zmesh.gateway.http.context import TOKEN_CHECK_S
 from zmesh.gateway.limits import Limits
 from zmesh.gateway.websocket import endpoint as websocket
-from zmesh.gateway.websocket.endpoint import AWAY_S, CHECK_S, HELLO_S, WINDOW_S
+from zmesh.gateway.websocket.endpoint import AWAY_S, CHECK_S, HELLO_TIMEOUT_S, WINDOW_S
 from zmesh.gateway.websocket.flow_control import BUFFER_BYTES, STREAM_AHEAD
 from zmesh.gateway.websocket.messages import MAX_PAYLOAD_BYTES, MSGPACK_PROTOCOL
 from zmesh.gateway.websocket.session import UNACKNOWLEDGED
@@ -47,7 +47,7 @@ async def test_tokens_are_checked_renewed_and_revoked(desk):
     renewed = await client.ask("token", token=desk.token("second"))
     assert 3500 < renewed["expires_in_s"] <= 3600
     desk.revoke("first")
-    await asyncio.sleep(2 * VALID_S + MOMENT_S)
+    await asyncio.sleep(2 * TOKEN_CHECK_S + MOMENT_S)
     assert (await client.ask("request", to="shout", text="a"))["text"] == "A"
     desk.revoke("second")
     async with asyncio.timeout(CHECK_S):
@@ -55,7 +55,7 @@ async def test_tokens_are_checked_renewed_and_revoked(desk):
 
 
 @at_desk
-async def test_a_client_with_a_new_token_sends_under_its_name_and_earlier_requests_go_on(desk):
+async def test_a_client_with_a_new_token_sends_under_its_name_and_earlier_requests_continue(desk):
     async def name(message):
         await asyncio.sleep(int(message.payload))
         return desk.network.registry.agent(message.from_agent).metadata["token"].encode()
@@ -69,8 +69,8 @@ async def test_a_client_with_a_new_token_sends_under_its_name_and_earlier_reques
         assert (await client.ask("request", to="8", text="0"))["text"] == new
         await asyncio.sleep(25)
         assert (await client.next())["op"] == "answer"
-        await asyncio.sleep(VALID_S + MOMENT_S)
-        assert "anna" not in desk.speakers()
+        await asyncio.sleep(TOKEN_CHECK_S + MOMENT_S)
+        assert "anna" not in desk.sender_names()
 
 
 @pytest.mark.parametrize("may", [None, ["subscribe to news"], ["offer page"]])
@@ -99,7 +99,7 @@ async def test_each_new_session_counts_as_a_request_of_its_token(desk):
 @at_desk
 async def test_a_connection_without_a_hello_is_closed(desk):
     for said, error, after_s in (
-        (None, "Silence", HELLO_S),
+        (None, "Silence", HELLO_TIMEOUT_S),
         ('{"op": "ping"}', "UsageError", 0),
         ("{", "UsageError", 0),
     ):
@@ -119,7 +119,7 @@ async def test_an_agent_leaves_with_its_client(desk):
     await asyncio.sleep(MOMENT_S)
     assert await end_of(breaking) == ("UsageError", websocket.CLOSE_WRONG)
     assert desk.network.registry.agents("page") == []
-    assert desk.speakers() == ["token-1"]  # the one that all callers with this token share
+    assert desk.sender_names() == ["token-1"]  # the one that all callers with this token share
 
 
 @at_desk
@@ -145,7 +145,7 @@ async def test_a_resumed_session_lasts_and_its_agent_is_chosen_again(desk):
 
 
 @at_desk
-async def test_a_new_connection_takes_the_place_of_the_old_one(desk):
+async def test_a_new_connection_replaces_the_old_one(desk):
     token = desk.token()
     old = await Client(desk).begin(token=token, capabilities=["page"])
     name = old.welcome["session"]
@@ -258,7 +258,7 @@ async def test_no_item_and_no_message_that_is_too_large_reaches_a_client(desk):
 
 @pytest.mark.parametrize("is_stream", [False, True])
 @at_desk
-async def test_a_client_is_told_when_the_requester_has_given_up(desk, is_stream):
+async def test_a_client_is_notified_when_the_requester_has_given_up(desk, is_stream):
     client, python = await Client(desk).begin(token=desk.token(), agent=True), await desk.network.register_agent()
     asking = (python.stream if is_stream else python.request)(int(client.welcome["agent"]), b"hi", timeout_s=1.0)
     with pytest.raises(RequestTimeout):
@@ -399,7 +399,7 @@ async def test_a_client_that_is_away_leaves_its_queue_to_the_other_members(desk)
 
 
 @at_desk
-async def test_an_op_that_is_nested_too_deeply_gets_its_error_and_the_session_goes_on(desk):
+async def test_an_op_that_is_nested_too_deeply_gets_its_error_and_the_session_continues(desk):
     client = await Client(desk).begin(token=desk.token())
     await client.socket.send('{"more": DEEP, "op": "get", "id": 9}'.replace("DEEP", "[" * 5000 + "]" * 5000))
     refusal = await client.next()
@@ -413,9 +413,9 @@ async def test_tokens_are_checked_again_after_a_check_has_failed(desk, monkeypat
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
     with monkeypatch.context() as patch:
         patch.setattr("zmesh.security.Tokens.known", lambda *_: 1 // 0)
-        await asyncio.sleep(VALID_S + 1)
+        await asyncio.sleep(TOKEN_CHECK_S + 1)
     assert {each.kind for each in desk.network.past_incidents()} == {"internal_error"}
     desk.revoke("bob")
     assert (await end_of(client))[0] == "NotLetIn"
-    await asyncio.sleep(VALID_S + 1)
-    assert desk.speakers() == ["bob"]  # only the client's own agent, which waits for a new token
+    await asyncio.sleep(TOKEN_CHECK_S + 1)
+    assert desk.sender_names() == ["bob"]  # only the client's own agent, which waits for a new token

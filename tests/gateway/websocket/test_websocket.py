@@ -141,7 +141,7 @@ async def test_nothing_is_lost_or_doubled_when_connections_break(tmp_path: Path)
 
 
 @in_loop
-async def test_a_slow_client_is_told_what_it_missed_and_others_miss_nothing(tmp_path: Path) -> None:
+async def test_a_slow_client_learns_what_it_missed_and_others_miss_nothing(tmp_path: Path) -> None:
     async with desk(tmp_path) as (network, url):
         python, token, payload = await network.register_agent(), new_token(network), "x" * 50_000
         async with await Client(url).begin(token=token) as slow, await Client(url).begin(token=token) as quick:

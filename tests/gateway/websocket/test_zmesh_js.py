@@ -255,7 +255,7 @@ async def in_chromium(origin: str, url: str) -> dict[str, Any]:
 
 @pytest.mark.parametrize("perform", [in_node, in_chromium])
 @in_loop
-async def test_a_program_goes_on_where_it_was(
+async def test_a_program_resumes_where_it_was(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, perform: Perform
 ) -> None:
     monkeypatch.setattr(websocket, "CHECK_S", 0.1)  # an expired token ends a connection at once

@@ -16,7 +16,7 @@ from tests.tools.programs import command, environment, run_here
 from zmesh import UsageError
 from zmesh.base.model import now_ms
 from zmesh.security import AuditEntry, AuditEvent, Keystore
-from zmesh.tools.admin.audit import NOT_NOTED, parse_moment, syslog_line
+from zmesh.tools.admin.audit import NOT_AUDITED, parse_moment, syslog_line
 from zmesh.tools.framework.options import COMMANDS, seconds
 
 
@@ -45,9 +45,15 @@ def lines(home: Path, *words: str) -> list[str]:
 
 def test_what_is_not_written_down_are_commands_that_there_are() -> None:
     there = {name for name, each in COMMANDS.items() if each.in_shell}
-    assert there >= NOT_NOTED
-    assert {"ready", "doctor", "completion"} <= NOT_NOTED  # probes and shells would fill the log with them
-    assert {"revoke", "authority recovery", "policy apply", "state restore", "dead-letters purge"} <= there - NOT_NOTED
+    assert there >= NOT_AUDITED
+    assert {"ready", "doctor", "completion"} <= NOT_AUDITED  # probes and shells would fill the log with them
+    assert {
+        "revoke",
+        "authority recovery",
+        "policy apply",
+        "state restore",
+        "dead-letters purge",
+    } <= there - NOT_AUDITED
 
 
 @pytest.mark.parametrize("command", ["search", "export", "follow"])

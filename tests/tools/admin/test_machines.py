@@ -11,7 +11,7 @@ from tests.tools.programs import node_here, run_here, run_via_node
 
 
 @pytest.mark.slow
-def test_a_machine_that_is_off_is_named_in_each_way(tmp_path: Path) -> None:
+def test_a_machine_that_is_off_is_named_however_the_command_runs(tmp_path: Path) -> None:
     home = tmp_path / "desk"
     with node_here(home, "--name", "desk") as desk:
         desk.event("banner")

@@ -13,7 +13,7 @@ import pytest
 
 from tests.tools.programs import node_here, run_here, run_via_node
 from zmesh.tools.admin.token import make_on_disk
-from zmesh.tools.framework.options import ClientChoice
+from zmesh.tools.framework.options import ClientSettings
 
 
 def ask(url: str, token: str) -> tuple[int, bytes]:
@@ -85,9 +85,9 @@ def test_a_certificate_for_another_machine_is_of_the_mesh_that_browsers_trust(tm
     assert (refused.returncode, b"local names" in refused.stderr) == (2, True)
 
 
-def test_whoever_gives_a_role_that_limits_nothing_is_told(tmp_path: Path) -> None:
+def test_whoever_gives_a_role_that_limits_nothing_is_warned(tmp_path: Path) -> None:
     assert run_here("zmesh", "init", home=tmp_path).returncode == 0
-    _, told = make_on_disk(ClientChoice(home=tmp_path), "anna", 60.0, ["guest"], [])
+    _, told = make_on_disk(ClientSettings(home=tmp_path), "anna", 60.0, ["guest"], [])
     assert "there is no policy yet" in told.lines[1]
 
 

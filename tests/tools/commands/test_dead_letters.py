@@ -111,7 +111,7 @@ def test_the_letters_of_a_stopped_node_are_listed_replayed_and_purged(tmp_path: 
     assert run_here("zmesh", "dead-letters", "list", "--node", "desk", home=tmp_path).stdout == b"no dead letters\n"
 
 
-def test_those_of_a_running_node_are_at_its_prompt_and_its_door(tmp_path: Path) -> None:
+def test_those_of_a_running_node_are_at_its_prompt_and_its_command_socket(tmp_path: Path) -> None:
     with start_failing(tmp_path) as node:
         asyncio.run(send(tmp_path, node, ["one", "two"]))
         incident = node.event("incident", kind="dead_letter")
@@ -206,7 +206,7 @@ def test_a_running_node_finds_who_has_a_capability(filled: Path) -> None:
         assert run_via_node(*replay, "echo", home=filled).stdout == b"1 sent to an agent that can echo\n"
 
 
-def test_an_id_that_nobody_has_is_told(filled: Path) -> None:
+def test_an_id_that_nobody_has_is_reported(filled: Path) -> None:
     with node_here(filled, "--name", "desk"):
         said = run_via_node("dead-letters", "replay", "1", "--to", "999888", "--node", "desk", home=filled)
         assert said.stdout == b"1 sent to agent 999888\n"
@@ -253,7 +253,7 @@ def test_it_must_be_said_whose_letters_where_several_nodes_have_journals(filled:
     assert "no node 'attic' here (--node; there are: desk, sender)" in refusal(filled, "list", "--node", "attic")
 
 
-def test_a_journal_that_somebody_else_has_open_is_told(filled: Path) -> None:
+def test_a_journal_that_somebody_else_has_open_is_reported(filled: Path) -> None:
     held = sqlite3.connect(filled / "default" / "nodes" / "desk" / "messages.sqlite")
     try:
         held.execute("PRAGMA locking_mode = EXCLUSIVE")
@@ -263,7 +263,7 @@ def test_a_journal_that_somebody_else_has_open_is_told(filled: Path) -> None:
         held.close()
 
 
-def test_a_damaged_letter_is_told_of(filled: Path) -> None:
+def test_a_damaged_dead_letter_is_reported(filled: Path) -> None:
     held = sqlite3.connect(filled / "default" / "nodes" / "desk" / "messages.sqlite")
     with held:
         held.execute("UPDATE dead_letters SET head = zeroblob(length(head))")
@@ -344,7 +344,7 @@ def test_a_message_that_a_client_has_sent_is_known_after_it_has_left(tmp_path: P
         assert run_here("zmesh", "why", said["message_id"], home=tmp_path).returncode == 4, "nobody was in the group"
 
 
-def test_what_the_journal_of_a_stopped_node_knows_is_told_without_the_mesh(filled: Path) -> None:
+def test_what_the_journal_of_a_stopped_node_knows_is_shown_without_the_mesh(filled: Path) -> None:
     message_id = letter_id(filled)
     for arguments in ((), ("--node", "desk")):
         text = run_here("zmesh", "why", message_id, *arguments, home=filled).stdout.decode()
@@ -353,7 +353,7 @@ def test_what_the_journal_of_a_stopped_node_knows_is_told_without_the_mesh(fille
         assert "'zmesh dead-letters replay N' tries it again" in text
 
 
-def test_a_node_that_is_not_there_or_has_nothing_is_told(filled: Path) -> None:
+def test_a_node_that_does_not_exist_or_has_nothing_is_reported(filled: Path) -> None:
     message_id = letter_id(filled)
     ended = run_here("zmesh", "why", message_id, "--node", "dsek", home=filled)
     assert ended.returncode == 2

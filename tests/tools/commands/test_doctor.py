@@ -152,7 +152,9 @@ def test_a_port_of_another_program(tmp_path: Path) -> None:
     assert "compare the port" in advice_on(said, "another program listens there")
 
 
-def test_a_machine_that_swallows_what_is_sent_and_one_without_a_way(tmp_path: Path, namespaces: MachineFactory) -> None:
+def test_a_machine_that_swallows_what_is_sent_and_one_without_a_route(
+    tmp_path: Path, namespaces: MachineFactory
+) -> None:
     here, there = namespaces(2)
     there.run_ip("route", "add", "blackhole", f"{here.ipv4}/32")  # as a firewall that drops: no answer comes back
     done = subprocess.run(

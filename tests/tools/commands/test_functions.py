@@ -14,7 +14,7 @@ import zmesh
 from tests.tools.programs import node_here, run_here, run_via_node
 from zmesh.functions.signatures import Signature
 from zmesh.tools.framework.value_parser import arguments_of, parse_assignment
-from zmesh.tools.node_agents import load_offers
+from zmesh.tools.node_agents import load_definitions
 
 SHOP = '''
 from collections.abc import Iterator
@@ -91,7 +91,7 @@ def test_functions_of_a_module_are_listed_and_called_from_a_shell(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("forgetting_imports")
-def test_functions_are_served_beside_the_running_node_and_called_without_its_door(tmp_path):
+def test_functions_are_served_beside_the_running_node_and_called_without_its_command_socket(tmp_path):
     (tmp_path / "users_shop.py").write_text(SHOP)
     with node_here(tmp_path), node_here(tmp_path, "--agent", "./users_shop.py"):
         assert run_here("zmesh", "call", "count", "@-", home=tmp_path, stdin=b"2\n").stdout == b"0\n1\n"
@@ -138,9 +138,9 @@ robot = Robot()
 def test_module_offers_its_own_marked_functions_and_not_those_that_it_calls(tmp_path):
     (tmp_path / "users_shop.py").write_text(SHOP)
     (tmp_path / "users_planner.py").write_text(PLANNER)
-    names = [offer.name.partition(":")[2] for offer in load_offers("users_planner")]
+    names = [offer.name.partition(":")[2] for offer in load_definitions("users_planner")]
     assert names == ["count", "plan", "robot.beep", "robot.stop"]
-    beep, stop = load_offers("users_planner:Robot")
+    beep, stop = load_definitions("users_planner:Robot")
     assert (beep.start is not None, beep.stop, stop.start, stop.is_function) == (True, None, None, True)
 
 
@@ -158,7 +158,7 @@ def test_module_offers_its_own_marked_functions_and_not_those_that_it_calls(tmp_
 def test_module_that_offers_nothing_says_why(tmp_path, file, text, spec, said):
     (tmp_path / file).write_text(text)
     with pytest.raises(zmesh.ConfigurationError, match=said):
-        load_offers(spec)
+        load_definitions(spec)
 
 
 # -- values as people type them ----------------------------------------------------------------------------------------

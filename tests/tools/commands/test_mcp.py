@@ -31,7 +31,7 @@ from tests.tools.programs import (
     soon,
 )
 from zmesh.testing import Place, Simulation
-from zmesh.tools.commands.mcp import Requests
+from zmesh.tools.commands.mcp import StdioServer
 
 
 class Assistant:
@@ -150,7 +150,7 @@ def test_messages_come_again_if_the_assistant_gives_up_while_they_are_written() 
                 if len(answers) == 1:  # the cancellation is there before the task that writes has ended
                     requests.receive(b'{"method": "notifications/cancelled", "params": {"requestId": 1}}')
 
-            requests = Requests(assistant, write)
+            requests = StdioServer(assistant, write)
             for number in (1, 2):
                 call = {"name": "read", "arguments": {"wait_s": 5}}
                 requests.receive(json.dumps({"id": number, "method": "tools/call", "params": call}).encode())
@@ -163,14 +163,14 @@ def test_messages_come_again_if_the_assistant_gives_up_while_they_are_written() 
 
 
 @pytest.mark.slow
-def test_an_assistant_without_a_mesh_is_told_how_to_join_one(tmp_path: Path) -> None:
+def test_an_assistant_without_a_mesh_learns_how_to_join_one(tmp_path: Path) -> None:
     with Assistant(tmp_path, "ada") as ada:
         answer = ada.hear(ada.begin("tools/call", name="who", arguments={}))["result"]
         assert "zmesh-node" in json.loads(answer["content"][0]["text"])["note"]
 
 
 @pytest.mark.slow
-def test_an_assistant_is_told_when_a_message_to_an_unknown_id_arrives_and_how_to_drop_it(tmp_path: Path) -> None:
+def test_an_assistant_learns_when_a_message_to_an_unknown_id_arrives_and_how_to_drop_it(tmp_path: Path) -> None:
     with Assistant(tmp_path, "ada") as ada:
         told = ada.use("send", to="12345", text="hello")
     assert told.startswith("no agent with the id 12345 is known now")
@@ -181,7 +181,7 @@ def test_an_assistant_is_told_when_a_message_to_an_unknown_id_arrives_and_how_to
 
 def test_two_assistants_talk(machines: tuple[Path, Path]) -> None:
     with Assistant(machines[0], "ada") as ada, Assistant(machines[1], "bob") as bob:
-        assert {"desk", "lamp"} <= {agent["on"] for agent in bob.use("who")}  # also at its first look
+        assert {"desk", "lamp"} <= {agent["on"] for agent in bob.use("who")}  # also in its first call
         soon(lambda: "bob" in [name for agent in ada.use("who") for name in agent["can"]], "bob is not seen")
         ada.use("send", to="bob", text="are you there?")
         (message,) = bob.use("read", wait_s=PATIENCE_S)

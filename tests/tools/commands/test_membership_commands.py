@@ -98,7 +98,7 @@ def test_a_machine_that_was_off_when_it_was_reinstated_comes_back(nodes: dict[st
         ("laptop", "authority restore ABCD", 2, b"the recovery code has a typing error"),
     ],
 )
-def test_what_cannot_be_done_is_told(
+def test_what_cannot_be_done_is_reported(
     nodes: dict[str, NodeHere], tmp_path: Path, home: str, arguments: str, code: int, told: bytes
 ) -> None:
     done = zmesh(tmp_path / home, *arguments.split())
@@ -138,7 +138,7 @@ def test_who_has_the_founding_key_is_not_said_to_have_lost_the_authority(
 def test_after_the_founding_machine_was_stolen_the_others_move_to_a_new_mesh(
     nodes: dict[str, NodeHere], tmp_path: Path
 ) -> None:
-    """The thief's node goes on in the old mesh all the while, and has no part in the new one."""
+    """The thief's node keeps running in the old mesh all the while, and has no part in the new one."""
     laptop, vault = tmp_path / "laptop", tmp_path / "vault"
     with node_here(vault, "--name", "vault", "--join", nodes["desk"].type("invite")["join"]) as old:
         old.event("banner")

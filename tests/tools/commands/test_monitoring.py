@@ -1,4 +1,4 @@
-"""The commands that show what goes on, asked of a running node."""
+"""The commands that show what happens, asked of a running node."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Each function as an agent of A2A 1.0, the protocol between agents of different makers, at ``/a2a/NAME/``.
+"""The routes of A2A 1.0: each function of the mesh is an A2A agent at ``/a2a/NAME/``.
 
-The gateway remembers nothing. A durable function answers with a task, which is a job (``a2a_tasks.py``), and any other
-function with a message.
+``card`` serves the agent card, and ``receive`` the JSON-RPC methods. The gateway stores nothing. A durable function
+answers with a task, which is a job (``tasks.py``), and any other function with a message.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from starlette.routing import Route
 from zmesh import FunctionInfo, InvalidArguments, NetworkError, Refused, UsageError
 from zmesh.gateway.a2a.messages import (
     A2AError,
+    A2AErrorCode,
     ClientMessage,
     Json,
-    Reason,
     RpcRequest,
-    SendParams,
+    SendMessageParams,
     agent_message,
     arguments_in,
     file_parameters,
@@ -39,45 +39,56 @@ from zmesh.gateway.a2a.messages import (
     with_schema,
 )
 from zmesh.gateway.a2a.tasks import FunctionTasks, TaskFilter, TaskParams
-from zmesh.gateway.coercion import takes_text
+from zmesh.gateway.coercion import accepts_string
+from zmesh.gateway.errors import Overloaded
 from zmesh.gateway.http.context import caller_of, gateway_of
-from zmesh.gateway.http.rest import body_of, payload_answer
-from zmesh.gateway.http.sse import Events, event, streamed, while_wanted
-from zmesh.gateway.limits import TooMuch
-from zmesh.gateway.mcp.function_tools import MOST_COLLECTED_BYTES
-from zmesh.gateway.services.authorization import HOW_TO_GET_IN
-from zmesh.gateway.services.functions import ASK, Problem, chosen, function_named, problem_of, values_of, with_nearest
+from zmesh.gateway.http.rest import payload_response, read_body
+from zmesh.gateway.http.sse import Events, event, event_stream, while_connected
+from zmesh.gateway.mcp.function_tools import MAX_COLLECTED_BYTES
+from zmesh.gateway.services.authorization import TOKEN_ADVICE
+from zmesh.gateway.services.functions import (
+    ASK,
+    Problem,
+    call_function,
+    capability_destination,
+    function_named,
+    problem_of,
+    suggesting_names,
+)
 
 PROTOCOL: Final = "1.0"
-CALL_S: Final = 600.0  # for a function that is not durable; A2A lets no client name a limit
-CARD_S: Final = 10  # how long a client may keep a card
+CALL_TIMEOUT_S: Final = 600.0  # for a function that is not durable; A2A has no field for a timeout
+CARD_MAX_AGE_S: Final = 10  # how long a client may keep a card
 TEXT = "text/plain"
 DATA = "application/json"
 FILE = "application/octet-stream"
-BODIES: Final = (
+CONTENT_TYPES: Final = (
     "",
     DATA,
     "application/a2a+json",
-    "application/x-www-form-urlencoded",
-)  # the last is that of ``curl -d``
+    "application/x-www-form-urlencoded",  # the default of ``curl -d``
+)
 SENDS: Final = ("SendMessage", "SendStreamingMessage")
 METHODS: Final = (*SENDS, "GetTask", "CancelTask", "SubscribeToTask", "ListTasks", "GetExtendedAgentCard")
 NO_PUSH: Final = "this gateway calls no webhooks: use SubscribeToTask or GetTask"
 
 _HOST: Final = re.compile(r"([\w.-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\])(:\d{1,5})?", re.ASCII)
-_REASONS: Final = {  # by ``Problem.error``; all others are internal errors
-    "UnknownJob": Reason.TASK_NOT_FOUND,
-    "WrongJobState": Reason.UNSUPPORTED_OPERATION,
-    "InvalidArguments": Reason.INVALID_PARAMS,
-    "MessageTooLarge": Reason.INVALID_PARAMS,
-    "UsageError": Reason.INVALID_PARAMS,
+_ERROR_CODES: Final = {  # by ``Problem.error``; all others are internal errors
+    "UnknownJob": A2AErrorCode.TASK_NOT_FOUND,
+    "WrongJobState": A2AErrorCode.UNSUPPORTED_OPERATION,
+    "InvalidArguments": A2AErrorCode.INVALID_PARAMS,
+    "MessageTooLarge": A2AErrorCode.INVALID_PARAMS,
+    "UsageError": A2AErrorCode.INVALID_PARAMS,
 }
 
 # -- cards -------------------------------------------------------------------------------------------------------------
 
 
 async def card(request: Request) -> Response:
-    """Clients learn from a card how to send their token. Without one it is the same for all names, served or not."""
+    """Serve an agent card, from which clients learn how to send their token.
+
+    Without a token the card is the same for all names, so that it does not reveal which functions exist.
+    """
     name = request.path_params["name"]
     gateway = gateway_of(request)
     info = None
@@ -87,7 +98,7 @@ async def card(request: Request) -> Response:
         info = await function_named(caller, name)
     body = msgspec.json.encode(_card(request, name, info))
     tag = f'"{hashlib.sha256(body).hexdigest()[:32]}"'
-    headers = {"ETag": tag, "Cache-Control": f"private, max-age={CARD_S}", "Vary": "Authorization"}
+    headers = {"ETag": tag, "Cache-Control": f"private, max-age={CARD_MAX_AGE_S}", "Vary": "Authorization"}
     if tag in request.headers.get("if-none-match", ""):
         return Response(status_code=HTTPStatus.NOT_MODIFIED, headers=headers)
     return Response(body, headers=headers, media_type=DATA)
@@ -101,8 +112,10 @@ def _card(request: Request, name: str, info: FunctionInfo | None) -> Json:
     if info is not None:
         text = info.description or f"The function {name}."
         usage = f"{text}\n\n{_usage(info)}"
-        inputs += [FILE] if file_parameters(info) else []
-        outputs += [FILE] if may_return_file(info) else []
+        if file_parameters(info):
+            inputs.append(FILE)
+        if may_return_file(info):
+            outputs.append(FILE)
         version = hashlib.sha256(msgspec.json.encode(msgspec.structs.replace(info, nodes=()))).hexdigest()[:12]
     url = f"{_public_url(request)}/a2a/{quote(name, safe='')}/"
     return {
@@ -111,7 +124,7 @@ def _card(request: Request, name: str, info: FunctionInfo | None) -> Json:
         "version": version,
         "supportedInterfaces": [{"url": url, "protocolBinding": "JSONRPC", "protocolVersion": PROTOCOL}],
         "capabilities": {"streaming": True, "pushNotifications": False, "extendedAgentCard": True},
-        "securitySchemes": {"token": {"httpAuthSecurityScheme": {"scheme": "Bearer", "description": HOW_TO_GET_IN}}},
+        "securitySchemes": {"token": {"httpAuthSecurityScheme": {"scheme": "Bearer", "description": TOKEN_ADVICE}}},
         "securityRequirements": [{"schemes": {"token": {"list": []}}}],
         "defaultInputModes": inputs,
         "defaultOutputModes": outputs,
@@ -120,19 +133,19 @@ def _card(request: Request, name: str, info: FunctionInfo | None) -> Json:
 
 
 def _usage(info: FunctionInfo) -> str:
-    """A card has no field for a schema, so it goes into the text that models read."""
+    """Describe the arguments in the text that models read, because a card has no field for a schema."""
     if not info.arguments.get("properties"):
         return "It takes no arguments: any message starts it."
     schema = msgspec.json.encode(info.arguments).decode()
     name = text_parameter(info)
     if name is None:
         return f"Send its arguments as one JSON object, in a data part or as the whole text. Its schema: {schema}"
-    what = "Plain text" if takes_text(info.arguments["properties"][name]) else "A text with only a value"
+    what = "Plain text" if accepts_string(info.arguments["properties"][name]) else "A text with only a value"
     return f"{what} is its argument {name!r}. Or send a data part with this schema: {schema}"
 
 
 def _public_url(request: Request) -> str:
-    """The gateway's address as the client knows it, which only a proxy can tell.
+    """The gateway's address as the client knows it. Behind a proxy, it comes from the proxy's headers.
 
     Anybody can send these headers, but changes only the card that they get themselves: no shared cache may keep it.
     """
@@ -164,69 +177,80 @@ def _public_url(request: Request) -> str:
 
 
 async def receive(request: Request) -> Response:
-    """Serve a request. Whatever keeps a caller out has its HTTP status, and other errors are those of JSON-RPC."""
+    """Serve a JSON-RPC request. Refusals and overload get an HTTP status, and all other errors a JSON-RPC error."""
     name = request.path_params["name"].removesuffix("/")
     caller_of(request).check(ASK, name)
-    asked = RpcRequest(await body_of(request))
+    rpc = RpcRequest(await read_body(request))
     try:
-        outcome = await while_wanted(request, _perform(request, name, _method(request, asked), asked))
+        outcome = await while_connected(request, _perform(request, name, _method(request, rpc), rpc))
         if not isinstance(outcome, dict):
-            return await streamed(request, outcome, partial(_in_responses, asked))
-        response = asked.response(result=outcome)
-    except (Refused, TooMuch):
+            return await event_stream(request, outcome, partial(_in_responses, rpc))
+        response = rpc.response(result=outcome)
+    except (Refused, Overloaded):
         raise
     except NetworkError as error:
-        response = asked.response(error=_error_of(problem_of(error)))
+        response = rpc.response(error=_error_of(problem_of(error)))
     except A2AError as error:
-        response = asked.response(error=error.error)
-    return payload_answer(request, msgspec.json.encode(response), {"Content-Type": DATA})
+        response = rpc.response(error=error.error)
+    return payload_response(request, msgspec.json.encode(response), {"Content-Type": DATA})
 
 
-def _method(request: Request, asked: RpcRequest) -> str:
-    """A request without a version is one of 0.3, whose methods have a slash. No other can be misunderstood."""
-    if (form := request.headers.get("content-type", "").partition(";")[0].strip().lower()) not in BODIES:
-        raise A2AError(Reason.CONTENT_TYPE_NOT_SUPPORTED, f"the Content-Type must be {DATA}, not {form!r:.80}")
-    method = asked.method()
+def _method(request: Request, rpc: RpcRequest) -> str:
+    """Check the content type and the version, and return the method. Raises ``A2AError``.
+
+    A request without a version counts as A2A 0.3 only if its method has a slash, as the methods of that version do.
+    """
+    content_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()
+    if content_type not in CONTENT_TYPES:
+        raise A2AError(
+            A2AErrorCode.CONTENT_TYPE_NOT_SUPPORTED, f"the Content-Type must be {DATA}, not {content_type!r:.80}"
+        )
+    method = rpc.method()
     version = request.headers.get("a2a-version") or request.query_params.get("A2A-Version")
     version = version or ("0.3" if method.startswith(("message/", "tasks/", "agent/")) else PROTOCOL)
     if version.split(".")[:2] != PROTOCOL.split("."):
-        raise A2AError(Reason.VERSION_NOT_SUPPORTED, f"this is A2A {PROTOCOL}, not {version!r:.80}: update the client")
+        raise A2AError(
+            A2AErrorCode.VERSION_NOT_SUPPORTED, f"this is A2A {PROTOCOL}, not {version!r:.80}: update the client"
+        )
     if "PushNotificationConfig" in method:
-        raise A2AError(Reason.PUSH_NOTIFICATION_NOT_SUPPORTED, NO_PUSH)
+        raise A2AError(A2AErrorCode.PUSH_NOTIFICATION_NOT_SUPPORTED, NO_PUSH)
     if method not in METHODS:
-        raise A2AError(Reason.METHOD_NOT_FOUND, f"there is no method {method!r:.80}; there are {', '.join(METHODS)}")
+        raise A2AError(
+            A2AErrorCode.METHOD_NOT_FOUND, f"there is no method {method!r:.80}; there are {', '.join(METHODS)}"
+        )
     return method
 
 
-async def _perform(request: Request, name: str, method: str, asked: RpcRequest) -> Json | Events:
-    """A result, or the results of a stream."""
+async def _perform(request: Request, name: str, method: str, rpc: RpcRequest) -> Json | Events:
+    """Dispatch a method. Returns its result, or a stream of results."""
     caller = caller_of(request)
     tasks = FunctionTasks(caller, name)
     if method in SENDS:
-        return await _send(request, tasks, asked.params(SendParams), is_streamed=method != SENDS[0])
+        return await _send(request, tasks, rpc.params(SendMessageParams), is_streamed=method != SENDS[0])
     if method == "GetTask":
-        return await tasks.get(asked.params(TaskParams).id)
+        return await tasks.get(rpc.params(TaskParams).id)
     if method == "CancelTask":
-        return await tasks.cancel(asked.params(TaskParams).id)
+        return await tasks.cancel(rpc.params(TaskParams).id)
     if method == "SubscribeToTask":
-        return await tasks.subscribe(asked.params(TaskParams).id)
+        return await tasks.subscribe(rpc.params(TaskParams).id)
     if method == "ListTasks":
-        return await tasks.page(asked.params(TaskFilter))
+        return await tasks.page(rpc.params(TaskFilter))
     return _card(request, name, await function_named(caller, name))
 
 
-async def _send(request: Request, tasks: FunctionTasks, params: SendParams, *, is_streamed: bool) -> Json | Events:
+async def _send(
+    request: Request, tasks: FunctionTasks, params: SendMessageParams, *, is_streamed: bool
+) -> Json | Events:
     message = params.message
     if params.configuration.task_push_notification_config:
-        raise A2AError(Reason.PUSH_NOTIFICATION_NOT_SUPPORTED, NO_PUSH)
+        raise A2AError(A2AErrorCode.PUSH_NOTIFICATION_NOT_SUPPORTED, NO_PUSH)
     if message.task_id:  # this needs no worker
         task = await tasks.answer(message)
-    elif (info := await function_named(caller_of(request), tasks.function)).durable:
-        task = await tasks.start(message, info)
-    elif is_streamed:
-        return _as_stream(request, info, message)
     else:
-        return await _call(request, info, message)
+        info = await function_named(caller_of(request), tasks.function)
+        if not info.durable:
+            return _as_stream(request, info, message) if is_streamed else await _call(request, info, message)
+        task = await tasks.start(message, info)
     if is_streamed:
         return task.events()
     if not params.configuration.return_immediately:
@@ -240,21 +264,22 @@ async def _as_stream(request: Request, info: FunctionInfo, message: ClientMessag
 
 
 async def _call(request: Request, info: FunctionInfo, message: ClientMessage) -> Json:
-    """Call a function that is not durable. Each item of a generator is a part, but texts are joined."""
+    """Call a function that is not durable. Each item of a generator is a part, but strings are joined."""
     caller = caller_of(request)
     gateway = gateway_of(request)
     agent = await gateway.agent_of(caller)
-    to = chosen(gateway.network, info.name)
-    parts = list[Json]()
+    to = capability_destination(gateway.network, info.name)
+    parts: list[Json] = []
     size = 0
     is_bytes = returns_bytes(info)
     try:
-        values = values_of(agent, to, info, arguments_in(message.parts, info), timeout_s=CALL_S)
-        with with_nearest(caller, to):
+        values = call_function(agent, to, info, arguments_in(message.parts, info), timeout_s=CALL_TIMEOUT_S)
+        with suggesting_names(caller, to):
             async with contextlib.aclosing(values):
                 async for value in values:
-                    if info.stream and (size := size + len(value)) > MOST_COLLECTED_BYTES:
-                        raise UsageError(f"the stream was stopped at {MOST_COLLECTED_BYTES:,} bytes: ask for less")
+                    size += len(value)
+                    if info.stream and size > MAX_COLLECTED_BYTES:
+                        raise UsageError(f"the stream was stopped at {MAX_COLLECTED_BYTES:,} bytes: ask for less")
                     parts.append(part_of(bytes(value), is_bytes=is_bytes))
     except InvalidArguments as error:
         raise with_schema(error, info.arguments) from None
@@ -265,21 +290,24 @@ async def _call(request: Request, info: FunctionInfo, message: ClientMessage) ->
 
 def _error_of(problem: Problem) -> object:
     details = {key: value for key, value in msgspec.to_builtins(problem).items() if key != "text"}
-    return A2AError(_REASONS.get(problem.error, Reason.INTERNAL_ERROR), problem.text, **details).error
+    return A2AError(_ERROR_CODES.get(problem.error, A2AErrorCode.INTERNAL_ERROR), problem.text, **details).error
 
 
-async def _in_responses(asked: RpcRequest, events: Events) -> AsyncGenerator[bytes]:
-    """Each event is a response. A client would take a stream that just stops for a whole one, so it gets an error."""
+async def _in_responses(rpc: RpcRequest, events: Events) -> AsyncGenerator[bytes]:
+    """Wrap each event in a JSON-RPC response.
+
+    A client would take a stream that just stops for a complete one, so an interrupted stream ends with an error.
+    """
     name = ""
     async with contextlib.aclosing(events):
         async for name, data in events:
             if isinstance(data, Problem):
-                yield event("message", asked.response(error=_error_of(data)))
+                yield event("message", rpc.response(error=_error_of(data)))
             elif name != "end":
-                yield event("message", asked.response(result=data)) if name else b":\n\n"
+                yield event("message", rpc.response(result=data)) if name else b":\n\n"
     if name not in ("end", "error"):
         problem = Problem("NotJoined", "this gateway stops. A task goes on: subscribe to it again, at any gateway")
-        yield event("message", asked.response(error=_error_of(problem)))
+        yield event("message", rpc.response(error=_error_of(problem)))
 
 
 routes: Final = [Route("/a2a/{name:path}", receive, methods=["POST"])]

@@ -13,20 +13,20 @@ from typing import Annotated, Any, Final, Literal, TypeVar
 import msgspec
 
 from zmesh import FunctionInfo, InvalidArguments
-from zmesh.gateway.coercion import choices_of, json_in, takes_text, value_in
+from zmesh.gateway.coercion import accepts_string, choices_of, coerce_text, parse_json_text
 from zmesh.gateway.json_input import TOO_DEEP, decode_json, outline
 
 T = TypeVar("T")
 Json = dict[str, Any]
 Name = Annotated[str, msgspec.Meta(max_length=256)]  # an id that the client chooses; that of a context is stored
 
-MOST_PARTS: Final = 1000  # of one message
-MOST_SCHEMA_CHARS: Final = 4000  # in the text of an error
-EXACT: Final = 2**53  # up to here a double holds each whole number
+MAX_PARTS: Final = 1000  # of one message
+MAX_SCHEMA_CHARS: Final = 4000  # in the text of an error
+MAX_EXACT_INTEGER: Final = 2**53  # up to here a double holds each whole number
 _FILE_FIELDS: Final = {"raw": "raw", "url": "url", "filename": "filename", "media_type": "mediaType"}
 
 
-class Reason(enum.IntEnum):
+class A2AErrorCode(enum.IntEnum):
     """The errors of A2A. Clients know them by both name and number."""
 
     TASK_NOT_FOUND = -32001
@@ -45,7 +45,7 @@ class Reason(enum.IntEnum):
 class A2AError(Exception):
     """The error response to a request. ``details`` become its metadata."""
 
-    def __init__(self, reason: Reason, text: str, **details: str) -> None:
+    def __init__(self, reason: A2AErrorCode, text: str, **details: str) -> None:
         super().__init__(text)
         info = {"@type": "type.googleapis.com/google.rpc.ErrorInfo", "domain": "a2a-protocol.org"}
         self.error = {"code": reason, "message": text, "data": [info | {"reason": reason.name, "metadata": details}]}
@@ -54,11 +54,13 @@ class A2AError(Exception):
 # -- requests ----------------------------------------------------------------------------------------------------------
 
 
-class Params(msgspec.Struct, frozen=True, rename="camel"):
-    """Unknown fields are ignored, as the protocol demands."""
+class A2AParams(msgspec.Struct, frozen=True, rename="camel"):
+    """Base of the structures in a request. Unknown fields are ignored, as the protocol demands."""
 
 
-class Part(Params, frozen=True):
+class Part(A2AParams, frozen=True):
+    """One piece of a message: text, JSON data, or a file, which is given as base64 or by its URL."""
+
     text: str | None = None
     data: Any = msgspec.UNSET
     raw: str | None = None
@@ -67,24 +69,27 @@ class Part(Params, frozen=True):
     media_type: str = ""
 
     def __post_init__(self) -> None:
-        if (self.data is not msgspec.UNSET) + sum(each is not None for each in (self.text, self.raw, self.url)) != 1:
+        contents = [each for each in (self.text, self.raw, self.url) if each is not None]
+        if self.data is not msgspec.UNSET:
+            contents.append(self.data)
+        if len(contents) != 1:
             raise ValueError("a part has one of text, data, raw and url")
 
 
-class ClientMessage(Params, frozen=True):
+class ClientMessage(A2AParams, frozen=True):
     message_id: Annotated[str, msgspec.Meta(min_length=1)]
     role: Literal["ROLE_USER", "ROLE_AGENT", 1, 2]
-    parts: Annotated[list[Part], msgspec.Meta(min_length=1, max_length=MOST_PARTS)]
+    parts: Annotated[list[Part], msgspec.Meta(min_length=1, max_length=MAX_PARTS)]
     context_id: Name = ""
     task_id: Name = ""
 
 
-class SendOptions(Params, frozen=True):
+class SendOptions(A2AParams, frozen=True):
     return_immediately: bool = False
     task_push_notification_config: Json | None = None
 
 
-class SendParams(Params, frozen=True):
+class SendMessageParams(A2AParams, frozen=True):
     message: ClientMessage
     configuration: SendOptions = SendOptions()
 
@@ -92,7 +97,7 @@ class SendParams(Params, frozen=True):
 def _number(text: str) -> float:
     """Protocol Buffers have only doubles in their data, so clients write 3.0 for 3."""
     number = float(text)
-    return int(number) if number.is_integer() and abs(number) <= EXACT else number
+    return int(number) if number.is_integer() and abs(number) <= MAX_EXACT_INTEGER else number
 
 
 _DECODER: Final = msgspec.json.Decoder(float_hook=_number)
@@ -114,10 +119,12 @@ class RpcRequest:
     def method(self) -> str:
         """Raises ``A2AError`` if this is no valid request."""
         if self._unreadable:
-            raise A2AError(Reason.JSON_PARSE, self._unreadable)
+            raise A2AError(A2AErrorCode.JSON_PARSE, self._unreadable)
         method = self._fields.get("method")
         if self._fields.get("jsonrpc") != "2.0" or not isinstance(method, str) or self._id is None:
-            raise A2AError(Reason.INVALID_REQUEST, 'a request is one object with "jsonrpc": "2.0", an id and a method')
+            raise A2AError(
+                A2AErrorCode.INVALID_REQUEST, 'a request is one object with "jsonrpc": "2.0", an id and a method'
+            )
         return method
 
     def params(self, kind: type[T]) -> T:
@@ -125,7 +132,7 @@ class RpcRequest:
         try:
             return msgspec.convert(_in_camel_case(self._fields.get("params") or {}), kind, strict=False)
         except msgspec.ValidationError as error:
-            raise A2AError(Reason.INVALID_PARAMS, f"the params are wrong: {error}") from None
+            raise A2AError(A2AErrorCode.INVALID_PARAMS, f"the params are wrong: {error}") from None
 
     def response(self, **outcome: object) -> Json:
         """The response with this ``result`` or ``error``."""
@@ -139,7 +146,7 @@ def _in_camel_case(fields: object, inner: Sequence[str] = ("message", "configura
     found: Json = {}
     for key, value in fields.items():
         if key == "parts" and "parts" in inner and isinstance(value, list):
-            found[key] = [_in_camel_case(part, ()) for part in value[: MOST_PARTS + 1]]
+            found[key] = [_in_camel_case(part, ()) for part in value[: MAX_PARTS + 1]]
         elif value is not None or key == "data":
             name = re.sub(r"_([a-z])", lambda match: match[1].upper(), key)
             found[name] = _in_camel_case(value, ("parts",)) if key in inner else value
@@ -171,18 +178,18 @@ def arguments_in(parts: Sequence[Part], info: FunctionInfo) -> bytes:
         name = next((name for name in file_parameters(info) if name not in arguments), None)
         if name is None:
             more = "no further file" if file_parameters(info) else "no file"
-            raise A2AError(Reason.CONTENT_TYPE_NOT_SUPPORTED, f"{info.name} takes {more}: send text or data")
+            raise A2AError(A2AErrorCode.CONTENT_TYPE_NOT_SUPPORTED, f"{info.name} takes {more}: send text or data")
         arguments[name] = _file_value(part, parameters[name])
     text = _text(parts)
     if text is None or not parameters or (data and not _missing(info, arguments)):  # it only accompanies the data
         return _encoded(arguments)
     name = _text_goes_to(info, arguments)
-    if name is not None and takes_text(parameters[name]):
+    if name is not None and accepts_string(parameters[name]):
         return _encoded(arguments | {name: text})
-    value: object = text if name is None else value_in(text, parameters[name])
+    value: object = text if name is None else coerce_text(text, parameters[name])
     if name is None:
         with contextlib.suppress(msgspec.DecodeError):
-            value = json_in(text)
+            value = parse_json_text(text)
     if isinstance(value, dict) or name is not None or _missing(info, arguments):
         arguments = _by_name(value, info, arguments) | arguments
     return _encoded(arguments)
@@ -192,17 +199,17 @@ def answer_in(parts: Sequence[Part], schema: object) -> bytes:
     """The answer to a question that a message means, in JSON. Raises ``A2AError``, ``UsageError``."""
     for part in _files(parts):
         if not _takes_file(schema):
-            raise A2AError(Reason.CONTENT_TYPE_NOT_SUPPORTED, "the question takes no file: send text or data")
+            raise A2AError(A2AErrorCode.CONTENT_TYPE_NOT_SUPPORTED, "the question takes no file: send text or data")
         return _encoded(_file_value(part, schema))
     for part in parts:
         if part.data is not msgspec.UNSET:
             return _encoded(part.data)
-    return _encoded(value_in(_text(parts) or "", schema))
+    return _encoded(coerce_text(_text(parts) or "", schema))
 
 
 def with_schema(error: InvalidArguments, schema: object) -> InvalidArguments:
-    """The error with all that a model needs to correct its message."""
-    wanted = f"{msgspec.json.encode(schema).decode():.{MOST_SCHEMA_CHARS}}"
+    """Add the schema to an error, so that a model can correct its message."""
+    wanted = f"{msgspec.json.encode(schema).decode():.{MAX_SCHEMA_CHARS}}"
     return InvalidArguments(f"{error}\nSend a data part that fits {wanted}")
 
 
@@ -221,12 +228,16 @@ def _missing(info: FunctionInfo, given: Json) -> list[str]:
 
 
 def _text_goes_to(info: FunctionInfo, given: Json) -> str | None:
-    """The only parameter that is missing. If none is, the first one that is open, provided that it takes any text."""
+    """The parameter that gets the text of a message.
+
+    This is the only required parameter that is missing. If none is missing, it is the first one without a value,
+    provided that it takes any string.
+    """
     if missing := _missing(info, given):
         return missing[0] if len(missing) == 1 else None
     for name, schema in info.arguments.get("properties", {}).items():
         if name not in given:
-            return name if takes_text(schema) else None
+            return name if accepts_string(schema) else None
     return None
 
 
@@ -263,16 +274,16 @@ def _file_value(part: Part, schema: object) -> object:
         if "raw" in content and each.get("contentEncoding") == "base64":
             return content["raw"]
     advice = "the gateway fetches no address: send the file as raw" if part.raw is None else "send the file as a url"
-    raise A2AError(Reason.CONTENT_TYPE_NOT_SUPPORTED, advice)
+    raise A2AError(A2AErrorCode.CONTENT_TYPE_NOT_SUPPORTED, advice)
 
 
 def _standard_base64(raw: str) -> str:
-    """Clients may use the alphabet for addresses, and leave out the padding."""
+    """Normalize base64: clients may use the URL-safe alphabet, and leave out the padding."""
     standard = raw.replace("-", "+").replace("_", "/") + "=" * (-len(raw) % 4)
     try:
         base64.b64decode(standard, validate=True)
     except (binascii.Error, ValueError):
-        raise A2AError(Reason.INVALID_PARAMS, "the raw content of a part must be base64") from None
+        raise A2AError(A2AErrorCode.INVALID_PARAMS, "the raw content of a part must be base64") from None
     return standard
 
 
@@ -289,9 +300,9 @@ _FileFields = dict[Literal["raw", "url", "filename", "media_type"], str | None]
 
 
 def returns_bytes(info: FunctionInfo) -> bool:
-    """Whether a text in the JSON of a function's result stands for bytes."""
+    """Whether a string in the JSON of a function's result stands for bytes."""
     choices = choices_of(info.result)
-    return any(each.get("contentEncoding") == "base64" for each in choices) and not takes_text(info.result)
+    return any(each.get("contentEncoding") == "base64" for each in choices) and not accepts_string(info.result)
 
 
 def may_return_file(info: FunctionInfo) -> bool:

@@ -14,11 +14,11 @@ import msgspec
 from zmesh import FunctionInfo, InvalidArguments, JobState, JobStatus
 from zmesh.gateway.a2a.messages import (
     A2AError,
+    A2AErrorCode,
+    A2AParams,
     ClientMessage,
     Json,
     Name,
-    Params,
-    Reason,
     agent_message,
     answer_in,
     arguments_in,
@@ -30,13 +30,13 @@ from zmesh.gateway.http.sse import Events
 from zmesh.gateway.limits import MIB
 from zmesh.gateway.mcp.job_tools import is_answered, status_text, timestamp
 from zmesh.gateway.services.authorization import ClientRights
-from zmesh.gateway.services.functions import in_one_line
-from zmesh.gateway.services.jobs import OutsiderJob, OutsiderJobs
+from zmesh.gateway.services.functions import compact_json
+from zmesh.gateway.services.jobs import ClientJob, ClientJobs
 
 CONTEXT: Final = "a2a.context"  # the tag of a job with the id of its conversation
-BYTES: Final = "a2a.bytes"  # the tag of a job whose result is bytes: no worker may be there to say so
-MOST_SEARCHED: Final = 1000  # the newest jobs of a token and a function, among which ListTasks filters and sorts
-MOST_REUSES: Final = 20  # of one message for new tasks, after which a repetition is not recognised
+BYTES: Final = "a2a.bytes"  # the tag of a job whose result is bytes: no worker may be running to describe the function
+MAX_SEARCHED: Final = 1000  # the newest jobs of a token and a function, among which ListTasks filters and sorts
+MAX_REUSES: Final = 20  # of one message for new tasks, after which a repetition is not recognised
 PAGE_BYTES: Final = 4 * MIB  # of results, after which a page of ListTasks ends
 
 STATES: Final = {
@@ -51,17 +51,17 @@ ANY_STATE: Final = "TASK_STATE_UNSPECIFIED"
 OTHER_STATES: Final = ("TASK_STATE_REJECTED", "TASK_STATE_AUTH_REQUIRED")  # which no job has
 
 
-class TaskParams(Params, frozen=True):
+class TaskParams(A2AParams, frozen=True):
     id: Annotated[str, msgspec.Meta(min_length=1)]
     history_length: Annotated[int, msgspec.Meta(ge=0)] = 0  # a job keeps no messages
 
 
-class TaskFilter(Params, frozen=True):
+class TaskFilter(A2AParams, frozen=True):
     context_id: Name = ""
     status: str = ANY_STATE
     status_timestamp_after: Annotated[datetime, msgspec.Meta(tz=True)] = datetime.fromtimestamp(0, UTC)
     page_size: Annotated[int, msgspec.Meta(ge=1, le=100)] = 50
-    page_token: Annotated[str, msgspec.Meta(pattern=r"^([0-9]{16}:.+)?$")] = ""  # the ``_place`` of the last task
+    page_token: Annotated[str, msgspec.Meta(pattern=r"^([0-9]{16}:.+)?$")] = ""  # the ``_sort_key`` of the last task
     history_length: Annotated[int, msgspec.Meta(ge=0)] = 0
     include_artifacts: bool = False
 
@@ -69,7 +69,7 @@ class TaskFilter(Params, frozen=True):
         if self.status not in (ANY_STATE, *STATES.values(), *OTHER_STATES):
             raise ValueError(f"the status is one of {', '.join(STATES.values())}")
 
-    def admits(self, status: JobStatus) -> bool:
+    def matches(self, status: JobStatus) -> bool:
         return (
             self.context_id in ("", _context_of(status))
             and self.status in (ANY_STATE, _state_of(status))
@@ -78,22 +78,31 @@ class TaskFilter(Params, frozen=True):
 
 
 class FunctionTasks:
-    """The tasks of one token at one function. Its methods raise ``A2AError`` and ``NetworkError``."""
+    """The A2A methods on tasks, for one token and one function.
+
+    A task is a job, and has the job's id. A question of the job is the state ``INPUT_REQUIRED``, and the client's next
+    message with that task id answers it. All methods raise ``A2AError`` and ``NetworkError``.
+    """
 
     def __init__(self, rights: ClientRights, function: str) -> None:
         self.function = function
-        self._jobs = OutsiderJobs(rights, own_only=True)
+        self._jobs = ClientJobs(rights, own_only=True)
 
     async def start(self, message: ClientMessage, info: FunctionInfo) -> JobTask:
-        """A client that has lost the response sends its message again, and gets the task of the first one."""
+        """Spawn the job for a message.
+
+        The job's id is a hash of the message. So a client that has lost the response, and sends its message again, gets
+        the same task.
+        """
         tags = {CONTEXT: message.context_id or uuid.uuid4().hex} | ({BYTES: ""} if returns_bytes(info) else {})
         try:
             arguments = arguments_in(message.parts, info)
             about = msgspec.json.encode([self.function, message.message_id, message.context_id])
-            ids = (hashlib.sha256(b"%d%b%b" % (use, about, arguments)).hexdigest()[:32] for use in range(MOST_REUSES))
-            while not (
-                job := await self._jobs.spawn(self.function, arguments, job_id=next(ids, None), tags=tags)
-            ).is_new:
+            ids = (hashlib.sha256(b"%d%b%b" % (use, about, arguments)).hexdigest()[:32] for use in range(MAX_REUSES))
+            while True:
+                job = await self._jobs.spawn(self.function, arguments, job_id=next(ids, None), tags=tags)
+                if job.is_new:
+                    break
                 if not await _was_received(job):
                     return JobTask(job, job.found, is_repeated=True)
         except InvalidArguments as error:
@@ -105,10 +114,12 @@ class FunctionTasks:
         job = await self._jobs.job(message.task_id, self.function)
         status = job.found
         if message.context_id not in ("", _context_of(status)):
-            raise A2AError(Reason.INVALID_PARAMS, "the task belongs to another context: send its own, or none")
+            raise A2AError(A2AErrorCode.INVALID_PARAMS, "the task belongs to another context: send its own, or none")
         if status.state is not JobState.ASKING:
             advice = "send a message without a taskId" if status.has_ended else "wait until it requires input"
-            raise A2AError(Reason.UNSUPPORTED_OPERATION, f"the task is {status.state}, and has no question: {advice}")
+            raise A2AError(
+                A2AErrorCode.UNSUPPORTED_OPERATION, f"the task is {status.state}, and has no question: {advice}"
+            )
         try:
             await job.answer_json(answer_in(message.parts, status.schema), question_id=status.question_id)
         except InvalidArguments as error:
@@ -122,38 +133,40 @@ class FunctionTasks:
     async def cancel(self, task_id: str) -> Json:
         job = await self._jobs.job(task_id, self.function)
         if not await job.cancel():
-            raise A2AError(Reason.TASK_NOT_CANCELABLE, "the task has ended: GetTask shows how")
+            raise A2AError(A2AErrorCode.TASK_NOT_CANCELABLE, "the task has ended: GetTask shows how")
         return _task(await job.status())
 
     async def subscribe(self, task_id: str) -> Events:
         job = await self._jobs.job(task_id, self.function)
         if job.found.has_ended:
-            raise A2AError(Reason.UNSUPPORTED_OPERATION, "the task has ended: GetTask shows how")
+            raise A2AError(A2AErrorCode.UNSUPPORTED_OPERATION, "the task has ended: GetTask shows how")
         return JobTask(job, job.found).events()
 
-    async def page(self, wanted: TaskFilter) -> Json:
-        """The tasks that have changed last come first."""
-        found = sorted(filter(wanted.admits, await self._jobs.list(self.function, limit=MOST_SEARCHED)), key=_place)
-        left = [status for status in found if not wanted.page_token or _place(status) < wanted.page_token]
-        tasks = list[Json]()
+    async def page(self, task_filter: TaskFilter) -> Json:
+        """One page of ``ListTasks``. The tasks that have changed last come first."""
+        found = sorted(
+            filter(task_filter.matches, await self._jobs.list(self.function, limit=MAX_SEARCHED)), key=_sort_key
+        )
+        left = [status for status in found if not task_filter.page_token or _sort_key(status) < task_filter.page_token]
+        tasks: list[Json] = []
         size = 0
         last = ""
-        while left and len(tasks) < wanted.page_size and size < PAGE_BYTES:
+        while left and len(tasks) < task_filter.page_size and size < PAGE_BYTES:
             status = left.pop()
             tasks.append(_task(status))
-            last = _place(status)
-            if wanted.include_artifacts and status.state is JobState.DONE:
+            last = _sort_key(status)
+            if task_filter.include_artifacts and status.state is JobState.DONE:
                 tasks[-1] = await self.get(status.id)
                 size += len(msgspec.json.encode(tasks[-1]))
         more = last if left else ""
-        return {"tasks": tasks, "nextPageToken": more, "pageSize": wanted.page_size, "totalSize": len(found)}
+        return {"tasks": tasks, "nextPageToken": more, "pageSize": task_filter.page_size, "totalSize": len(found)}
 
 
 class JobTask:
     """One task, while a request follows it."""
 
-    def __init__(self, job: OutsiderJob, status: JobStatus, answered: str = "", *, is_repeated: bool = False) -> None:
-        """``status`` is the first that the client gets. ``answered`` is the question that this request has answered."""
+    def __init__(self, job: ClientJob, status: JobStatus, answered: str = "", *, is_repeated: bool = False) -> None:
+        """``status`` is the first that the client gets. ``answered`` is the question that it has just answered."""
         self._job = job
         self._status = status
         self._answered = answered
@@ -164,7 +177,7 @@ class JobTask:
         return _task(self._status) | ({"artifacts": [await self._artifact()]} if is_done else {})
 
     async def _artifact(self) -> Json:
-        result = bytes(in_one_line(await self._job.result_json()))
+        result = bytes(compact_json(await self._job.result_json()))
         return {"artifactId": "result", "parts": [part_of(result, is_bytes=BYTES in self._status.tags)]}
 
     async def wait(self) -> None:
@@ -184,7 +197,7 @@ class JobTask:
                 yield "result", {"statusUpdate": ids | {"status": _task_status(status)}}
 
     async def _changes(self) -> AsyncGenerator[JobStatus]:
-        """Those that a client can see: a step, or a move to another node, is none."""
+        """Yield the changes that a client can see. A step, or a move to another node, is not one of them."""
         if self._has_arrived:
             return
         async with contextlib.aclosing(self._job.watch()) as statuses:
@@ -198,8 +211,11 @@ class JobTask:
                     return
 
 
-async def _was_received(job: OutsiderJob) -> bool:
-    """A client that has answered or cancelled a task had its id. So it uses the message again, for a new task."""
+async def _was_received(job: ClientJob) -> bool:
+    """Whether the client has answered or cancelled this task, and therefore must have received its id.
+
+    The same message is then no retry, and starts a new task.
+    """
     return job.found.state is JobState.CANCELLED or any(step.kind == "input" for step in await job.steps())
 
 
@@ -211,17 +227,17 @@ def _visible(status: JobStatus) -> object:
     return _state_of(status), status_text(status), status.question_id, status.fraction
 
 
-def _place(status: JobStatus) -> str:
+def _sort_key(status: JobStatus) -> str:
     return f"{status.changed_ms:016}:{status.id}"
 
 
 def _context_of(status: JobStatus) -> str:
-    """A job that came through another door is a conversation of its own."""
+    """The id of a job's conversation. A job that another frontend has started is a conversation of its own."""
     return status.tags.get(CONTEXT, status.id)
 
 
 def _state_of(status: JobStatus) -> str:
-    """A job that waits for its next worker, or for a retry, does not go back to the beginning."""
+    """The task's state. A job that waits for its next worker, or for a retry, stays ``WORKING``."""
     return STATES[JobState.RUNNING if status.state is JobState.QUEUED and status.starts else status.state]
 
 
@@ -230,13 +246,13 @@ def _task(status: JobStatus) -> Json:
 
 
 def _task_status(status: JobStatus) -> Json:
-    told: Json = {"state": _state_of(status), "timestamp": timestamp(status.changed_ms)}
+    fields: Json = {"state": _state_of(status), "timestamp": timestamp(status.changed_ms)}
     if text := status_text(status):
         is_asking = status.state is JobState.ASKING
         about = {"schema": status.schema} if is_asking else {"fraction": status.fraction}
         name = uuid.uuid5(uuid.NAMESPACE_URL, f"{status.id} {_visible(status)}").hex  # the same at each gateway
         metadata = {key: value for key, value in about.items() if value is not None}
-        told["message"] = agent_message(
+        fields["message"] = agent_message(
             name, _context_of(status), [{"text": text}], taskId=status.id, metadata=metadata
         )
-    return told
+    return fields

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -22,9 +22,9 @@ from zmesh import (
     UsageError,
 )
 from zmesh.gateway.http.context import caller_of, gateway_of
-from zmesh.gateway.http.operations import Terms, operation
-from zmesh.gateway.http.rest import NoTerms, answer
-from zmesh.gateway.http.sse import Events, streamed
+from zmesh.gateway.http.operations import QueryParams, operation
+from zmesh.gateway.http.rest import NoParams, json_response
+from zmesh.gateway.http.sse import Events, event_stream
 from zmesh.gateway.services.functions import is_hidden
 from zmesh.gateway.services.mesh_view import LiveMesh
 from zmesh.security import Act, AuditEntry, Keystore
@@ -32,11 +32,20 @@ from zmesh.security import Act, AuditEntry, Keystore
 # -- the page ----------------------------------------------------------------------------------------------------------
 
 STATIC: Final = Path(__file__).parents[1] / "static"
-PAGE: Final = ("page.js", "elements.js", "tables.js", "functions.js", "fields.js", "jobs.js", "page.css", "icon.svg")
-FOR_OTHERS: Final = ("grafana.json", "alerts.yml")  # a dashboard for Grafana, and alerts for Prometheus
-FILES: Final[Mapping[str, str]] = {"/": "page.html"} | {f"/{name}": name for name in (*PAGE, *FOR_OTHERS)}
+PAGE_FILES: Final = (
+    "page.js",
+    "elements.js",
+    "tables.js",
+    "functions.js",
+    "fields.js",
+    "jobs.js",
+    "page.css",
+    "icon.svg",
+)
+MONITORING_FILES: Final = ("grafana.json", "alerts.yml")  # a dashboard for Grafana, and alerts for Prometheus
+FILES: Final[Mapping[str, str]] = {"/": "page.html"} | {f"/{name}": name for name in (*PAGE_FILES, *MONITORING_FILES)}
 # Nothing is loaded from other sites, and no text can become a script or a style.
-POLICY: Final = (
+CONTENT_SECURITY_POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self'; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
@@ -44,14 +53,18 @@ POLICY: Final = (
 
 async def page(request: Request) -> Response:
     """Return a file of the page. It has no data, which requires a token."""
-    headers = {"Content-Security-Policy": POLICY, "Referrer-Policy": "no-referrer", "Cache-Control": "no-cache"}
+    headers = {
+        "Content-Security-Policy": CONTENT_SECURITY_POLICY,
+        "Referrer-Policy": "no-referrer",
+        "Cache-Control": "no-cache",
+    }
     return FileResponse(STATIC / FILES[str(request.scope["route"].path)], headers=headers)
 
 
 # -- data of the page --------------------------------------------------------------------------------------------------
 
 
-class CountTerms(Terms, frozen=True):
+class CountParams(QueryParams, frozen=True):
     count: Annotated[int, Meta(ge=1, le=1000, description="how many at most")] = 100
 
 
@@ -65,45 +78,45 @@ class Leaders(Struct, frozen=True):
     holders: list[Holder]
 
 
-@operation("GET", "/v1/live", NoTerms, {"mesh": LiveMesh})
-async def live(request: Request, _: NoTerms) -> Response:
-    """The nodes and agents of the mesh with their rates, queues, problems and failures, once a second."""
+@operation("GET", "/v1/live", NoParams, {"mesh": LiveMesh})
+async def live(request: Request, _: NoParams) -> Response:
+    """The nodes and agents of the mesh with their rates, queues, problems and failures, once per second."""
     caller = caller_of(request)
 
     async def views() -> Events:
-        async for whole in gateway_of(request).observer.views():
+        async for whole in gateway_of(request).sampler.views():
             shown = [agent for agent in whole.agents if not is_hidden(caller, agent.info)]
             view = replace(whole, agents=shown, agent_count=whole.agent_count - len(whole.agents) + len(shown))
             yield "mesh", view if caller.may(Act.ADMINISTER, "the mesh") else view.without_details()
 
-    return await streamed(request, views())
+    return await event_stream(request, views())
 
 
-@operation("GET", "/v1/losses", CountTerms, list[Loss])
-async def losses(request: Request, params: CountTerms) -> Response:
+@operation("GET", "/v1/losses", CountParams, list[Loss])
+async def losses(request: Request, params: CountParams) -> Response:
     """The last messages that the nodes of the mesh have lost, and why, newest first."""
     _check_operator(request)
-    return answer((await gateway_of(request).network.all_losses())[: -params.count - 1 : -1])
+    return json_response(_newest(await gateway_of(request).network.all_losses(), params.count))
 
 
-@operation("GET", "/v1/incidents", CountTerms, list[Incident])
-async def incidents(request: Request, params: CountTerms) -> Response:
+@operation("GET", "/v1/incidents", CountParams, list[Incident])
+async def incidents(request: Request, params: CountParams) -> Response:
     """The last refusals and faults on this node, newest first."""
     _check_operator(request)
-    return answer(gateway_of(request).network.past_incidents()[: -params.count - 1 : -1])
+    return json_response(_newest(gateway_of(request).network.past_incidents(), params.count))
 
 
-@operation("GET", "/v1/audit", CountTerms, list[AuditEntry])
-async def audit(request: Request, params: CountTerms) -> Response:
+@operation("GET", "/v1/audit", CountParams, list[AuditEntry])
+async def audit(request: Request, params: CountParams) -> Response:
     """The last entries of this machine's audit log, newest first."""
     _check_operator(request)
     network = gateway_of(request).network
     files = Keystore(network.config.home, network.info().mesh).audit()  # the home directory may have other meshes
-    return answer((await asyncio.to_thread(files.last, params.count))[::-1])
+    return json_response((await asyncio.to_thread(files.last, params.count))[::-1])
 
 
-@operation("GET", "/v1/leaders", NoTerms, Leaders)
-async def leaders(request: Request, _: NoTerms) -> Response:
+@operation("GET", "/v1/leaders", NoParams, Leaders)
+async def leaders(request: Request, _: NoParams) -> Response:
     """The leaders of the strong store, of groups of agents and of singletons, and the holders of locks."""
     _check_operator(request)
     network = gateway_of(request).network
@@ -112,14 +125,19 @@ async def leaders(request: Request, _: NoTerms) -> Response:
     except UsageError:
         strong = None
     has_store = strong is None or bool(strong.voters)  # asking for holders would create a store
-    return answer(Leaders(strong, await network.coordinator.holders() if has_store else []))
+    return json_response(Leaders(strong, await network.coordinator.holders() if has_store else []))
 
 
-@operation("GET", "/v1/why/{message_id:path}", NoTerms, Explanation)
-async def why(request: Request, _: NoTerms) -> Response:
+@operation("GET", "/v1/why/{message_id:path}", NoParams, Explanation)
+async def why(request: Request, _: NoParams) -> Response:
     """Find out what happened to a message."""
     _check_operator(request)
-    return answer(await gateway_of(request).network.why(request.path_params["message_id"]))
+    return json_response(await gateway_of(request).network.why(request.path_params["message_id"]))
+
+
+def _newest(items: Sequence[object], count: int) -> list[object]:
+    """The last ``count`` items, in reverse order."""
+    return list(reversed(items[-count:]))
 
 
 def _check_operator(request: Request) -> None:

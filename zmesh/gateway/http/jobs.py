@@ -12,13 +12,13 @@ from starlette.responses import Response
 
 from zmesh import JobCounts, JobState, JobStatus, JobStep, RequestTimeout, UnknownJob
 from zmesh.gateway.http.context import caller_of, gateway_of
-from zmesh.gateway.http.operations import Terms, operation
-from zmesh.gateway.http.rest import NoTerms, Seconds, answer, body_of, payload_answer
-from zmesh.gateway.http.sse import Events, streamed, while_wanted
-from zmesh.gateway.services.jobs import OutsiderJob, OutsiderJobs
+from zmesh.gateway.http.operations import QueryParams, operation
+from zmesh.gateway.http.rest import NoParams, Seconds, json_response, payload_response, read_body
+from zmesh.gateway.http.sse import Events, event_stream, while_connected
+from zmesh.gateway.services.jobs import ClientJob, ClientJobs
 
 
-class JobsTerms(Terms, frozen=True):
+class JobsParams(QueryParams, frozen=True):
     function: Annotated[str | None, Meta(description="only the jobs of this function")] = None
     state: Annotated[JobState | None, Meta(description="only the jobs in this state")] = None
     id: Annotated[str | None, Meta(description="only the job with this id, if you do not know its function")] = None
@@ -26,15 +26,15 @@ class JobsTerms(Terms, frozen=True):
     before: Annotated[str, Meta(description="the cursor of the last job of a list, to continue it")] = ""
 
 
-class SpawnTerms(Terms, frozen=True):
+class SpawnParams(QueryParams, frozen=True):
     id: Annotated[str | None, Meta(description="start it once: the same id again gives the same job")] = None
 
 
-class ResultTerms(Terms, frozen=True):
+class ResultParams(QueryParams, frozen=True):
     timeout_s: Annotated[Seconds | None, Meta(description="how long to wait for the end of the job")] = None
 
 
-class AnswerTerms(Terms, frozen=True):
+class AnswerParams(QueryParams, frozen=True):
     question_id: Annotated[str | None, Meta(description="refuse the answer if the job asks something else now")] = None
 
 
@@ -47,59 +47,59 @@ class Spawned(Struct, frozen=True):
     state: JobState
 
 
-def _jobs(request: Request) -> OutsiderJobs:
-    return OutsiderJobs(caller_of(request))
+def _jobs(request: Request) -> ClientJobs:
+    return ClientJobs(caller_of(request))
 
 
-async def _job(request: Request) -> OutsiderJob:
+async def _job(request: Request) -> ClientJob:
     return await _jobs(request).job(request.path_params["id"], request.path_params["function"])
 
 
-def _json_answer(request: Request, data: bytes) -> Response:
-    return payload_answer(request, data, {"Content-Type": "application/json"})
+def _raw_json_response(request: Request, data: bytes) -> Response:
+    return payload_response(request, data, {"Content-Type": "application/json"})
 
 
-@operation("GET", "/v1/jobs", JobsTerms, list[JobStatus])
-async def jobs(request: Request, params: JobsTerms) -> Response:
+@operation("GET", "/v1/jobs", JobsParams, list[JobStatus])
+async def jobs(request: Request, params: JobsParams) -> Response:
     """Your jobs, newest first; all jobs if you may administer the mesh."""
     if params.id is not None:
         try:
             status = (await _jobs(request).job(params.id, params.function)).found
         except UnknownJob:
-            return answer([])
-        return answer([status] if params.state in (None, status.state) else [])
-    return answer(
+            return json_response([])
+        return json_response([status] if params.state in (None, status.state) else [])
+    return json_response(
         await _jobs(request).list(params.function, state=params.state, limit=params.count, before=params.before)
     )
 
 
-@operation("GET", "/v1/job-counts", NoTerms, list[JobCounts])
-async def job_counts(request: Request, _: NoTerms) -> Response:
+@operation("GET", "/v1/job-counts", NoParams, list[JobCounts])
+async def job_counts(request: Request, _: NoParams) -> Response:
     """How many jobs each function has in each state, and why no worker can take them."""
-    return answer(await _jobs(request).counts())
+    return json_response(await _jobs(request).counts())
 
 
-@operation("POST", "/v1/jobs/{function}", SpawnTerms, Spawned, status=202, takes_json=True)
-async def spawn(request: Request, params: SpawnTerms) -> Response:
+@operation("POST", "/v1/jobs/{function}", SpawnParams, Spawned, status=202, takes_json=True)
+async def spawn(request: Request, params: SpawnParams) -> Response:
     """Start a job of a durable function, with its arguments as one JSON object."""
     function = request.path_params["function"]
     caller_of(request).check("ask", function)  # before the upload
-    job = await _jobs(request).spawn(function, await body_of(request), job_id=params.id)
-    response = answer(Spawned(job.function, job.id, job.is_new, job.found.state), 202)
+    job = await _jobs(request).spawn(function, await read_body(request), job_id=params.id)
+    response = json_response(Spawned(job.function, job.id, job.is_new, job.found.state), 202)
     path = "/".join(quote(each, safe=":") for each in (job.function, job.id))
     response.headers["Location"] = f"{quote(request.scope.get('root_path', ''))}/v1/jobs/{path}"
     return response
 
 
-@operation("GET", "/v1/jobs/{function}/{id}", NoTerms, JobStatus)
-async def job(request: Request, _: NoTerms) -> Response:
-    """How a job stands: its state, progress, question or error."""
-    return answer((await _job(request)).found)
+@operation("GET", "/v1/jobs/{function}/{id}", NoParams, JobStatus)
+async def job(request: Request, _: NoParams) -> Response:
+    """The status of a job: its state, progress, question or error."""
+    return json_response((await _job(request)).found)
 
 
-@operation("GET", "/v1/jobs/{function}/{id}/events", NoTerms, {"status": JobStatus})
-async def job_events(request: Request, _: NoTerms) -> Response:
-    """Report how a job stands, and then each change, until it has ended."""
+@operation("GET", "/v1/jobs/{function}/{id}/events", NoParams, {"status": JobStatus})
+async def job_events(request: Request, _: NoParams) -> Response:
+    """Report the status of a job, and then each change, until it has ended."""
     found = await _job(request)
 
     async def changes() -> Events:
@@ -107,52 +107,52 @@ async def job_events(request: Request, _: NoTerms) -> Response:
             async for status in statuses:
                 yield "status", status
 
-    return await streamed(request, changes())
+    return await event_stream(request, changes())
 
 
-@operation("GET", "/v1/jobs/{function}/{id}/result", ResultTerms, Any)
-async def job_result(request: Request, params: ResultTerms) -> Response:
-    """Wait for the result of a job. If you disconnect, or the time is over, the job goes on."""
+@operation("GET", "/v1/jobs/{function}/{id}/result", ResultParams, Any)
+async def job_result(request: Request, params: ResultParams) -> Response:
+    """Wait for the result of a job. If you disconnect, or the timeout expires, the job continues."""
     found = await _job(request)
     timeout_s = params.timeout_s or gateway_of(request).network.config.request_timeout_s
     try:
-        result = await while_wanted(request, found.result_json(None if found.found.has_ended else timeout_s))
+        result = await while_connected(request, found.result_json(None if found.found.has_ended else timeout_s))
     except RequestTimeout as error:
         raise RequestTimeout(f"{error} (ask again, or wait longer with ?timeout_s=)") from None
-    return _json_answer(request, result)
+    return _raw_json_response(request, result)
 
 
-@operation("GET", "/v1/jobs/{function}/{id}/arguments", NoTerms, Any)
-async def job_arguments(request: Request, _: NoTerms) -> Response:
+@operation("GET", "/v1/jobs/{function}/{id}/arguments", NoParams, Any)
+async def job_arguments(request: Request, _: NoParams) -> Response:
     """The arguments of a job; null once it is done."""
-    return _json_answer(request, await (await _job(request)).arguments_json() or b"null")
+    return _raw_json_response(request, await (await _job(request)).arguments_json() or b"null")
 
 
-@operation("GET", "/v1/jobs/{function}/{id}/steps", NoTerms, list[JobStep])
-async def job_steps(request: Request, _: NoTerms) -> Response:
+@operation("GET", "/v1/jobs/{function}/{id}/steps", NoParams, list[JobStep])
+async def job_steps(request: Request, _: NoParams) -> Response:
     """The last steps of a job, with their nodes and times."""
-    return answer(await (await _job(request)).steps())
+    return json_response(await (await _job(request)).steps())
 
 
-@operation("POST", "/v1/jobs/{function}/{id}/answer", AnswerTerms, JobStatus, takes_json=True)
-async def answer_job(request: Request, params: AnswerTerms) -> Response:
+@operation("POST", "/v1/jobs/{function}/{id}/answer", AnswerParams, JobStatus, takes_json=True)
+async def answer_job(request: Request, params: AnswerParams) -> Response:
     """Answer the question of a job, with a JSON value that fits the schema in its status."""
     found = await _job(request)
-    await found.answer_json(await body_of(request), params.question_id)
-    return answer(await found.status())
+    await found.answer_json(await read_body(request), params.question_id)
+    return json_response(await found.status())
 
 
-@operation("POST", "/v1/jobs/{function}/{id}/cancel", NoTerms, JobStatus)
-async def cancel_job(request: Request, _: NoTerms) -> Response:
+@operation("POST", "/v1/jobs/{function}/{id}/cancel", NoParams, JobStatus)
+async def cancel_job(request: Request, _: NoParams) -> Response:
     """Cancel a job. One that has ended stays as it is, which its state shows."""
     found = await _job(request)
     await found.cancel()
-    return answer(await found.status())
+    return json_response(await found.status())
 
 
-@operation("POST", "/v1/jobs/{function}/{id}/retry", NoTerms, JobStatus)
-async def retry_job(request: Request, _: NoTerms) -> Response:
+@operation("POST", "/v1/jobs/{function}/{id}/retry", NoParams, JobStatus)
+async def retry_job(request: Request, _: NoParams) -> Response:
     """Continue a failed or cancelled job from its recorded steps."""
     found = await _job(request)
     await found.retry()
-    return answer(await found.status())
+    return json_response(await found.status())

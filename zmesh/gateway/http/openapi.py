@@ -1,4 +1,8 @@
-"""Each function as an operation of its own in OpenAPI, in a form that generators of clients can use."""
+"""Adds each function of the mesh to the OpenAPI document, as an operation of its own.
+
+A client that is generated from the document then has one typed method per function. The functions' JSON schemas are
+rewritten into the subset that such generators understand.
+"""
 
 from __future__ import annotations
 
@@ -14,21 +18,21 @@ from zmesh import FunctionInfo
 _COMPONENTS: Final = "#/components/schemas/"
 _WITH_SCHEMA: Final = ("items", "additionalProperties", "propertyNames", "not")
 _WITH_SCHEMAS: Final = ("anyOf", "oneOf", "allOf", "prefixItems")
-_TERMS: Final = ("timeout_s", "idempotent")  # of the operation ``request``, which most calls need
+_COMMON_PARAMS: Final = ("timeout_s", "idempotent")  # of the operation ``request``, which most calls need
 
 
 def add_functions(description: dict[str, Any], functions: Iterable[FunctionInfo]) -> None:
     """Add operations to the description of the gateway. OpenAPI prefers their paths to ``/v1/request/{to}``."""
     general = description["paths"]["/v1/request/{to}"]["post"]
-    params = [each for each in general["parameters"] if each["name"] in _TERMS]
+    params = [each for each in general["parameters"] if each["name"] in _COMMON_PARAMS]
     schemas = _Schemas(description["components"]["schemas"])
-    names = set[str]()
+    names: set[str] = set()
     for info in functions:
         name = "_".join(["call", *re.findall(r"[A-Za-z0-9]+", info.name)])
         if _folded(name) in names or name == "call":
             name += f"_{zlib.crc32(info.name.encode()):08x}"
         names.add(_folded(name))
-        with contextlib.suppress(RecursionError):  # any agent can describe itself as it likes
+        with contextlib.suppress(RecursionError):  # the schema comes from another agent, and may be too deep
             operation = _operation(info, name, schemas, general["responses"]["default"]["content"])
             description["paths"][f"/v1/request/{quote(info.name, safe='')}"] = {
                 "post": operation | {"parameters": params}
@@ -38,7 +42,7 @@ def add_functions(description: dict[str, Any], functions: Iterable[FunctionInfo]
 
 
 def _add_jobs(paths: dict[str, Any], info: FunctionInfo, suffix: str, call: dict[str, object], result: object) -> None:
-    """The two operations of jobs that have the function's own types."""
+    """Add the two operations on jobs that have the function's own types: spawning, and waiting for the result."""
     path = f"/v1/jobs/{quote(info.name, safe='')}"
     spawn = paths["/v1/jobs/{function}"]["post"]
     wait = paths["/v1/jobs/{function}/{id}/result"]["get"]
@@ -53,7 +57,7 @@ def _add_jobs(paths: dict[str, Any], info: FunctionInfo, suffix: str, call: dict
 
 
 def _folded(name: str) -> str:
-    """Generators make files and classes of names, for which ``getUser`` and ``get_user`` are the same."""
+    """A name as generators compare it: ``getUser`` and ``get_user`` would become the same file or class."""
     return name.replace("_", "").lower()
 
 
@@ -103,26 +107,29 @@ class _Schemas:
                 schema[key] = [self.of(each) for each in schema[key]]
         if isinstance(schema.get("properties"), dict):
             schema["properties"] = {name: self.of(each) for name, each in schema["properties"].items()}
-        return self._placed(_for_generators(schema))
+        return self._as_reference(_for_generators(schema))
 
-    def _placed(self, schema: dict[str, Any]) -> dict[str, Any]:
+    def _as_reference(self, schema: dict[str, Any]) -> dict[str, Any]:
         title = re.sub(r"[^A-Za-z0-9]", "", str(schema.pop("title", "")))
         if not title or not ("properties" in schema or "enum" in schema):
             return schema
-        beside: dict[str, Any] = {key: schema.pop(key) for key in ("default", "x-default") if key in schema}
-        if (name := self._names.get(key := f"{title} {sorted(schema.items())!r}")) is None:
+        siblings: dict[str, Any] = {key: schema.pop(key) for key in ("default", "x-default") if key in schema}
+        identity = f"{title} {sorted(schema.items())!r}"
+        name = self._names.get(identity)
+        if name is None:
             name = title
             number = 1
             while _folded(name) in self._taken:
-                name = f"{title}{(number := number + 1)}"
+                number += 1
+                name = f"{title}{number}"
             self._taken.add(_folded(name))
-            self._names[key] = name
+            self._names[identity] = name
             self._components[name] = {"title": name, **schema}
-        return {"$ref": _COMPONENTS + name, **beside}
+        return {"$ref": _COMPONENTS + name, **siblings}
 
 
 def _for_generators(schema: dict[str, Any]) -> dict[str, Any]:
-    """The same meaning, without what generators refuse."""
+    """Rewrite the constructs that generators refuse into equivalent ones."""
     if schema.get("items") is False:  # ``maxItems`` says the same
         del schema["items"]
     if schema.get("type") == "array" and not schema.get("prefixItems"):

@@ -20,14 +20,14 @@ from zmesh.gateway.services.functions import Problem
 
 Handler = Callable[[Request, Any], Awaitable[Response]]
 HandlerT = TypeVar("HandlerT", bound=Handler)
-TermsT = TypeVar("TermsT", bound="Terms")
+ParamsT = TypeVar("ParamsT", bound="QueryParams")
 
 
-class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class QueryParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The query parameters of an operation. The ``Meta`` of each field describes it."""
 
 
-def terms_of(request: Request, kind: type[TermsT]) -> TermsT:
+def parse_params(request: Request, kind: type[ParamsT]) -> ParamsT:
     """Parse the query parameters of a request. Raises ``UsageError``."""
     given = dict(request.query_params)
     try:
@@ -42,11 +42,11 @@ def terms_of(request: Request, kind: type[TermsT]) -> TermsT:
             with contextlib.suppress(msgspec.ValidationError):
                 msgspec.convert({name: value}, kind, strict=False)
                 continue
-            raise UsageError(f"{name} is {_wanted(schemas[name], components)}, not {value!r:.80}") from None
+            raise UsageError(f"{name} is {_valid_values(schemas[name], components)}, not {value!r:.80}") from None
         raise
 
 
-def _wanted(schema: Mapping[str, Any], components: Mapping[str, Any]) -> str:
+def _valid_values(schema: Mapping[str, Any], components: Mapping[str, Any]) -> str:
     """The valid values of a parameter, in words."""
     if "anyOf" in schema:  # an optional type
         schema = next(each for each in schema["anyOf"] if each.get("type") != "null")
@@ -69,14 +69,14 @@ class Payload(msgspec.Struct, frozen=True):
 
 
 class Operation(msgspec.Struct, frozen=True):
-    """One operation.
+    """One route of the HTTP API, with all that is needed to serve it and to describe it in OpenAPI.
 
-    ``answer`` is the type of its JSON, ``Payload``, or a mapping of a stream's events to their types.
+    ``answer`` is the type of its JSON response, or ``Payload``, or a mapping of a stream's events to their types.
     """
 
     method: str
     path: str
-    params: type[Terms]
+    params: type[QueryParams]
     answer: Any
     handler: Handler
     status: int = 200
@@ -87,7 +87,7 @@ class Operation(msgspec.Struct, frozen=True):
         """The Starlette route."""
 
         async def endpoint(request: Request) -> Response:
-            return await self.handler(request, terms_of(request, self.params))
+            return await self.handler(request, parse_params(request, self.params))
 
         return Route(self.path, endpoint, methods=[self.method], name=self.handler.__name__)
 
@@ -96,7 +96,7 @@ OPERATIONS: Final[list[Operation]] = []
 
 
 def operation(
-    method: str, path: str, params: type[Terms], answer: Any, *, status: int = 200, **body: bool
+    method: str, path: str, params: type[QueryParams], answer: Any, *, status: int = 200, **body: bool
 ) -> Callable[[HandlerT], HandlerT]:
     """Register the decorated function as an operation. Its docstring is the description in OpenAPI.
 
@@ -118,7 +118,7 @@ _PAYLOAD: Final = {**_BYTES, "text/plain": {"schema": {"type": "string"}}, "appl
 _COMPONENTS: Final = "#/components/schemas/{name}"
 
 
-def description(operations: Iterable[Operation]) -> dict[str, Any]:
+def openapi_document(operations: Iterable[Operation]) -> dict[str, Any]:
     """Describe the operations in OpenAPI 3.1."""
     operations = list(operations)
     types = dict.fromkeys([Problem, *(each.params for each in operations)])
@@ -130,9 +130,9 @@ def description(operations: Iterable[Operation]) -> dict[str, Any]:
     paths: dict[str, dict[str, object]] = {}
     for each in operations:
         path = re.sub(r"\{(\w+):path\}", r"{\1}", each.path)
-        paths.setdefault(path, {})[each.method.lower()] = _described(each, path, schema_of, components)
+        paths.setdefault(path, {})[each.method.lower()] = _describe_operation(each, path, schema_of, components)
     for kind in types:
-        if isinstance(kind, type) and issubclass(kind, Terms | Payload):
+        if isinstance(kind, type) and issubclass(kind, QueryParams | Payload):
             components.pop(kind.__name__, None)  # already included in the operations
     return {
         "openapi": "3.1.0",
@@ -154,7 +154,9 @@ def _loosen_tuples(part: object) -> None:
             _loosen_tuples(each)
 
 
-def _described(each: Operation, path: str, schema_of: Mapping[Any, Any], components: Mapping[str, Any]) -> object:
+def _describe_operation(
+    each: Operation, path: str, schema_of: Mapping[Any, Any], components: Mapping[str, Any]
+) -> object:
     text = inspect.getdoc(each.handler) or ""
     summary, _, more = text.partition("\n\n")
     params = components[each.params.__name__]

@@ -1,4 +1,8 @@
-"""The HTTP API, below ``/v1/``. Its operations match the commands of ``zmesh`` with the same names."""
+"""The HTTP API for nodes, messages, groups and shared state, below ``/v1/``.
+
+Its operations match the commands of ``zmesh`` with the same names. OpenAPI shows the names and docstrings of the
+handlers and of the response structures, so those names are part of the API.
+"""
 
 from __future__ import annotations
 
@@ -35,48 +39,49 @@ from zmesh import (
 )
 from zmesh.base.model import destination, payload_fields
 from zmesh.functions.encoding import is_json
-from zmesh.gateway.http.context import NoSuchKey, caller_of, gateway_of
+from zmesh.gateway.errors import KeyNotFound, Unauthenticated
+from zmesh.gateway.http.context import caller_of, gateway_of
 from zmesh.gateway.http.openapi import add_functions
-from zmesh.gateway.http.operations import OPERATIONS, Payload, Terms, description, operation
-from zmesh.gateway.http.sse import EVENTS, Events, streamed, streamed_lines, while_wanted
+from zmesh.gateway.http.operations import OPERATIONS, Payload, QueryParams, openapi_document, operation
+from zmesh.gateway.http.sse import EVENTS, Events, event_stream, json_lines_stream, while_connected
 from zmesh.gateway.json_input import for_json
-from zmesh.gateway.limits import MIB, Body
-from zmesh.gateway.services.authorization import NotLetIn
+from zmesh.gateway.limits import MIB, PayloadReservation
 from zmesh.gateway.services.functions import (
-    chosen,
+    call_function,
+    capability_destination,
     function_at,
     functions_for,
     is_hidden,
-    values_of,
+    suggesting_names,
     visible_events,
-    with_nearest,
     with_progress,
 )
-from zmesh.gateway.services.state import STRONG, OutsiderState
+from zmesh.gateway.services.state import STRONG, ClientState
 from zmesh.security import Act
 
 Seconds = Annotated[float, Meta(gt=0)]
-PART_S: Final = 30.0  # the longest pause between two parts of a payload
-AHEAD: Final = 1000  # messages that may wait for a slow listener before some are dropped
-AHEAD_BYTES: Final = 8 * MIB  # the same in bytes
+BODY_IDLE_TIMEOUT_S: Final = 30.0  # the longest pause between two parts of a payload
+MAX_BACKLOG: Final = 1000  # messages that may wait for a slow listener before some are dropped
+MAX_BACKLOG_BYTES: Final = 8 * MIB  # the same in bytes
 
 
-class NoTerms(Terms, frozen=True):
+class NoParams(QueryParams, frozen=True):
     """No parameters."""
 
 
-def answer(value: object, status: int = 200) -> Response:
+def json_response(value: object, status: int = 200) -> Response:
     """Respond with a value as JSON."""
     return Response(msgspec.json.encode(value), status, media_type="application/json")
 
 
-def payload_answer(request: Request, payload: bytes, headers: dict[str, str] | None = None) -> Response:
-    """Respond with bytes, and the media type that fits them: a JSON object or list, a text, or bytes.
+def payload_response(request: Request, payload: bytes, headers: dict[str, str] | None = None) -> Response:
+    """Respond with bytes, and the media type that fits them: a JSON object or list, plain text, or bytes.
 
-    Raises ``TooMuch``, because the caller may read them slowly, and ``NotLetIn`` if its token has ended meanwhile.
+    Raises ``Overloaded``, because the caller may read them slowly, and ``Unauthenticated`` if its token has ended
+    meanwhile.
     """
     caller_of(request).check_valid()
-    body: Body = request.scope["state"]["body"]
+    body: PayloadReservation = request.scope["state"]["body"]
     body.grow(len(payload))
     media_type = "text/plain; charset=utf-8"
     try:
@@ -91,24 +96,26 @@ def payload_answer(request: Request, payload: bytes, headers: dict[str, str] | N
     return Response(payload, headers=headers, media_type=media_type)
 
 
-async def body_of(request: Request) -> bytes:
-    """Read the payload of a request. Raises ``MessageTooLarge``, ``TooMuch``, ``UsageError``."""
-    most = gateway_of(request).network.config.max_message_bytes
-    body: Body = request.scope["state"]["body"]
+async def read_body(request: Request) -> bytes:
+    """Read the payload of a request. Raises ``MessageTooLarge``, ``Overloaded``, ``UsageError``."""
+    max_bytes = gateway_of(request).network.config.max_message_bytes
+    body: PayloadReservation = request.scope["state"]["body"]
     parts = bytearray()
     declared = request.headers.get("content-length", "0")
-    if declared.isdecimal() and int(declared) > most:  # refused before it is sent
-        raise MessageTooLarge(f"a payload has {most:,} bytes at most here")
+    if declared.isdecimal() and int(declared) > max_bytes:  # refused before it is sent
+        raise MessageTooLarge(f"a payload has {max_bytes:,} bytes at most here")
     try:
-        async with asyncio.timeout(PART_S) as limit:
+        async with asyncio.timeout(BODY_IDLE_TIMEOUT_S) as limit:
             async for part in request.stream():
                 body.grow(len(part))
                 parts += part
-                if len(parts) > most:
-                    raise MessageTooLarge(f"a payload has {most:,} bytes at most here")
-                limit.reschedule(asyncio.get_running_loop().time() + PART_S)
+                if len(parts) > max_bytes:
+                    raise MessageTooLarge(f"a payload has {max_bytes:,} bytes at most here")
+                limit.reschedule(asyncio.get_running_loop().time() + BODY_IDLE_TIMEOUT_S)
     except TimeoutError:
-        raise UsageError(f"the rest of the payload did not arrive: nothing came for {PART_S:g} s") from None
+        raise UsageError(
+            f"the rest of the payload did not arrive: nothing came for {BODY_IDLE_TIMEOUT_S:g} s"
+        ) from None
     caller_of(request).check_valid()  # the payload may have taken long
     return bytes(parts)
 
@@ -116,7 +123,7 @@ async def body_of(request: Request) -> bytes:
 # -- nodes and agents --------------------------------------------------------------------------------------------------
 
 
-class AgentsTerms(Terms, frozen=True):
+class AgentsParams(QueryParams, frozen=True):
     capability: Annotated[str | None, Meta(description="only those with this capability")] = None
 
 
@@ -129,27 +136,27 @@ class Change(msgspec.Struct, frozen=True, omit_defaults=True):
     reason: str = ""
 
 
-@operation("GET", "/v1/nodes", NoTerms, list[NodeInfo])
-async def nodes(request: Request, _: NoTerms) -> Response:
+@operation("GET", "/v1/nodes", NoParams, list[NodeInfo])
+async def nodes(request: Request, _: NoParams) -> Response:
     """The nodes of the mesh."""
-    return answer(gateway_of(request).network.registry.nodes())
+    return json_response(gateway_of(request).network.registry.nodes())
 
 
-@operation("GET", "/v1/agents", AgentsTerms, list[AgentNode])
-async def agents(request: Request, params: AgentsTerms) -> Response:
+@operation("GET", "/v1/agents", AgentsParams, list[AgentNode])
+async def agents(request: Request, params: AgentsParams) -> Response:
     """The agents of the mesh."""
     found = gateway_of(request).network.registry.agents(capability=params.capability)
-    return answer([agent for agent in found if not is_hidden(caller_of(request), agent)])
+    return json_response([agent for agent in found if not is_hidden(caller_of(request), agent)])
 
 
-@operation("GET", "/v1/functions", NoTerms, list[FunctionInfo])
-async def functions(request: Request, _: NoTerms) -> Response:
+@operation("GET", "/v1/functions", NoParams, list[FunctionInfo])
+async def functions(request: Request, _: NoParams) -> Response:
     """The functions that you may call, with the JSON schemas of their arguments and results."""
-    return answer(await functions_for(caller_of(request)))
+    return json_response(await functions_for(caller_of(request)))
 
 
-@operation("GET", "/v1/events", NoTerms, {"change": Change})
-async def events(request: Request, _: NoTerms) -> Response:
+@operation("GET", "/v1/events", NoParams, {"change": Change})
+async def events(request: Request, _: NoParams) -> Response:
     """List the nodes and agents, then report each change."""
 
     async def changes() -> Events:
@@ -157,7 +164,7 @@ async def events(request: Request, _: NoTerms) -> Response:
             async for event in found:
                 yield "change", _change(event)
 
-    return await streamed(request, changes())
+    return await event_stream(request, changes())
 
 
 def _change(event: RegistryEvent) -> Change:
@@ -167,26 +174,26 @@ def _change(event: RegistryEvent) -> Change:
 # -- messages ----------------------------------------------------------------------------------------------------------
 
 
-class ChoiceTerms(Terms, frozen=True):
+class ChoiceParams(QueryParams, frozen=True):
     """The parameters for choosing an agent by capability."""
 
     choice: Annotated[Choice, Meta(description="how an agent with the capability is chosen")] = Choice.ROUND_ROBIN
     key: Annotated[str, Meta(description="for the choices rendezvous and sticky: the same agent for the same key")] = ""
 
 
-class RequestTerms(ChoiceTerms, frozen=True):
+class RequestParams(ChoiceParams, frozen=True):
     timeout_s: Annotated[Seconds | None, Meta(description="how long to wait for the answer")] = None
     idempotent: Annotated[bool, Meta(description="another agent may be asked if the first is lost")] = False
 
 
-class StreamTerms(RequestTerms, frozen=True):
+class StreamParams(RequestParams, frozen=True):
     idle_timeout_s: Annotated[Seconds | None, Meta(description="the longest silence of the agent")] = None
 
 
 Priority = Annotated[Literal["low", "normal", "high", "critical"], Meta(description="urgent ones overtake others")]
 
 
-class SendTerms(ChoiceTerms, frozen=True):
+class SendParams(ChoiceParams, frozen=True):
     durable: Annotated[bool, Meta(description="store it first: it arrives even after restarts")] = False
     until: Annotated[
         Literal["sent", "delivered", "handled"],
@@ -210,7 +217,7 @@ class Item(msgspec.Struct, frozen=True):
     encoding: Literal["utf-8", "base64"]
 
 
-def destination_of(request: Request, params: ChoiceTerms) -> int | Capability:
+def destination_of(request: Request, params: ChoiceParams) -> int | Capability:
     """The destination of a message, if the caller may send there. Raises ``Refused``, ``UsageError``."""
     to = destination(request.path_params["to"])
     if isinstance(to, int):
@@ -218,17 +225,17 @@ def destination_of(request: Request, params: ChoiceTerms) -> int | Capability:
         return to
     caller_of(request).check(Act.ASK, to.name)
     choice = params.choice if "choice" in request.query_params else None
-    return chosen(gateway_of(request).network, to.name, choice, params.key)
+    return capability_destination(gateway_of(request).network, to.name, choice, params.key)
 
 
-@operation("POST", "/v1/request/{to:path}", RequestTerms, Payload, has_body=True)
-async def request(request: Request, params: RequestTerms) -> Response:
+@operation("POST", "/v1/request/{to:path}", RequestParams, Payload, has_body=True)
+async def request(request: Request, params: RequestParams) -> Response:
     """Send a request to an agent, and return its answer.
 
     ``to`` is the id of an agent, a capability, or the name of a function. If you disconnect, the handler is cancelled.
     """
     to = destination_of(request, params)
-    payload = await body_of(request)
+    payload = await read_body(request)
     network = gateway_of(request).network
     caller = caller_of(request)
     agent = await gateway_of(request).agent_of(caller)
@@ -238,24 +245,26 @@ async def request(request: Request, params: RequestTerms) -> Response:
         for info in await network.functions(name):
             if info.stream or wants_events:
                 events = _call(request, agent, to, info, payload, params)
-                return await (streamed if wants_events else streamed_lines)(request, events)
+                if wants_events:
+                    return await event_stream(request, events)
+                return await json_lines_stream(request, events)
     timeout_s = params.timeout_s or network.config.request_timeout_s
     options: RequestOptions = {"idempotent": True} if params.idempotent else {}
-    with with_nearest(caller, to):
-        reply = await while_wanted(request, agent.request(to, payload, timeout_s=timeout_s, **options))
+    with suggesting_names(caller, to):
+        reply = await while_connected(request, agent.request(to, payload, timeout_s=timeout_s, **options))
     headers = {"Zmesh-Agent": str(reply.from_agent)}
     if name is not None:
         headers["Content-Type"] = "application/json" if is_json(payload) else "application/vnd.msgpack"
-    return payload_answer(request, reply.payload, headers)
+    return payload_response(request, reply.payload, headers)
 
 
 async def _call(
-    request: Request, agent: Agent, to: int | Capability, info: FunctionInfo, arguments: bytes, params: RequestTerms
+    request: Request, agent: Agent, to: int | Capability, info: FunctionInfo, arguments: bytes, params: RequestParams
 ) -> Events:
     """A function's call as events. Without ``timeout_s`` it lasts as long as the function shows signs of work."""
     idle_s = None if params.timeout_s else gateway_of(request).network.config.request_timeout_s
     call = partial(
-        values_of,
+        call_function,
         agent,
         to,
         info,
@@ -265,7 +274,7 @@ async def _call(
         idempotent=params.idempotent,
     )
     has_progress = EVENTS in request.headers.get("accept", "")
-    with with_nearest(caller_of(request), to):
+    with suggesting_names(caller_of(request), to):
         async with contextlib.aclosing(with_progress(call) if has_progress else call()) as values:
             async for value in values:
                 if isinstance(value, Progress):
@@ -274,14 +283,15 @@ async def _call(
                     yield "item" if info.stream else "result", value
 
 
-@operation("POST", "/v1/stream/{to:path}", StreamTerms, {"item": Item}, has_body=True)
-async def stream(request: Request, params: StreamTerms) -> Response:
+@operation("POST", "/v1/stream/{to:path}", StreamParams, {"item": Item}, has_body=True)
+async def stream(request: Request, params: StreamParams) -> Response:
     """Send a request to an agent, and return its answer as a stream of items."""
-    to, payload = destination_of(request, params), await body_of(request)
+    to = destination_of(request, params)
+    payload = await read_body(request)
     agent = await gateway_of(request).agent_of(caller_of(request))
 
     async def items() -> Events:
-        with with_nearest(caller_of(request), to):
+        with suggesting_names(caller_of(request), to):
             async with agent.stream(
                 to,
                 payload,
@@ -292,35 +302,35 @@ async def stream(request: Request, params: StreamTerms) -> Response:
                 async for item in found:
                     yield "item", payload_fields(item)
 
-    return await streamed(request, items())
+    return await event_stream(request, items())
 
 
-@operation("POST", "/v1/send/{to:path}", SendTerms, Sent, status=202, has_body=True)
-async def send(request: Request, params: SendTerms) -> Response:
+@operation("POST", "/v1/send/{to:path}", SendParams, Sent, status=202, has_body=True)
+async def send(request: Request, params: SendParams) -> Response:
     """Send a message to an agent."""
     to = destination_of(request, params)
-    payload = await body_of(request)
+    payload = await read_body(request)
     agent = await gateway_of(request).agent_of(caller_of(request))
     priority = MessagePriority[params.priority.upper()]
-    with with_nearest(caller_of(request), to):
+    with suggesting_names(caller_of(request), to):
         receipt = await agent.send(to, payload, priority=priority, ttl_ms=params.ttl_ms, durable=params.durable)
     if params.until == "delivered":
-        await while_wanted(request, receipt.delivered(params.timeout_s))
+        await while_connected(request, receipt.delivered(params.timeout_s))
     elif params.until == "handled":
-        await while_wanted(request, receipt.handled(params.timeout_s))
-    return answer(Sent(receipt.message_id), 202)
+        await while_connected(request, receipt.handled(params.timeout_s))
+    return json_response(Sent(receipt.message_id), 202)
 
 
 # -- groups ------------------------------------------------------------------------------------------------------------
 
 
-class PublishTerms(Terms, frozen=True):
+class PublishParams(QueryParams, frozen=True):
     key: Annotated[str, Meta(description="what it is about: publishers keep the last message of each key")] = ""
     durable: Annotated[bool, Meta(description="store copies for all members: they arrive even after restarts")] = False
     priority: Priority = "normal"
 
 
-class ListenTerms(Terms, frozen=True):
+class ListenParams(QueryParams, frozen=True):
     last: Annotated[int, Meta(ge=0, description="begin with this many of the messages that publishers keep")] = 0
     last_values: Annotated[bool, Meta(description="begin with the last message of each key that they keep")] = False
     newest: Annotated[bool, Meta(description="when one event is sent, go on with the newest message")] = False
@@ -345,89 +355,105 @@ class Missed(msgspec.Struct, frozen=True):
     count: int
 
 
-@operation("POST", "/v1/publish/{group:path}", PublishTerms, Sent, status=202, has_body=True)
-async def publish(request: Request, params: PublishTerms) -> Response:
+@operation("POST", "/v1/publish/{group:path}", PublishParams, Sent, status=202, has_body=True)
+async def publish(request: Request, params: PublishParams) -> Response:
     """Publish a message to a group."""
     group = request.path_params["group"]
     caller_of(request).check(Act.PUBLISH, group)
-    payload = await body_of(request)
+    payload = await read_body(request)
     agent = await gateway_of(request).agent_of(caller_of(request))
     priority = MessagePriority[params.priority.upper()]
     receipt = await agent.publish(group, payload, key=params.key, priority=priority, durable=params.durable)
-    return answer(Sent(receipt.message_id), 202)
+    return json_response(Sent(receipt.message_id), 202)
 
 
-@operation("GET", "/v1/listen/{group:path}", ListenTerms, {"message": Message, "missed": Missed})
-async def listen(request: Request, params: ListenTerms) -> Response:
+@operation("GET", "/v1/listen/{group:path}", ListenParams, {"message": Message, "missed": Missed})
+async def listen(request: Request, params: ListenParams) -> Response:
     """Receive the messages that are published to a group, or to all groups that match a pattern: ``sensors.>``."""
     group = request.path_params["group"]
     caller_of(request).check(Act.SUBSCRIBE, group)
-    return await streamed(request, _heard(request, group, params))
+    return await event_stream(request, _group_events(request, group, params))
 
 
 class _Backlog:
-    """The messages that wait for a listener, urgent ones first. The oldest are dropped: nobody waits for a browser."""
+    """The messages that wait for an HTTP listener, urgent ones first.
 
-    def __init__(self, *, is_newest: bool) -> None:
+    When it is full, the oldest message is dropped, so that a slow browser never delays a publisher.
+    """
+
+    def __init__(self, *, is_conflating: bool) -> None:
         self.missed = 0
-        self.news = asyncio.Event()
-        self._is_newest = is_newest
-        self._lanes: tuple[deque[AgentMessage], ...] = deque(), deque()  # ordinary, and urgent
+        self.wakeup = asyncio.Event()
+        self._is_conflating = is_conflating
+        self._ordinary: deque[AgentMessage] = deque()
+        self._urgent: deque[AgentMessage] = deque()
         self._size = 0
         self._is_idle = asyncio.Event()
 
     def add(self, message: AgentMessage) -> Awaitable[None] | None:
-        """The handler. It is done with a newest message when all are sent, so that the next one is new."""
+        """Handle a message of the group.
+
+        For a conflating listener the handler lasts until the backlog is empty, so that the next message is the latest
+        one.
+        """
         self._size += len(message.payload)
-        while (count := sum(map(len, self._lanes))) >= AHEAD or (self._size > AHEAD_BYTES and count):
-            self._size -= len((self._lanes[0] or self._lanes[1]).popleft().payload)
+        while self._must_drop():
+            dropped = (self._ordinary or self._urgent).popleft()
+            self._size -= len(dropped.payload)
             self.missed += 1
-        self._lanes[message.priority >= MessagePriority.HIGH].append(message)
-        self.news.set()
+        if message.priority >= MessagePriority.HIGH:
+            self._urgent.append(message)
+        else:
+            self._ordinary.append(message)
+        self.wakeup.set()
         self._is_idle.clear()
-        return self._until_idle() if self._is_newest and message.group and not message.is_durable else None
+        return self._until_idle() if self._is_conflating and message.group and not message.is_durable else None
+
+    def _must_drop(self) -> bool:
+        count = len(self._ordinary) + len(self._urgent)
+        return count >= MAX_BACKLOG or (count > 0 and self._size > MAX_BACKLOG_BYTES)
 
     async def _until_idle(self) -> None:
         await self._is_idle.wait()
 
     def miss(self, gap: MissedMessages) -> None:
         self.missed += gap.count
-        self.news.set()
+        self.wakeup.set()
 
     def take(self) -> AgentMessage | None:
-        """The next message; None if the listener has all."""
-        if lane := self._lanes[1] or self._lanes[0]:
-            self._size -= len(lane[0].payload)
-            return lane.popleft()
-        self.rest()
+        """The next message; None if the backlog is empty."""
+        if queue := self._urgent or self._ordinary:
+            self._size -= len(queue[0].payload)
+            return queue.popleft()
+        self.mark_idle()
         return None
 
-    def rest(self) -> None:
-        self.news.clear()
+    def mark_idle(self) -> None:
+        self.wakeup.clear()
         self._is_idle.set()
 
 
-async def _heard(request: Request, group: str, params: ListenTerms) -> Events:
-    backlog = _Backlog(is_newest=params.newest)
+async def _group_events(request: Request, group: str, params: ListenParams) -> Events:
+    backlog = _Backlog(is_conflating=params.newest)
     agent = await gateway_of(request).network.register_agent(handler=backlog.add, metadata={"kind": "gateway"})
     try:
         agent.on_missed(backlog.miss)
         await agent.join_group(group, last=params.last, last_values=params.last_values, newest=params.newest)
         while True:
-            await backlog.news.wait()
+            await backlog.wakeup.wait()
             if backlog.missed:
                 count = backlog.missed
                 backlog.missed = 0
                 yield "missed", Missed(count)
             elif (message := backlog.take()) is not None:
-                yield "message", _told(message)
+                yield "message", _message_fields(message)
     finally:
-        backlog.rest()
+        backlog.mark_idle()
         with contextlib.suppress(NetworkError):  # the network may have been left
             await agent.close()
 
 
-def _told(message: AgentMessage) -> dict[str, object]:
+def _message_fields(message: AgentMessage) -> dict[str, object]:
     return {
         "message_id": message.message_id,
         "from_agent": message.from_agent,
@@ -442,19 +468,19 @@ def _told(message: AgentMessage) -> dict[str, object]:
 # -- shared state ------------------------------------------------------------------------------------------------------
 
 
-class StrongTerms(Terms, frozen=True):
+class StrongParams(QueryParams, frozen=True):
     strong: Annotated[bool, Meta(description="use the strong store, which all nodes agree on")] = False
 
 
-class ListTerms(StrongTerms, frozen=True):
+class ListParams(StrongParams, frozen=True):
     prefix: Annotated[str, Meta(description="only keys that begin with this")] = ""
 
 
-class PutTerms(StrongTerms, frozen=True):
+class PutParams(StrongParams, frozen=True):
     ttl_s: Annotated[Seconds | None, Meta(description="remove the key after this time")] = None
 
 
-class AddTerms(Terms, frozen=True):
+class AddParams(QueryParams, frozen=True):
     add: Annotated[int, Meta(description="what to add; less than 0 takes away")] = 1
 
 
@@ -494,35 +520,41 @@ def _value(key: str, kind: str, value: object) -> Value:
     return Value(key, kind, for_json(value))
 
 
-def _shared(request: Request) -> OutsiderState:
-    return OutsiderState(caller_of(request))
+def _state_of(request: Request) -> ClientState:
+    return ClientState(caller_of(request))
 
 
-@operation("GET", "/v1/state", ListTerms, list[Value])
-async def state(request: Request, params: ListTerms) -> Response:
+@operation("GET", "/v1/state", ListParams, list[Value])
+async def state(request: Request, params: ListParams) -> Response:
     """The keys of shared state that you may read, with their values."""
-    return answer([_value(*item) for item in await _shared(request).items(params.prefix, is_strong=params.strong)])
+    return json_response(
+        [_value(*item) for item in await _state_of(request).items(params.prefix, is_strong=params.strong)]
+    )
 
 
-@operation("GET", "/v1/state/{key:path}", StrongTerms, Payload)
-async def value(request: Request, params: StrongTerms) -> Response:
+@operation("GET", "/v1/state/{key:path}", StrongParams, Payload)
+async def value(request: Request, params: StrongParams) -> Response:
     """The value of a key: bytes unchanged, everything else as JSON."""
     key = request.path_params["key"]
-    headers = dict[str, str]()
-    found = list[Any]()
+    headers: dict[str, str] = {}
+    found: list[Any] = []
     if params.strong:
-        if (item := await _shared(request).get_strong(key)) is not None:
+        if (item := await _state_of(request).get_strong(key)) is not None:
             found = [item[0]]
             headers = {"ETag": f'"{item[1]}"'}
     else:
-        kinds = await _shared(request).contents(key)
+        kinds = await _state_of(request).contents(key)
         found = [kinds["versioned"]] if "versioned" in kinds else list(kinds.values())  # the value that ``put`` wrote
     if not found:
-        raise NoSuchKey(f"there is nothing under {key!r}" + ("" if params.strong else ", unless it is a strong key"))
-    return payload_answer(request, found[0], headers) if isinstance(found[0], bytes) else answer(for_json(found[0]))
+        raise KeyNotFound(f"there is nothing under {key!r}" + ("" if params.strong else ", unless it is a strong key"))
+    return (
+        payload_response(request, found[0], headers)
+        if isinstance(found[0], bytes)
+        else json_response(for_json(found[0]))
+    )
 
 
-def _condition(request: Request, params: StrongTerms) -> int | None:
+def _condition(request: Request, params: StrongParams) -> int | None:
     """The revision that a strong key must still have; 0 means that it must not exist. Raises ``UsageError``."""
     unwanted = request.headers.get("if-none-match")
     wanted = request.headers.get("if-match")
@@ -540,78 +572,80 @@ def _condition(request: Request, params: StrongTerms) -> int | None:
     return int(revision)
 
 
-@operation("PUT", "/v1/state/{key:path}", PutTerms, Written, has_body=True)
-async def put(request: Request, params: PutTerms) -> Response:
+@operation("PUT", "/v1/state/{key:path}", PutParams, Written, has_body=True)
+async def put(request: Request, params: PutParams) -> Response:
     """Write bytes under a key.
 
     A strong key can be written only if nobody has changed it: send the ``ETag`` that it was read with as ``If-Match``,
     or ``If-None-Match: *`` for a key that must be new. Else the status is 412. For this you must be allowed to read it.
     """
     key = request.path_params["key"]
-    shared = _shared(request)
-    shared.check_write(key)
-    payload = await body_of(request)
+    store = _state_of(request)
+    store.check_write(key)
+    payload = await read_body(request)
     revision = _condition(request, params)
     if params.strong:
-        written = await shared.put_strong(key, payload, ttl_s=params.ttl_s, revision=revision)
+        written = await store.put_strong(key, payload, ttl_s=params.ttl_s, revision=revision)
     else:
-        written = await shared.replace(key, payload, ttl_s=params.ttl_s)
-    return answer(Written(key, written.version))
+        written = await store.replace(key, payload, ttl_s=params.ttl_s)
+    return json_response(Written(key, written.version))
 
 
-@operation("DELETE", "/v1/state/{key:path}", StrongTerms, Deleted)
-async def delete(request: Request, params: StrongTerms) -> Response:
+@operation("DELETE", "/v1/state/{key:path}", StrongParams, Deleted)
+async def delete(request: Request, params: StrongParams) -> Response:
     """Remove a key. With ``If-Match``, a strong key is only removed if it has not changed."""
     key = request.path_params["key"]
-    shared = _shared(request)
+    store = _state_of(request)
     revision = _condition(request, params)
-    was_there = await (shared.delete_strong(key, revision=revision) if params.strong else shared.delete(key))
-    return answer(Deleted(key, was_there))
+    was_there = await (store.delete_strong(key, revision=revision) if params.strong else store.delete(key))
+    return json_response(Deleted(key, was_there))
 
 
-@operation("POST", "/v1/counter/{key:path}", AddTerms, int | None)
-async def counter(request: Request, params: AddTerms) -> Response:
+@operation("POST", "/v1/counter/{key:path}", AddParams, int | None)
+async def counter(request: Request, params: AddParams) -> Response:
     """Add to a counter, and return its value: null if you may write but not read it."""
-    return answer(await _shared(request).add(request.path_params["key"], params.add))
+    return json_response(await _state_of(request).add(request.path_params["key"], params.add))
 
 
-@operation("GET", "/v1/watch", ListTerms, {"value": Value})
-async def watch(request: Request, params: ListTerms) -> Response:
+@operation("GET", "/v1/watch", ListParams, {"value": Value})
+async def watch(request: Request, params: ListParams) -> Response:
     """List the keys with this prefix and their values, then report each change. A strong key must be named in full."""
-    return await streamed(request, (_strong_changes if params.strong else _changes)(_shared(request), params.prefix))
+    store = _state_of(request)
+    changes = _strong_changes(store, params.prefix) if params.strong else _changes(store, params.prefix)
+    return await event_stream(request, changes)
 
 
-async def _changes(shared: OutsiderState, prefix: str) -> Events:
-    async with contextlib.aclosing(shared.watch(prefix)) as changes:
+async def _changes(store: ClientState, prefix: str) -> Events:
+    async with contextlib.aclosing(store.watch(prefix)) as changes:
         async for key, contents in changes:
             for kind, found in contents.items() or [("", None)]:
                 yield "value", _value(key, kind, found)
 
 
-async def _strong_changes(shared: OutsiderState, key: str) -> Events:
-    async with contextlib.aclosing(shared.watch_strong(key)) as values:
+async def _strong_changes(store: ClientState, key: str) -> Events:
+    async with contextlib.aclosing(store.watch_strong(key)) as values:
         async for found in values:
             yield "value", _value(key, "" if found is None else STRONG, found)
 
 
 async def openapi(request: Request) -> Response:
-    """It needs no token. With a valid one, it also has the functions that the token may ask."""
+    """Serve the OpenAPI document. It needs no token; with one, it also has the functions that the token may call."""
     gateway = gateway_of(request)
-    described = {**description(OPERATIONS), "servers": [{"url": request.scope.get("root_path") or "/"}]}
+    described = {**openapi_document(OPERATIONS), "servers": [{"url": request.scope.get("root_path") or "/"}]}
     described["info"]["description"] = "Get this document with a valid token, and it has each function of the mesh too."
     if request.headers.get("authorization", "").partition(" ")[2].strip() and gateway.network.is_joined:
-        with contextlib.suppress(NotLetIn):
+        with contextlib.suppress(Unauthenticated):
             caller = gateway.authenticate(request)
             gateway.load.count(caller.name)
             add_functions(described, await functions_for(caller))
             del described["info"]["description"]
-    return answer(described)
+    return json_response(described)
 
 
 async def health(request: Request) -> Response:
     """For health probes, which have no token: 200 while this node is in the mesh, else 503."""
     is_ready = gateway_of(request).network.is_joined
-    return answer({"ready": is_ready}, HTTPStatus.OK if is_ready else HTTPStatus.SERVICE_UNAVAILABLE)
+    return json_response({"ready": is_ready}, HTTPStatus.OK if is_ready else HTTPStatus.SERVICE_UNAVAILABLE)
 
 
 open_routes: Final = [Route("/openapi.json", openapi), Route("/health", health)]

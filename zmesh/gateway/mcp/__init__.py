@@ -1,1 +1,13 @@
-"""mcp."""
+"""The frontend for AI assistants: a server of the Model Context Protocol (MCP).
+
+An assistant gets an agent of its own in the mesh, and a few tools with which it lists agents, calls functions, sends
+and reads messages, and uses shared state. MCP is JSON-RPC over one of two transports: HTTP at ``/mcp``, or standard
+input and output (``zmesh mcp``). That command must answer before the slow import of the library has finished, so only
+``endpoint.py`` may import the library when it is loaded.
+
+- ``jsonrpc.py``: parses and dispatches requests, for all supported versions of MCP.
+- ``assistant.py``: the assistant's agent, its inbox, and the built-in tools.
+- ``function_tools.py``: functions of the mesh as tools.
+- ``job_tools.py``: jobs as MCP tasks, and the tool ``job``.
+- ``endpoint.py``: the HTTP transport.
+"""

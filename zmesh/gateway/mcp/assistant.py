@@ -28,9 +28,16 @@ from zmesh.gateway.mcp.function_tools import as_tools, described_tool, progress_
 from zmesh.gateway.mcp.job_tools import AssistantJobs
 from zmesh.gateway.mcp.jsonrpc import INVALID_PARAMS, Message, RpcError, ToolRequest, ToolResult, as_text
 from zmesh.gateway.services.authorization import AuthorizedRequest, ClientRights, Frontend
-from zmesh.gateway.services.functions import about, chosen, function_named, functions_for, is_hidden, with_nearest
-from zmesh.gateway.services.state import OutsiderState
-from zmesh.gateway.services.subscriptions import OFFER, GroupPaused, Memberships
+from zmesh.gateway.services.functions import (
+    capability_destination,
+    describe_agent,
+    function_named,
+    functions_for,
+    is_hidden,
+    suggesting_names,
+)
+from zmesh.gateway.services.state import ClientState
+from zmesh.gateway.services.subscriptions import OFFER, ClientSubscriptions, GroupPaused
 
 if TYPE_CHECKING:  # the tools are described before the library is loaded
     from zmesh import Agent, AgentNetwork, FunctionInfo, MissedMessages
@@ -38,17 +45,17 @@ if TYPE_CHECKING:  # the tools are described before the library is loaded
 # derived from the assistants' names, so that they stay the same
 FIRST_ID = 1_000_000_000
 IDS = 1_000_000_000
-MOST_WAIT_S: Final = 600.0
-MOST_MESSAGES: Final = 20  # that one call reads
-MOST_REPEATED: Final = 200  # that are kept while one answer after the other is late
+MAX_WAIT_S: Final = 600.0
+MAX_MESSAGES: Final = 20  # that one call reads
+MAX_REPEATED: Final = 200  # that are kept while one answer after the other is late
 DEFAULT_TIMEOUT_S: Final = 60.0
 ALONE: Final = "no other machine is seen: run 'zmesh-node' on this one to see how to join a mesh"
-MOST_LISTED: Final = 200
-MOST_PUBLISHED: Final = 1000  # messages of groups that wait for the assistant; then the oldest are dropped
-MOST_PUBLISHED_BYTES: Final = 8 * 1024 * 1024  # the same in bytes
-MOST_HELD: Final = 1000  # unread messages to the assistant itself, durable ones aside; further ones are refused
-MOST_HELD_BYTES: Final = 256 * 1024  # the same in bytes. Each holds credit that the other agents of the node need too
-PATIENT_S: Final = 1.0  # any client waits so long for an answer; later it may have given up without saying so
+MAX_LISTED: Final = 200
+MAX_PUBLISHED: Final = 1000  # messages of groups that wait for the assistant; then the oldest are dropped
+MAX_PUBLISHED_BYTES: Final = 8 * 1024 * 1024  # the same in bytes
+MAX_HELD: Final = 1000  # unread direct messages, not counting durable ones; further ones are refused
+MAX_HELD_BYTES: Final = 256 * 1024  # the same in bytes. Each holds credit that the other agents of the node need too
+CLIENT_TIMEOUT_S: Final = 1.0  # every client waits this long; a later answer may come after its timeout
 REPEATED: Final = (
     "your last 'read' has returned the messages in 'repeated' after a wait, perhaps too late for you. Ignore those "
     "whose numbers you know. Pass 'seen' to get each message once"
@@ -61,7 +68,7 @@ class InboxFull(HandledElsewhere):
     """The assistant has too many messages that it has not read."""
 
 
-class Letter:
+class InboxMessage:
     """A message for the assistant. Unless it was published, its handler waits until it was read or answered."""
 
     def __init__(self, number: int, message: AgentMessage) -> None:
@@ -78,89 +85,90 @@ class Letter:
         """The message as shown to the assistant."""
         message = self.message
         text: dict[str, object] = {"text": message.payload.decode(errors="backslashreplace")}
-        told: dict[str, object] = {
+        shown: dict[str, object] = {
             "message": self.number,
             "from": f"{message.from_agent} on {message.sender_node}",
         } | text
         if message.group is not None:
-            told["group"] = message.group
+            shown["group"] = message.group
         if self.wants_answer:
             left_s = message.remaining_s
-            told["answer_within_s"] = None if left_s is None else round(left_s)
-        return told
+            shown["answer_within_s"] = None if left_s is None else round(left_s)
+        return shown
 
     def end(self, answer: bytes | None = None) -> None:
         if not self.outcome.done():
             self.outcome.set_result(answer)
 
 
-class Inbox:
-    """The messages for the assistant.
+class AssistantInbox:
+    """The messages for the assistant, which fetches them by polling with the tool ``read``.
 
     A message is handled when the assistant asks for the next ones, and a request when it is answered. An unhandled
     durable message is delivered again at the next start.
 
-    Only the latest ``read`` gets messages. A client may give up on a call without saying so: if an answer was late,
+    Only the latest ``read`` gets messages. A client may time out without cancelling its call: if an answer was late,
     the next ``read`` repeats its messages. No sender waits for an assistant, which may be closed for weeks.
 
     A conversation can outlive this process, and the assistant then still knows the numbers of earlier messages. So
-    numbers count up from the time of the start in microseconds, which JavaScript's numbers still hold exactly.
+    numbers count up from the start time in microseconds, which JavaScript's numbers still hold exactly.
     """
 
     def __init__(self) -> None:
-        self._letters: dict[int, Letter] = {}
+        self._entries: dict[int, InboxMessage] = {}
         self._first = self._next = now_ms() * 1000
-        self._published: dict[int, int] = {}  # the sizes of the letters that were published, oldest first
+        self._published: dict[int, int] = {}  # the sizes of the messages that were published, oldest first
         self._published_bytes = 0
-        self._held: dict[int, int] = {}  # the same for the letters that count towards ``MOST_HELD``
-        self._missed = 0  # published messages that were dropped since the assistant was last told
-        self._news = asyncio.Event()  # of the latest ``read``
+        self._held: dict[int, int] = {}  # the same for the messages that count towards ``MAX_HELD``
+        self._missed = 0  # published messages that were dropped since the last report to the assistant
+        self._wakeup = asyncio.Event()  # of the latest ``read``
         self._reader: Message | None = None  # the request of that ``read``
-        self._read_last: list[Letter] = []
+        self._read_last: list[InboxMessage] = []
         self._is_in_doubt = False  # whether those may not have reached the assistant
 
     def take(self, message: AgentMessage) -> Awaitable[bytes | None] | None:
         """Handle a message to the assistant's agent. Raises ``InboxFull``."""
         if message.to_agent is not None and not message.is_durable:
             size = len(message.payload)
-            if self._held and (len(self._held) >= MOST_HELD or sum(self._held.values()) + size > MOST_HELD_BYTES):
+            if self._held and (len(self._held) >= MAX_HELD or sum(self._held.values()) + size > MAX_HELD_BYTES):
                 raise InboxFull(f"{len(self._held)} messages wait for this assistant: send later, or durably")
             self._held[self._next] = size
-        letter = self._letters[self._next] = Letter(self._next, message)
+        entry = self._entries[self._next] = InboxMessage(self._next, message)
         self._next += 1
-        self._news.set()
+        self._wakeup.set()
         if message.to_agent is not None:
-            return self._outcome_of(letter)
+            return self._outcome_of(entry)
         self._published_bytes += len(message.payload)
         while self._published and (
-            len(self._published) >= MOST_PUBLISHED or self._published_bytes > MOST_PUBLISHED_BYTES
+            len(self._published) >= MAX_PUBLISHED or self._published_bytes > MAX_PUBLISHED_BYTES
         ):
-            oldest = self._letters[next(iter(self._published))]
-            self._missed += not oldest.is_read
+            oldest = self._entries[next(iter(self._published))]
+            if not oldest.is_read:
+                self._missed += 1
             self._end(oldest)
-        self._published[letter.number] = len(message.payload)
+        self._published[entry.number] = len(message.payload)
         return None
 
-    async def _outcome_of(self, letter: Letter) -> bytes | None:
+    async def _outcome_of(self, entry: InboxMessage) -> bytes | None:
         try:
-            return await letter.outcome
+            return await entry.outcome
         finally:
-            del self._letters[letter.number]
-            self._held.pop(letter.number, None)
+            del self._entries[entry.number]
+            self._held.pop(entry.number, None)
 
-    def _end(self, letter: Letter) -> None:
-        letter.end()
-        if letter.number in self._published:
-            self._published_bytes -= self._published.pop(letter.number)
-            del self._letters[letter.number]
+    def _end(self, entry: InboxMessage) -> None:
+        entry.end()
+        if entry.number in self._published:
+            self._published_bytes -= self._published.pop(entry.number)
+            del self._entries[entry.number]
 
-    def sift(self, hears: Callable[[str | None], bool]) -> None:
+    def retain(self, may_receive: Callable[[str | None], bool]) -> None:
         """Drop the messages of groups that the assistant may not hear any more."""
-        for letter in [letter for letter in self._letters.values() if not hears(letter.message.group)]:
-            if letter.message.to_agent is not None and not letter.outcome.done():
-                letter.outcome.set_exception(GroupPaused(letter.message.group))
-            self._end(letter)
-        self._read_last = [letter for letter in self._read_last if hears(letter.message.group)]
+        for entry in [entry for entry in self._entries.values() if not may_receive(entry.message.group)]:
+            if entry.message.to_agent is not None and not entry.outcome.done():
+                entry.outcome.set_exception(GroupPaused(entry.message.group))
+            self._end(entry)
+        self._read_last = [entry for entry in self._read_last if may_receive(entry.message.group)]
 
     def miss(self, gap: MissedMessages) -> None:
         """Count published messages that have not reached the node."""
@@ -172,45 +180,47 @@ class Inbox:
         self._missed = 0
         return missed
 
-    async def read(self, call: ToolRequest, wait_s: float, seen: int | None) -> tuple[list[Letter], list[Letter]]:
+    async def read(
+        self, call: ToolRequest, wait_s: float, seen: int | None
+    ) -> tuple[list[InboxMessage], list[InboxMessage]]:
         """Return the unread messages, and the repeated ones. If there are none, wait for one, or for a later ``read``.
 
         ``seen`` is the last number that the assistant has received; None means all that were returned to it.
         """
         repeated = self._read_last if self._is_in_doubt and seen is None else []
-        for letter in list(self._letters.values()):
-            if seen is not None and letter.number > seen:
-                letter.is_read = False
-            elif letter.is_read and not letter.wants_answer:
-                self._end(letter)
-        self._news.set()
-        self._news = news = asyncio.Event()
+        for entry in list(self._entries.values()):
+            if seen is not None and entry.number > seen:
+                entry.is_read = False
+            elif entry.is_read and not entry.wants_answer:
+                self._end(entry)
+        self._wakeup.set()
+        self._wakeup = wakeup = asyncio.Event()
         self._reader = call.message
         self._read_last = repeated
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(min(wait_s, PATIENT_S / 2) if repeated else wait_s):
-                while news is self._news and not self._unread():
-                    await news.wait()
-                    news.clear()
-        if news is not self._news:
+            async with asyncio.timeout(min(wait_s, CLIENT_TIMEOUT_S / 2) if repeated else wait_s):
+                while wakeup is self._wakeup and not self._unread():
+                    await wakeup.wait()
+                    wakeup.clear()
+        if wakeup is not self._wakeup:
             return [], []
-        new = self._unread()[:MOST_MESSAGES]
-        for letter in new:
-            letter.is_read = True
-        repeated = self._read_last  # without those that ``sift`` has dropped meanwhile
-        self._read_last = [*repeated[-MOST_REPEATED:], *new]
-        self._is_in_doubt = asyncio.get_running_loop().time() - call.began >= PATIENT_S
+        new = self._unread()[:MAX_MESSAGES]
+        for entry in new:
+            entry.is_read = True
+        repeated = self._read_last  # without those that ``retain`` has dropped meanwhile
+        self._read_last = [*repeated[-MAX_REPEATED:], *new]
+        self._is_in_doubt = asyncio.get_running_loop().time() - call.began >= CLIENT_TIMEOUT_S
         return new, repeated
 
-    def _unread(self) -> list[Letter]:
-        return [letter for letter in self._letters.values() if not letter.is_read and not letter.outcome.done()]
+    def _unread(self) -> list[InboxMessage]:
+        return [entry for entry in self._entries.values() if not entry.is_read and not entry.outcome.done()]
 
-    def take_back(self, request: Message) -> None:
+    def redeliver(self, request: Message) -> None:
         """Return the messages of this request again, if it was the latest ``read``: its answer has not arrived."""
         if request is self._reader:
-            for letter in self._read_last:
-                letter.is_read = letter.outcome.done()
-            self._read_last = [letter for letter in self._read_last if letter.is_read]
+            for entry in self._read_last:
+                entry.is_read = entry.outcome.done()
+            self._read_last = [entry for entry in self._read_last if entry.is_read]
             self._is_in_doubt = True
 
     def answer(self, number: int, text: str) -> None:
@@ -220,13 +230,13 @@ class Inbox:
                 f"there is no message {number}: the number is wrong, or from before a restart, which ends all "
                 "requests. Call 'read' for those that wait now"
             )
-        letter = self._letters.get(number)
-        if letter is None or not letter.wants_answer or letter.outcome.done():
+        entry = self._entries.get(number)
+        if entry is None or not entry.wants_answer or entry.outcome.done():
             raise UsageError(f"message {number} does not wait for an answer: it was answered, or its time is over")
-        if not letter.is_read:
+        if not entry.is_read:
             raise UsageError(f"you have not read message {number}: call 'read' first, and answer what it asks")
-        letter.end(text.encode())
-        if letter in self._read_last:  # so the assistant has got them
+        entry.end(text.encode())
+        if entry in self._read_last:  # so the assistant has got them
             self._is_in_doubt = False
 
     @property
@@ -236,8 +246,8 @@ class Inbox:
 
 # -- the tools ---------------------------------------------------------------------------------------------------------
 
-Run = Callable[..., Awaitable[object]]
-TOOLS: Final[dict[str, tuple[str, Run]]] = {}
+ToolMethod = Callable[..., Awaitable[object]]
+TOOLS: Final[dict[str, tuple[str, ToolMethod]]] = {}
 _FROM_0: Final = msgspec.Meta(ge=0)
 # By annotation: the schema for 'tools/list', the type for validation, and its name for people.
 _KINDS: Final[dict[str, tuple[dict[str, object], Any, str]]] = {
@@ -249,13 +259,13 @@ _KINDS: Final[dict[str, tuple[dict[str, object], Any, str]]] = {
     "int | None": ({"type": "integer", "minimum": 0}, Annotated[int, _FROM_0], "a whole number from 0"),
     "dict[str, Any] | None": ({"type": "object", "additionalProperties": True}, dict[str, Any], "an object"),
 }
-_WORDS: Final = {
+_PARAMETER_DESCRIPTIONS: Final = {
     "to": "an agent's id or capability, as 'who' lists them",
     "text": "what to say",
     "name": "the name of a function",
     "arguments": "the function's arguments by name, as 'describe' shows them",
-    "timeout_s": f"how long to wait for the answer, in seconds; {MOST_WAIT_S:g} at most",
-    "wait_s": f"how long to wait if there is nothing yet, in seconds; {MOST_WAIT_S:g} at most",
+    "timeout_s": f"how long to wait for the answer, in seconds; {MAX_WAIT_S:g} at most",
+    "wait_s": f"how long to wait if there is nothing yet, in seconds; {MAX_WAIT_S:g} at most",
     "seen": "the number of the last message that you got, or 0: later ones are returned again if they were lost",
     "message": "the number of the message, as 'read' returned it",
     "job": "the id of a job; without it, your newest jobs are listed",
@@ -268,27 +278,31 @@ _WORDS: Final = {
 }
 
 
-def tool(run: Run) -> Run:
+def tool(run: ToolMethod) -> ToolMethod:
     """Register a method of ``Assistant`` as a tool. The assistant sees its docstring and its parameters."""
     TOOLS[run.__name__] = " ".join((run.__doc__ or "").split()), run
     return run
 
 
-class _Told(msgspec.Struct):
-    """The answer of a tool that has other fields beside ``result``."""
+class _ToolFields(msgspec.Struct):
+    """The answer of a tool that has other fields besides ``result``."""
 
     fields: dict[str, object]
 
 
 class Assistant:
-    """Implements ``Toolbox`` with an agent of the assistant."""
+    """One AI assistant in the mesh: its agent, its inbox, and its tools. Implements ``Toolbox``.
+
+    Each method with ``@tool`` is a tool, whose name, parameters and docstring the model reads. An ``Assistant`` exists
+    before the mesh is joined, so that it can list its tools at once. Calls of tools wait for ``register`` or ``fail``.
+    """
 
     def __init__(self, name: str) -> None:
         """``name`` is the capability by which others find it."""
-        self.inbox = Inbox()
+        self.inbox = AssistantInbox()
         self.tasks = Tasks(IncidentLog(self._report))
         self._name = name
-        self._entered: tuple[ClientRights, Memberships] | None = None
+        self._registered: tuple[ClientRights, ClientSubscriptions] | None = None
         self._agent: asyncio.Future[Agent] = asyncio.get_running_loop().create_future()
 
     async def described(self, functions: Sequence[str] = ()) -> Sequence[dict[str, object]]:
@@ -296,8 +310,8 @@ class Assistant:
         own = [_described(name, *TOOLS[name]) for name in TOOLS if not functions or name not in ("describe", "call")]
         if not functions:
             return own
-        await self.entered()
-        found = {} if self._agent.exception() else await self._function_tools(functions)  # each tool tells the error
+        await self.wait_until_registered()
+        found = {} if self._agent.exception() else await self._function_tools(functions)  # each tool reports the error
         return [*itertools.starmap(described_tool, found.items()), *own]
 
     async def _function_tools(self, functions: Sequence[str]) -> dict[str, FunctionInfo]:
@@ -310,63 +324,66 @@ class Assistant:
             return await self._run_function(call)
         _, run = TOOLS[call.name]
         arguments = _checked(call.name, run, call.arguments)
-        async with self._permitted(call):
+        async with self._authorized(call):
             result = await run(self, **arguments)
         if isinstance(result, ToolResult):
-            return self._with_news(result)
-        told: dict[str, object] = result.fields if isinstance(result, _Told) else {"result": result}
-        if isinstance(result, list) and len(result) > MOST_LISTED:
-            told = {"result": result[:MOST_LISTED], "not_listed": len(result) - MOST_LISTED}
-        told |= self._news()
-        if run is Assistant.who and self._here[0].is_alone:
-            told["note"] = ALONE
-        return ToolResult([as_text(told)])
+            return self._with_notices(result)
+        shown: dict[str, object] = result.fields if isinstance(result, _ToolFields) else {"result": result}
+        if isinstance(result, list) and len(result) > MAX_LISTED:
+            shown = {"result": result[:MAX_LISTED], "not_listed": len(result) - MAX_LISTED}
+        shown |= self._notices()
+        if run is Assistant.who and self._network_and_agent[0].is_alone:
+            shown["note"] = ALONE
+        return ToolResult([as_text(shown)])
 
     async def _run_function(self, call: ToolRequest) -> ToolResult:
         found: dict[str, FunctionInfo] = {}
         if call.functions:
-            async with self._permitted(call):
+            async with self._authorized(call):
                 found = await self._function_tools(call.functions)
                 if (info := found.get(call.name)) is not None:
                     self._rights.check("ask", info.name)
                     if info.durable:
-                        return self._with_news(await AssistantJobs(self._rights).start(info, call.arguments, call))
-                    result = await result_of(self._rights, self._here[1], info, call.arguments, call, MOST_WAIT_S)
+                        return self._with_notices(await AssistantJobs(self._rights).start(info, call.arguments, call))
+                    result = await result_of(
+                        self._rights, self._network_and_agent[1], info, call.arguments, call, MAX_WAIT_S
+                    )
                     content = structured(info, result)
-                    return self._with_news(ToolResult([as_text(content)], content))
-        known = ", ".join([*list(found)[:MOST_LISTED], *TOOLS])
+                    return self._with_notices(ToolResult([as_text(content)], content))
+        known = ", ".join([*list(found)[:MAX_LISTED], *TOOLS])
         raise RpcError(INVALID_PARAMS, f"there is no tool {call.name!r:.80}; there are {known}")
 
-    def _with_news(self, result: ToolResult) -> ToolResult:
-        """The result is the function's alone. What zmesh has to say is a second text."""
-        news = self._news()
-        return msgspec.structs.replace(result, texts=[*result.texts, as_text(news)]) if news else result
+    def _with_notices(self, result: ToolResult) -> ToolResult:
+        """Append zmesh's own notices as a second text, so that the first has only the function's result."""
+        notices = self._notices()
+        return msgspec.structs.replace(result, texts=[*result.texts, as_text(notices)]) if notices else result
 
     async def serve_task(self, call: ToolRequest) -> dict[str, object]:
         """Serve a request about a task once the mesh is joined. Raises ``NetworkError``, ``RpcError``."""
-        async with self._permitted(call):
+        async with self._authorized(call):
             return await AssistantJobs(self._rights).serve_task(call.name, call.arguments)
 
     @contextlib.asynccontextmanager
-    async def _permitted(self, call: ToolRequest) -> AsyncIterator[None]:
+    async def _authorized(self, call: ToolRequest) -> AsyncIterator[None]:
         if not self._agent.done():
             call.progress(0.0, "joining the mesh")
-        await self.entered()
+        await self.wait_until_registered()
         self._agent.result()
         _call.set(call)
-        with AuthorizedRequest(self._rights), self._here[0].continue_trace(call.trace_headers):
+        with AuthorizedRequest(self._rights), self._network_and_agent[0].continue_trace(call.trace_headers):
             self._rights.check_valid()
             yield
             self._rights.check_valid()
 
-    def _news(self) -> dict[str, object]:
-        told: dict[str, object] = {"unread_messages": self.inbox.unread} if self.inbox.unread else {}
-        if paused := list(filter(None, self._memberships.paused.values())):
-            told["paused"] = paused
-        return told
+    def _notices(self) -> dict[str, object]:
+        """What the assistant should know after any tool: unread messages, and paused groups."""
+        shown: dict[str, object] = {"unread_messages": self.inbox.unread} if self.inbox.unread else {}
+        if paused := list(filter(None, self._subscriptions.paused.values())):
+            shown["paused"] = paused
+        return shown
 
     def _report(self, incident: Incident) -> None:
-        if self._entered is None:
+        if self._registered is None:
             logging.getLogger("zmesh.mcp").error("%s", incident.reason)
         else:
             self._rights.network.report_incident(incident.kind, incident.reason, incident.source)
@@ -378,24 +395,26 @@ class Assistant:
         """
         rights = rights or ClientRights(network, Frontend.MCP)
         agent_id = FIRST_ID + zlib.crc32(f"{network.node_id}\n{self._name}".encode()) % IDS
-        able = [self._name] if rights.may(OFFER, self._name) else []
+        capabilities = [self._name] if rights.may(OFFER, self._name) else []
         metadata = {"kind": "assistant"} | ({"token": rights.name} if rights.name else {})
         # The mailbox fills before the inbox if few handlers may run. Then it refuses messages too.
-        agent = await network.register_agent(agent_id, able, self._take, metadata, overflow=Overflow.FAIL)
-        memberships = Memberships(rights, agent, self.tasks, lambda _: self.inbox.sift(self._memberships.hears))
-        self._entered = rights, memberships
-        if able:
+        agent = await network.register_agent(agent_id, capabilities, self._take, metadata, overflow=Overflow.FAIL)
+        subscriptions = ClientSubscriptions(
+            rights, agent, self.tasks, lambda _: self.inbox.retain(self._subscriptions.may_receive)
+        )
+        self._registered = rights, subscriptions
+        if capabilities:
             rights.decide(OFFER, self._name)  # an observed policy counts it
         else:
-            memberships.offer_when_allowed(self._name)
+            subscriptions.offer_when_allowed(self._name)
         agent.on_missed(self.inbox.miss)
-        if self._agent.done():  # it could not enter before
+        if self._agent.done():  # an earlier attempt has failed
             self._agent = asyncio.get_running_loop().create_future()
         self._agent.set_result(agent)
         return agent
 
     def _take(self, message: AgentMessage) -> Awaitable[bytes | None] | None:
-        if self._memberships.hears(message.group):
+        if self._subscriptions.may_receive(message.group):
             return self.inbox.take(message)
         if message.to_agent is not None:
             raise GroupPaused(message.group)
@@ -403,26 +422,26 @@ class Assistant:
 
     def close(self) -> None:
         """Stop following the assistant's rights, because its agent is closed."""
-        self._memberships.close()
+        self._subscriptions.close()
 
-    async def entered(self) -> None:
+    async def wait_until_registered(self) -> None:
         """Wait until the assistant has joined the mesh, or ``fail`` has reported an error."""
         await asyncio.wait((self._agent,))
 
-    async def hear(self, groups: Iterable[str], *, may_wait: bool = False) -> None:
+    async def join_groups(self, groups: Iterable[str], *, may_wait: bool = False) -> None:
         """Join groups, whose messages the assistant then reads too. Raises ``Refused``, ``UsageError``.
 
         With ``may_wait``, a forbidden group is joined as soon as it is allowed.
         """
         for group in groups:
             try:
-                if group not in self._memberships:
-                    await self._memberships.join(group)
+                if group not in self._subscriptions:
+                    await self._subscriptions.join(group)
             except Refused as refusal:
                 if not may_wait:
                     raise
-                self._rights.note(refusal)
-                self._memberships.join_when_allowed(group, refusal)
+                self._rights.record_refusal(refusal)
+                self._subscriptions.join_when_allowed(group, refusal)
 
     def fail(self, error: Exception) -> None:
         """Report to the tools that the mesh, or one of its groups, could not be joined."""
@@ -432,22 +451,22 @@ class Assistant:
         self._agent.exception()  # marks the error as seen, because no tool may be waiting
 
     @property
-    def _here(self) -> tuple[AgentNetwork, Agent]:
+    def _network_and_agent(self) -> tuple[AgentNetwork, Agent]:
         return self._rights.network, self._agent.result()
 
     @property
     def _rights(self) -> ClientRights:
-        return self._in_mesh[0]
+        return self._registration[0]
 
     @property
-    def _memberships(self) -> Memberships:
-        return self._in_mesh[1]
+    def _subscriptions(self) -> ClientSubscriptions:
+        return self._registration[1]
 
     @property
-    def _in_mesh(self) -> tuple[ClientRights, Memberships]:
-        if self._entered is None:
+    def _registration(self) -> tuple[ClientRights, ClientSubscriptions]:
+        if self._registered is None:
             raise UsageError("the mesh is not joined yet")
-        return self._entered
+        return self._registered
 
     def _destination(self, to: str) -> int | Capability:
         """The destination of a message. Raises ``Refused``, ``UsageError``."""
@@ -456,17 +475,17 @@ class Assistant:
             self._rights.check("send to", found)
             return found
         self._rights.check("ask", to)
-        return chosen(self._rights.network, to)
+        return capability_destination(self._rights.network, to)
 
     @tool
     async def who(self) -> object:
         """List the agents of the mesh, what they can do, and where they are."""
-        network, own = self._here
+        network, own = self._network_and_agent
         await network.wait_for_news()
         nodes = {node.node_id: node for node in network.registry.nodes()}
         return [
             {"id": agent.agent_id, "can": list(agent.capabilities), "on": agent.node_id}
-            | about(agent)
+            | describe_agent(agent)
             | ({"you": True} if agent.agent_id == own.agent_id and agent.node_id == network.node_id else {})
             for agent in network.registry.agents()
             if nodes[agent.node_id].status is NodeStatus.ACTIVE and not is_hidden(self._rights, agent)
@@ -487,11 +506,11 @@ class Assistant:
         A durable function starts a job: if you get its id, follow it with 'job'.
         """
         info = await function_named(self._rights, name)
-        limit_s = min(timeout_s, MOST_WAIT_S)
+        limit_s = min(timeout_s, MAX_WAIT_S)
         if info.durable:
             return await AssistantJobs(self._rights).start(info, arguments or {}, _call.get())
-        result = await result_of(self._rights, self._here[1], info, arguments or {}, _call.get(), limit_s)
-        return _Told({"result": result})
+        result = await result_of(self._rights, self._network_and_agent[1], info, arguments or {}, _call.get(), limit_s)
+        return _ToolFields({"result": result})
 
     @tool
     async def job(
@@ -507,7 +526,7 @@ class Assistant:
         """
         jobs = AssistantJobs(self._rights)
         if job:
-            return _Told(await jobs.use(job, min(wait_s, MOST_WAIT_S), answer, question_id, cancel=cancel))
+            return _ToolFields(await jobs.use(job, min(wait_s, MAX_WAIT_S), answer, question_id, cancel=cancel))
         if cancel or answer is not None:
             raise UsageError("name the job: without arguments, this tool lists yours")
         return await jobs.newest()
@@ -515,11 +534,13 @@ class Assistant:
     @tool
     async def ask(self, to: str, text: str, timeout_s: float = DEFAULT_TIMEOUT_S) -> object:
         """Ask an agent, and wait for its answer."""
-        _, own = self._here
+        _, own = self._network_and_agent
         found = self._destination(to)
-        hear = progress_to(_call.get(), itertools.count(1))
-        with with_nearest(self._rights, found):
-            answer = await own.request(found, text.encode(), timeout_s=min(timeout_s, MOST_WAIT_S), on_progress=hear)
+        on_progress = progress_to(_call.get(), itertools.count(1))
+        with suggesting_names(self._rights, found):
+            answer = await own.request(
+                found, text.encode(), timeout_s=min(timeout_s, MAX_WAIT_S), on_progress=on_progress
+            )
         return answer.payload.decode(errors="backslashreplace")
 
     @tool
@@ -527,7 +548,7 @@ class Assistant:
         """Send a message to an agent, without an answer. If you send to the id of an agent that is away, the message
         waits on your node. It arrives only when that agent and your node are in the mesh at the same time.
         """
-        network, own = self._here
+        network, own = self._network_and_agent
         destination = self._destination(to)
         await network.wait_for_news()
         if isinstance(destination, Capability) and not network.registry.agents(capability=to):
@@ -535,20 +556,20 @@ class Assistant:
                 f"no agent has the capability {to!r} now: 'who' lists those that are there. "
                 "To reach one that is away, send to its id"
             )
-        with with_nearest(self._rights, destination):
+        with suggesting_names(self._rights, destination):
             receipt = await own.send(destination, text.encode(), durable=True)
-        on_its_way = f"kept, and on its way as {receipt.message_id}"
+        queued = f"kept, and on its way as {receipt.message_id}"
         if isinstance(destination, Capability):
-            return on_its_way
-        there = network.registry.agent(destination)
-        if there is not None and there.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE):
-            return on_its_way
+            return queued
+        receiver = network.registry.agent(destination)
+        if receiver is not None and receiver.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE):
+            return queued
         sender = "the gateway's node" if self._rights.name else "your own 'zmesh mcp'"
         waits = (
             f"kept as {receipt.message_id} for the agent {destination}, which is not there now. It waits on "
             f"{network.node_id}, and arrives only when that agent and {sender} run at the same time"
         )
-        if there is not None:
+        if receiver is not None:
             return waits
         return (
             f"no agent with the id {destination} is known now: it is away, or the id is wrong ('who' lists the ids). "
@@ -561,13 +582,14 @@ class Assistant:
         """Read your new messages. If one has 'answer_within_s', its sender waits for you to call 'answer'. Read again
         until there are none: the next message of another assistant comes only after you have read its last one.
         """
-        new, repeated = await self.inbox.read(_call.get(), min(wait_s, MOST_WAIT_S), seen)
-        fields: dict[str, object] = {"result": [letter.described() for letter in new]}
+        new, repeated = await self.inbox.read(_call.get(), min(wait_s, MAX_WAIT_S), seen)
+        fields: dict[str, object] = {"result": [entry.described() for entry in new]}
         if repeated:
-            fields |= {"repeated": [letter.described() for letter in repeated], "note": REPEATED}
-        if new and (missed := self.inbox.take_missed()):
+            fields |= {"repeated": [entry.described() for entry in repeated], "note": REPEATED}
+        missed = self.inbox.take_missed() if new else 0
+        if missed:
             fields["missed_messages"] = missed
-        return _Told(fields)
+        return _ToolFields(fields)
 
     @tool
     async def answer(self, message: int, text: str) -> object:
@@ -578,7 +600,7 @@ class Assistant:
     @tool
     async def publish(self, group: str, text: str) -> object:
         """Send a message to all agents of a group."""
-        _, own = self._here
+        _, own = self._network_and_agent
         self._rights.check("publish to", group)
         receipt = await own.publish(group, text.encode())
         with contextlib.suppress(MessageFailed):
@@ -588,22 +610,22 @@ class Assistant:
     @tool
     async def get(self, key: str) -> object:
         """Read a value that the mesh shares."""
-        contents = await OutsiderState(self._rights).contents(key)
+        contents = await ClientState(self._rights).contents(key)
         return {kind: _readable(value) for kind, value in contents.items()} or None
 
     @tool
     async def put(self, key: str, text: str) -> object:
         """Write a value that the mesh shares."""
-        await OutsiderState(self._rights).replace(key, text.encode())
+        await ClientState(self._rights).replace(key, text.encode())
         return "written"
 
     @tool
     async def keys(self, prefix: str = "") -> object:
         """List the keys of the values that the mesh shares."""
-        return await OutsiderState(self._rights).keys(prefix)
+        return await ClientState(self._rights).keys(prefix)
 
 
-def group_to_hear(group: str) -> str:
+def parse_group(group: str) -> str:
     """Check the name or pattern of a group before the mesh is joined. Raises ``UsageError``."""
     from zmesh.messaging.validation import checked_group  # slow, and only needed by assistants with groups
 
@@ -614,15 +636,15 @@ def _readable(value: object) -> object:
     return value.decode(errors="backslashreplace") if isinstance(value, bytes) else for_json(value)
 
 
-def _parameters(run: Run) -> dict[str, inspect.Parameter]:
+def _parameters(run: ToolMethod) -> dict[str, inspect.Parameter]:
     return {name: each for name, each in inspect.signature(run).parameters.items() if name != "self"}
 
 
-def _described(name: str, text: str, run: Run) -> dict[str, object]:
+def _described(name: str, text: str, run: ToolMethod) -> dict[str, object]:
     parameters = _parameters(run)
     properties = {
         each.name: _KINDS[each.annotation][0]
-        | {"description": _WORDS[each.name]}
+        | {"description": _PARAMETER_DESCRIPTIONS[each.name]}
         | ({} if each.default in (each.empty, None) else {"default": each.default})
         for each in parameters.values()
     }
@@ -631,11 +653,11 @@ def _described(name: str, text: str, run: Run) -> dict[str, object]:
     return {"name": name, "description": text, "inputSchema": schema}
 
 
-def _checked(name: str, run: Run, given: dict[str, Any]) -> dict[str, Any]:
+def _checked(name: str, run: ToolMethod, given: dict[str, Any]) -> dict[str, Any]:
     """Validate and convert a tool's arguments. Raises ``UsageError`` for missing and unknown ones.
 
-    Assistants also write numbers as text, ids as numbers, objects as JSON in a text, and null for omitted arguments.
-    This is accepted.
+    Assistants also write numbers as strings, ids as numbers, objects as JSON in a string, and null for omitted
+    arguments. This is accepted.
     """
     parameters = _parameters(run)
     arguments = {key: value for key, value in given.items() if value is not None or key not in parameters}

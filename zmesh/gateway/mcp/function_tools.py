@@ -18,27 +18,27 @@ from zmesh.errors import InvalidArguments, NetworkError, Refused, UsageError
 from zmesh.gateway.json_input import TOO_DEEP
 from zmesh.gateway.mcp.jsonrpc import ToolRequest
 from zmesh.gateway.services.authorization import ClientRights
-from zmesh.gateway.services.functions import chosen, problem_of, values_of, with_nearest
+from zmesh.gateway.services.functions import call_function, capability_destination, problem_of, suggesting_names
 
 if TYPE_CHECKING:
     from zmesh import Agent, FunctionInfo, Progress
 
-MOST_PATTERNS: Final = 200
-MOST_NAME_CHARS: Final = 64  # MCP allows 128, but the makers of models do not
-MOST_COLLECTED_BYTES: Final = 1024 * 1024  # of a stream, whose items an assistant gets at once
-MOST_SHOWN_CHARS: Final = 4000  # of the items that came before a failure
-MOST_SUMMARY_CHARS: Final = 300
-ITEMS_TOLD_S: Final = 0.25  # between two notifications about the items of a stream
+MAX_PATTERNS: Final = 200
+MAX_NAME_CHARS: Final = 64  # MCP allows 128, but the vendors of models do not
+MAX_COLLECTED_BYTES: Final = 1024 * 1024  # of a stream, whose items an assistant gets at once
+MAX_SHOWN_CHARS: Final = 4000  # of the items that came before a failure
+MAX_SUMMARY_CHARS: Final = 300
+ITEM_REPORT_INTERVAL_S: Final = 0.25  # between two notifications about the items of a stream
 STARTS_JOB: Final = (
     "Each call starts a job. If you get its id, follow it with the tool 'job', and do not call this again."
 )
 
 
-def patterns_in(text: str) -> list[str]:
+def parse_patterns(text: str) -> list[str]:
     """Parse names and patterns of functions, with commas between them. Raises ``UsageError``."""
     patterns = [each.strip() for each in text.split(",") if each.strip()]
-    if not 0 < len(patterns) <= MOST_PATTERNS:
-        raise UsageError(f"name 1 to {MOST_PATTERNS} functions, as in 'summarize,shop.*', or all with '*'")
+    if not 0 < len(patterns) <= MAX_PATTERNS:
+        raise UsageError(f"name 1 to {MAX_PATTERNS} functions, as in 'summarize,shop.*', or all with '*'")
     return patterns
 
 
@@ -52,15 +52,18 @@ def as_tools(
 
 
 def _tool_name(name: str, taken: Collection[str]) -> str:
-    """It depends on no other function, so that a name never comes to mean another one during a conversation."""
+    """A valid tool name for a function.
+
+    It depends on no other function, so that a name never changes its meaning during a conversation.
+    """
     allowed = re.sub(r"[^A-Za-z0-9_.-]", "_", name)
-    if allowed == name and len(name) <= MOST_NAME_CHARS and name not in taken:
+    if allowed == name and len(name) <= MAX_NAME_CHARS and name not in taken:
         return name
-    return f"{allowed[: MOST_NAME_CHARS - 9]}_{zlib.crc32(name.encode()):08x}"
+    return f"{allowed[: MAX_NAME_CHARS - 9]}_{zlib.crc32(name.encode()):08x}"
 
 
 def _is_wrapped(info: FunctionInfo) -> bool:
-    """Before 2026, structured content had to be an object."""
+    """Whether a result must be wrapped in an object. Before 2026, MCP allowed no other structured content."""
     return info.stream or info.result.get("type") != "object"
 
 
@@ -88,7 +91,7 @@ def summary_of(info: FunctionInfo) -> dict[str, object]:
     return {
         "name": info.name,
         "takes": list(info.arguments.get("properties", ())),
-        "description": text[:MOST_SUMMARY_CHARS],
+        "description": text[:MAX_SUMMARY_CHARS],
     } | ({"starts_job": True} if info.durable else {})
 
 
@@ -102,32 +105,33 @@ async def result_of(
 ) -> object:
     """Call a function for an assistant. Returns its result, or the list of its items. Raises ``NetworkError``."""
     steps = itertools.count(1)
-    to = chosen(rights.network, info.name)
+    to = capability_destination(rights.network, info.name)
     loop = asyncio.get_running_loop()
-    told_at = -inf
+    reported_at = -inf
     size = 0
     found: list[msgspec.Raw] = []
-    hear = progress_to(call, steps)
-    values = values_of(agent, to, info, encoded_arguments(info, arguments), hear, timeout_s=timeout_s)
+    on_progress = progress_to(call, steps)
+    values = call_function(agent, to, info, encoded_arguments(info, arguments), on_progress, timeout_s=timeout_s)
     try:
-        with with_nearest(rights, to):
+        with suggesting_names(rights, to):
             async with contextlib.aclosing(values):
                 async for value in values:
-                    if info.stream and (size := size + len(value) + 1) > MOST_COLLECTED_BYTES:
-                        raise UsageError(f"the stream was stopped at {MOST_COLLECTED_BYTES:,} bytes: ask for less")
+                    size += len(value) + 1
+                    if info.stream and size > MAX_COLLECTED_BYTES:
+                        raise UsageError(f"the stream was stopped at {MAX_COLLECTED_BYTES:,} bytes: ask for less")
                     found.append(value)
-                    if info.stream and loop.time() >= told_at + ITEMS_TOLD_S:
-                        told_at = loop.time()
+                    if info.stream and loop.time() >= reported_at + ITEM_REPORT_INTERVAL_S:
+                        reported_at = loop.time()
                         call.progress(next(steps), f"item {len(found)}: {bytes(value).decode():.200}")
     except Refused:
         raise
     except NetworkError as error:
-        raise NetworkError(explained_call(info, error, found)) from None
+        raise NetworkError(explain_failure(info, error, found)) from None
     return found if info.stream else found[0]
 
 
 def progress_to(call: ToolRequest, steps: Iterable[int]) -> Callable[[Progress], None]:
-    """Pass progress on to the assistant. MCP wants a number that grows, which a fraction need not."""
+    """Forward progress to the assistant. MCP requires an increasing number, which a fraction need not be."""
     numbers = iter(steps)
     return lambda progress: call.progress(next(numbers), progress.text or f"{progress.fraction or 0:.0%}")
 
@@ -139,13 +143,13 @@ def encoded_arguments(info: FunctionInfo, arguments: object) -> bytes:
         raise InvalidArguments(f"{info.name}: the arguments are {TOO_DEEP}") from None
 
 
-def explained_call(info: FunctionInfo, error: NetworkError, items: Sequence[msgspec.Raw] = ()) -> str:
-    """What a model needs to decide whether to call again, and how."""
+def explain_failure(info: FunctionInfo, error: NetworkError, items: Sequence[msgspec.Raw] = ()) -> str:
+    """The text of an error, with what a model needs to decide whether to call again, and how."""
     text = problem_of(error).text
     if isinstance(error, InvalidArguments):
         schema = msgspec.json.encode(info.arguments).decode()
-        return f"{text}\nThe function has not run. Call it again with arguments that fit {schema:.{MOST_SHOWN_CHARS}}"
+        return f"{text}\nThe function has not run. Call it again with arguments that fit {schema:.{MAX_SHOWN_CHARS}}"
     if items:
-        shown = msgspec.json.encode(items[:MOST_SHOWN_CHARS]).decode()
-        return f"{text}\nBefore that, {len(items)} items came. They begin with {shown:.{MOST_SHOWN_CHARS}}"
+        shown = msgspec.json.encode(items[:MAX_SHOWN_CHARS]).decode()
+        return f"{text}\nBefore that, {len(items)} items came. They begin with {shown:.{MAX_SHOWN_CHARS}}"
     return text

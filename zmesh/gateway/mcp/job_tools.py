@@ -1,6 +1,6 @@
 """Jobs for AI assistants: as tasks of MCP for clients that have this extension, and by the tool ``job`` for all.
 
-``zmesh mcp`` imports this module before the library is loaded, so states are compared as texts.
+``zmesh mcp`` imports this module before the library is loaded, so states are compared as strings.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ import msgspec
 
 import zmesh
 from zmesh.errors import HandlerFailed, InvalidArguments, UnknownJob, UsageError, WrongJobState
-from zmesh.gateway.coercion import choices_of, value_in
-from zmesh.gateway.mcp.function_tools import MOST_SHOWN_CHARS, encoded_arguments, explained_call
+from zmesh.gateway.coercion import choices_of, coerce_text
+from zmesh.gateway.mcp.function_tools import MAX_SHOWN_CHARS, encoded_arguments, explain_failure
 from zmesh.gateway.mcp.jsonrpc import (
     INTERNAL_ERROR,
     INVALID_PARAMS,
@@ -26,14 +26,14 @@ from zmesh.gateway.mcp.jsonrpc import (
     tool_outcome,
 )
 from zmesh.gateway.services.authorization import ClientRights
-from zmesh.gateway.services.functions import in_one_line
-from zmesh.gateway.services.jobs import OutsiderJob, OutsiderJobs
+from zmesh.gateway.services.functions import compact_json
+from zmesh.gateway.services.jobs import ClientJob, ClientJobs
 
 if TYPE_CHECKING:
     from zmesh import FunctionInfo, JobStatus
 
 POLL_MS: Final = 1000  # between two requests of a client for the state of a task
-MOST_JOBS: Final = 20  # in a list, which must leave room in a model's context
+MAX_LISTED_JOBS: Final = 20  # in a list, which must leave room in a model's context
 FOLLOW: Final = "it goes on without you: call the tool 'job' with this id and wait_s, for its result or its question"
 ANSWER: Final = "call the tool 'job' with 'answer' and 'question_id'. If it is for your user to decide, ask them first"
 FIELD: Final = "answer"  # the only one of a form, if a question wants no class of simple fields
@@ -52,7 +52,7 @@ def timestamp(at_ms: int) -> str:
 
 
 def status_text(status: JobStatus) -> str:
-    """What an agent needs to know beside a job's state: its question, its error, why it waits, or its progress."""
+    """The text that accompanies a job's state: its question, its error, why it is blocked, or its progress."""
     if status.state == "asking":
         return status.question + (f"\n\nThe last answer did not fit: {status.complaint}" if status.complaint else "")
     if status.state == "failed":
@@ -63,31 +63,35 @@ def status_text(status: JobStatus) -> str:
 
 
 def is_answered(status: JobStatus, question_id: str) -> bool:
-    """Whether a job still shows the question that was just answered, because no worker has looked at the answer."""
+    """Whether a job still shows the question that was just answered, because no worker has read the answer yet."""
     return status.state == "asking" and status.question_id == question_id and not status.complaint
 
 
 class AssistantJobs:
-    """The jobs of one assistant. Its methods raise ``NetworkError``."""
+    """The jobs of one assistant.
+
+    A call of a durable function returns at once, and the assistant then polls: with ``tasks/get`` if its client has the
+    task extension of MCP, and otherwise with the tool ``job``. All methods raise ``NetworkError``.
+    """
 
     def __init__(self, rights: ClientRights) -> None:
-        self._jobs = OutsiderJobs(rights, own_only=True)
+        self._jobs = ClientJobs(rights, own_only=True)
 
     async def start(self, info: FunctionInfo, arguments: object, call: ToolRequest) -> ToolResult:
         """Spawn a job, and give the assistant a task or its id."""
         try:
             job = await self._jobs.spawn(info.name, encoded_arguments(info, arguments))
         except InvalidArguments as error:
-            raise UsageError(explained_call(info, error)) from None
+            raise UsageError(explain_failure(info, error)) from None
         if call.takes_tasks:
             return ToolResult([], task=_task(job.found) | {"status": "working"})  # the rest is for tasks/get
-        told = _summary(job.found) | {"note": FOLLOW}
-        return ToolResult([as_text(told)], told)
+        fields = _summary(job.found) | {"note": FOLLOW}
+        return ToolResult([as_text(fields)], fields)
 
     # -- the tool ------------------------------------------------------------------------------------------------------
 
     async def newest(self) -> list[Json]:
-        return [_summary(status) for status in await self._jobs.list(limit=MOST_JOBS)]
+        return [_summary(status) for status in await self._jobs.list(limit=MAX_LISTED_JOBS)]
 
     async def use(self, job_id: str, wait_s: float, answer: str | None, question_id: str, *, cancel: bool) -> Json:
         """Answer or cancel a job, wait for it, and describe it."""
@@ -99,7 +103,7 @@ class AssistantJobs:
             await job.cancel()
         elif answer is not None:
             answered = question_id or job.found.question_id
-            await _answer(job, value_in(answer, job.found.schema), answered)
+            await _answer(job, coerce_text(answer, job.found.schema), answered)
         status = await job.status() if cancel or answer is not None else job.found
         if not _needs_client(status, answered) and wait_s:
             with contextlib.suppress(TimeoutError):
@@ -108,7 +112,7 @@ class AssistantJobs:
                         if _needs_client(status, answered):
                             break
         if status.state == "done":
-            return _summary(status) | {"result": in_one_line(await job.result_json())}
+            return _summary(status) | {"result": compact_json(await job.result_json())}
         if status.state != "asking":
             return _summary(status)
         if is_answered(status, answered):
@@ -119,13 +123,17 @@ class AssistantJobs:
 
     async def serve_task(self, method: str, params: Json) -> Json:
         """The result of ``tasks/get``, ``tasks/update`` or ``tasks/cancel``. Raises ``RpcError`` too."""
-        if not isinstance(task_id := params.get("taskId"), str):
+        task_id = params.get("taskId")
+        if not isinstance(task_id, str):
             raise RpcError(INVALID_PARAMS, f"{method} needs a taskId, which is a text")
         try:
             job = await self._jobs.job(task_id)
             if method == "tasks/get":
                 return await _detailed(job)
-            await (job.cancel() if method == "tasks/cancel" else _update(job, params.get("inputResponses")))
+            if method == "tasks/cancel":
+                await job.cancel()
+            else:
+                await _update(job, params.get("inputResponses"))
         except (UnknownJob, UsageError) as error:
             raise RpcError(INVALID_PARAMS, str(error)) from None
         return {}
@@ -136,23 +144,23 @@ def _needs_client(status: JobStatus, answered: str) -> bool:
 
 
 def _summary(status: JobStatus) -> Json:
-    told = {"job": status.id, "function": status.function, "state": str(status.state)}
+    fields = {"job": status.id, "function": status.function, "state": str(status.state)}
     name = {"asking": "question", "failed": "error"}.get(status.state, "obstacle" if status.obstacle else "progress")
-    return told | ({name: text} if (text := status_text(status)) else {})
+    if text := status_text(status):
+        fields[name] = text
+    return fields
 
 
-async def _answer(job: OutsiderJob, value: object, question_id: str) -> None:
+async def _answer(job: ClientJob, value: object, question_id: str) -> None:
     try:
         await job.answer_json(msgspec.json.encode(value), question_id=question_id or None)
     except InvalidArguments as error:
         schema = msgspec.json.encode(job.found.schema).decode()
-        raise UsageError(
-            f"{error}\nThe question stays open. Its answer must fit {schema:.{MOST_SHOWN_CHARS}}"
-        ) from None
+        raise UsageError(f"{error}\nThe question stays open. Its answer must fit {schema:.{MAX_SHOWN_CHARS}}") from None
 
 
 def _task(status: JobStatus) -> Json:
-    told = {
+    fields = {
         "taskId": status.id,
         "status": _TASK_STATES.get(status.state, "working"),
         "createdAt": timestamp(status.created_ms),
@@ -160,10 +168,12 @@ def _task(status: JobStatus) -> Json:
         "ttlMs": None,  # it counts from the start, and a job may wait for any time
         "pollIntervalMs": POLL_MS,
     }
-    return told | ({"statusMessage": text} if (text := status_text(status)) else {})
+    if text := status_text(status):
+        fields["statusMessage"] = text
+    return fields
 
 
-async def _detailed(job: OutsiderJob) -> Json:
+async def _detailed(job: ClientJob) -> Json:
     """An error that the function lists in ``raises`` is a tool's result. Only other errors make a task fail."""
     status = job.found
     task = _task(job.found)
@@ -173,24 +183,28 @@ async def _detailed(job: OutsiderJob) -> Json:
     if status.state not in ("done", "failed"):
         return task
     try:
-        told = {"result": in_one_line(await job.result_json(POLL_MS / 1000))}  # somebody may just have retried it
+        fields = {"result": compact_json(await job.result_json(POLL_MS / 1000))}  # somebody may just have retried it
     except HandlerFailed as error:
         if not error.is_expected:
             return task | {"status": "failed", "error": {"code": INTERNAL_ERROR, "message": str(error)}}
         result = ToolResult([status_text(status)], is_error=True)
     else:
-        result = ToolResult([as_text(told)], told)
+        result = ToolResult([as_text(fields)], fields)
     return task | {"status": "completed", "result": {"resultType": "complete", **tool_outcome(result)}}
 
 
-async def _update(job: OutsiderJob, responses: object) -> None:
+async def _update(job: ClientJob, responses: object) -> None:
     """Responses to other questions than the open one are ignored. So is a form that the user has only closed."""
     if not isinstance(responses, dict):
         raise UsageError("tasks/update needs inputResponses, an object with the keys of inputRequests")
     status = job.found
-    if status.state != "asking" or (response := responses.get(status.question_id)) is None:
+    response = responses.get(status.question_id)
+    if status.state != "asking" or response is None:
         return
-    action, content = (response.get("action"), response.get("content")) if isinstance(response, dict) else ("", None)
+    if not isinstance(response, dict):
+        response = {}
+    action = response.get("action")
+    content = response.get("content")
     if action == "decline":
         await job.cancel()
     elif action == "accept":
@@ -200,11 +214,12 @@ async def _update(job: OutsiderJob, responses: object) -> None:
         raise UsageError("a response has an action: accept, decline or cancel")
 
 
-# -- forms, which in MCP have only texts, numbers and truth values -----------------------------------------------------
+# -- forms, which in MCP have only strings, numbers and booleans -------------------------------------------------------
 
 
 def _form(schema: Json | None) -> Json:
-    if (fields := _simple_fields(schema)) is not None and schema is not None:
+    fields = _simple_fields(schema)
+    if fields is not None and schema is not None:
         return {"type": "object", "properties": fields, "required": schema.get("required", [])}
     as_json = {"type": "string", "description": f"JSON that fits {msgspec.json.encode(schema).decode()}"}
     return {"type": "object", "properties": {FIELD: _field(schema) or as_json}, "required": [FIELD]}
@@ -215,7 +230,7 @@ def _filled_in(content: Json, status: JobStatus) -> object:
         return content
     if FIELD not in content:
         raise UsageError(f"the content needs the field {FIELD!r}, as the requestedSchema says")
-    return value_in(content[FIELD], status.schema) if isinstance(content[FIELD], str) else content[FIELD]
+    return coerce_text(content[FIELD], status.schema) if isinstance(content[FIELD], str) else content[FIELD]
 
 
 def _simple_fields(schema: Json | None) -> Json | None:

@@ -1,7 +1,8 @@
-"""A server of the Model Context Protocol, with which AI assistants use tools.
+"""The JSON-RPC layer of the Model Context Protocol, with which AI assistants use tools.
 
-It supports the current version, and earlier ones that begin with ``initialize``. The transports are in other modules:
-``zmesh.tools.commands.mcp`` uses standard input and output, and ``mcp_http.py`` HTTP. ``assistant.py`` has the tools.
+``read`` parses what a client has sent, and ``respond`` serves one request with the tools of a ``Toolbox``, which
+``assistant.py`` implements. The current version of MCP is supported, and earlier ones that begin with ``initialize``.
+The transports are elsewhere: ``endpoint.py`` uses HTTP, and ``zmesh.tools.commands.mcp`` standard input and output.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ CURRENT: Final = "2026-07-28"
 WITH_INITIALIZE: Final = ("2025-11-25", "2025-06-18", "2025-03-26", "2024-11-05")
 SUPPORTED: Final = (CURRENT, *WITH_INITIALIZE)
 WITH_BATCHES: Final = ("2025-03-26", "2024-11-05")
-MOST_BATCHED: Final = 100  # messages in one batch
+MAX_BATCH_MESSAGES: Final = 100  # messages in one batch
 VERSION: Final = "io.modelcontextprotocol/protocolVersion"
 CAPABILITIES: Final = "io.modelcontextprotocol/clientCapabilities"
 TRACE_FIELDS: Final = ("traceparent", "tracestate", "baggage")  # of ``_meta``
@@ -34,8 +35,8 @@ TASKS: Final = "io.modelcontextprotocol/tasks"  # the extension by which a clien
 TASK_METHODS: Final = ("tasks/get", "tasks/update", "tasks/cancel")
 LISTEN: Final = "subscriptions/listen"
 LIST_CHANGED: Final[dict[str, object]] = {"jsonrpc": "2.0", "method": "notifications/tools/list_changed"}
-LOOK_AGAIN_S: Final = 1.0  # at the tools of a client that wants to hear of changes; its rights can change them too
-ABOUT: Final = {"name": "zmesh", "version": __version__}
+TOOL_POLL_S: Final = 1.0  # between checks of a listening client's tools, which also change with its rights
+SERVER_INFO: Final = {"name": "zmesh", "version": __version__}
 INSTRUCTIONS: Final = (
     "You are an agent of a mesh, with other agents: programs, services and assistants on several machines. See who is "
     "there with 'who', and read your messages now and then: others may wait for your answer."
@@ -72,7 +73,7 @@ class ToolResult(msgspec.Struct, frozen=True):
 
     texts: list[str]
     structured: object = None  # of a tool with an ``outputSchema``
-    task: dict[str, object] | None = None  # in place of a result
+    task: dict[str, object] | None = None  # instead of a result
     is_error: bool = False
 
 
@@ -100,35 +101,35 @@ class RpcError(Exception):
         self._request = request
 
     def response(self, request: Id | None = None) -> dict[str, object]:
-        """It has no id if that of the request is unknown: the protocol does not allow null."""
+        """The JSON-RPC response. It has no id if that of the request is unknown: the protocol does not allow null."""
         request = self._request if request is None else request
         return {"jsonrpc": "2.0", **({} if request is None else {"id": request}), "error": self.error}
 
 
-class Received(msgspec.Struct, frozen=True):
+class ParsedMessages(msgspec.Struct, frozen=True):
     """One message of a client, or a batch. Responses are left out, because this server sends no requests."""
 
     is_batch: bool
     requests: list[Message] = []
-    cancelled: list[Id] = []  # the requests that the assistant has given up
+    cancelled: list[Id] = []  # the requests that the assistant has cancelled
     errors: list[dict[str, object]] = []  # the responses to the invalid parts of a batch
 
 
-def read(data: bytes, version: str = "") -> Received:
+def read(data: bytes, version: str = "") -> ParsedMessages:
     """Parse what a client has sent. ``version`` is the one that the transport names, if any. Raises ``RpcError``."""
     data = data.removeprefix(BOM_UTF8)  # some shells put it before piped text
     try:
         content = decode_json(msgspec.json.decode, data)
     except msgspec.DecodeError as error:
         raise RpcError(NOT_JSON, str(error), request=_id_in(outline(data), "id")) from None
-    received = Received(isinstance(content, list))
+    received = ParsedMessages(isinstance(content, list))
     if not received.is_batch:
         _add(received, content)
         return received
     if version and version not in WITH_BATCHES:
         raise RpcError(INVALID_REQUEST, f"the version {version!r:.80} has no batches: send one message at a time")
-    if not 0 < len(content) <= MOST_BATCHED:
-        raise RpcError(INVALID_REQUEST, f"a batch has 1 to {MOST_BATCHED} messages, not {len(content)}")
+    if not 0 < len(content) <= MAX_BATCH_MESSAGES:
+        raise RpcError(INVALID_REQUEST, f"a batch has 1 to {MAX_BATCH_MESSAGES} messages, not {len(content)}")
     for part in content:
         try:
             _add(received, part)
@@ -137,7 +138,7 @@ def read(data: bytes, version: str = "") -> Received:
     return received
 
 
-def _add(received: Received, message: object) -> None:
+def _add(received: ParsedMessages, message: object) -> None:
     if not isinstance(message, dict):
         raise RpcError(INVALID_REQUEST, "a message is one JSON object")
     method = message.get("method")
@@ -150,8 +151,10 @@ def _add(received: Received, message: object) -> None:
         received.requests.append({"id": request, "method": method, "params": params, "is_batched": received.is_batch})
     elif "id" in message:
         raise RpcError(INVALID_REQUEST, "the id of a request is a text or a number")
-    elif method == "notifications/cancelled" and (given_up := _id_in(params, "requestId")) is not None:
-        received.cancelled.append(given_up)
+    elif method == "notifications/cancelled":
+        cancelled_id = _id_in(params, "requestId")
+        if cancelled_id is not None:
+            received.cancelled.append(cancelled_id)
 
 
 def _id_in(fields: dict[str, Any], name: str) -> Id | None:
@@ -177,13 +180,13 @@ def check(message: Message, version: str = "") -> bool:
     method = message["method"]
     meta = meta_of(message)
     is_implied = version == CURRENT or (not version and (CAPABILITIES in meta or method == "server/discover"))
-    spoken = meta.get(VERSION, CURRENT if is_implied else version or WITH_INITIALIZE[0])
-    if not isinstance(spoken, str):
+    requested = meta.get(VERSION, CURRENT if is_implied else version or WITH_INITIALIZE[0])
+    if not isinstance(requested, str):
         raise RpcError(INVALID_PARAMS, f"{VERSION} in _meta is a text, such as {CURRENT}")
-    if spoken not in SUPPORTED:
-        versions = {"supported": SUPPORTED, "requested": spoken}
-        raise RpcError(UNSUPPORTED_VERSION, f"this server speaks {CURRENT}, not {spoken!r:.80}", versions)
-    if spoken != CURRENT:
+    if requested not in SUPPORTED:
+        versions = {"supported": SUPPORTED, "requested": requested}
+        raise RpcError(UNSUPPORTED_VERSION, f"this server speaks {CURRENT}, not {requested!r:.80}", versions)
+    if requested != CURRENT:
         return False
     if method in ("initialize", "ping"):
         raise RpcError(UNKNOWN_METHOD, f"the version {CURRENT} has no method {method!r}: call server/discover")
@@ -220,7 +223,7 @@ async def respond(
         toolbox.tasks.failed("a request of an assistant", error)
         return RpcError(INTERNAL_ERROR, f"{type(error).__name__}: the server's log has more").response(message["id"])
     if is_current:
-        result = {"resultType": "complete", **result, "_meta": {**_object_in(result, "_meta"), SERVER: ABOUT}}
+        result = {"resultType": "complete", **result, "_meta": {**_object_in(result, "_meta"), SERVER: SERVER_INFO}}
     return {"jsonrpc": "2.0", "id": message["id"], "result": result}
 
 
@@ -229,18 +232,27 @@ async def _result(
 ) -> dict[str, object]:
     method = message["method"]
     tools = {"tools": {"listChanged": True} if functions else {}}
-    able = {"capabilities": tools | ({"extensions": {TASKS: {}}} if is_current else {}), "instructions": INSTRUCTIONS}
-    lasting = {"ttlMs": 0, "cacheScope": "private"}
+    features = {
+        "capabilities": tools | ({"extensions": {TASKS: {}}} if is_current else {}),
+        "instructions": INSTRUCTIONS,
+    }
+    caching = {"ttlMs": 0, "cacheScope": "private"}
     if method == "server/discover":
-        return {"resultType": "complete", "supportedVersions": SUPPORTED, **able, **lasting, "_meta": {SERVER: ABOUT}}
+        return {
+            "resultType": "complete",
+            "supportedVersions": SUPPORTED,
+            **features,
+            **caching,
+            "_meta": {SERVER: SERVER_INFO},
+        }
     if method == "initialize":
         asked = message["params"].get("protocolVersion")
         version = asked if asked in WITH_INITIALIZE else WITH_INITIALIZE[0]
-        return {"protocolVersion": version, "serverInfo": ABOUT, **able}
+        return {"protocolVersion": version, "serverInfo": SERVER_INFO, **features}
     if method == "ping":
         return {}
     if method == "tools/list":
-        return {"tools": list(await toolbox.described(functions)), **(lasting if is_current else {})}
+        return {"tools": list(await toolbox.described(functions)), **(caching if is_current else {})}
     if method == "tools/call":
         return await _call(toolbox, message, notify, functions, takes_tasks=is_current and _has_tasks(message))
     if method in TASK_METHODS and is_current:
@@ -256,14 +268,14 @@ async def changes(toolbox: Toolbox, functions: Sequence[str]) -> AsyncGenerator[
     with contextlib.suppress(NetworkError):
         before = await toolbox.described(functions)
         while True:
-            await asyncio.sleep(LOOK_AGAIN_S)
+            await asyncio.sleep(TOOL_POLL_S)
             if (now := await toolbox.described(functions)) != before:
                 before = now
                 yield LIST_CHANGED
 
 
 async def _listen(toolbox: Toolbox, message: Message, notify: Notify, functions: Sequence[str]) -> dict[str, object]:
-    """In the current version, a client hears of changes for as long as this request is open."""
+    """Serve ``subscriptions/listen``: in the current version, changes are sent for as long as this request is open."""
     tagged: dict[str, object] = {"_meta": {SUBSCRIPTION: message["id"]}}
     is_wanted = _object_in(message["params"], "notifications").get("toolsListChanged") is True
     granted = {"notifications": {"toolsListChanged": True} if is_wanted else {}}
@@ -284,8 +296,8 @@ async def _call(
 
     def report(progress: float, text: str) -> None:
         if token is not None:
-            told = {"progressToken": token, "progress": progress, "message": text}
-            notify({"jsonrpc": "2.0", "method": "notifications/progress", "params": told})
+            fields = {"progressToken": token, "progress": progress, "message": text}
+            notify({"jsonrpc": "2.0", "method": "notifications/progress", "params": fields})
 
     name = params.get("name")
     arguments = params.get("arguments") or {}
@@ -305,12 +317,12 @@ def _trace_headers(message: Message) -> dict[str, str]:
     return {field: meta[field] for field in TRACE_FIELDS if isinstance(meta.get(field), str)}
 
 
-def as_text(told: object) -> str:
+def as_text(fields: object) -> str:
     """A value as JSON for a model to read."""
-    return msgspec.json.format(msgspec.json.encode(told), indent=0).decode()
+    return msgspec.json.format(msgspec.json.encode(fields), indent=0).decode()
 
 
 def tool_outcome(result: ToolResult) -> dict[str, object]:
     """A result in the format of ``tools/call``."""
-    told = {"content": [{"type": "text", "text": text} for text in result.texts], "isError": result.is_error}
-    return told if result.structured is None else told | {"structuredContent": result.structured}
+    fields = {"content": [{"type": "text", "text": text} for text in result.texts], "isError": result.is_error}
+    return fields if result.structured is None else fields | {"structuredContent": result.structured}

@@ -1,1 +1,13 @@
-"""services."""
+"""What the gateway does for a client, whichever protocol the client speaks.
+
+HTTP, WebSocket, MCP, A2A and the commands of ``zmesh`` are frontends: they parse a request, call a service, and format
+the result. A service wraps one part of the node's API together with the checks of the client's rights, so that no
+frontend can forget a check or reveal more than another. Nothing here depends on Starlette.
+
+- ``authorization.py``: tokens, the rights of a client, and the repeated checks of a running request.
+- ``functions.py``: which functions a client sees, calls in JSON, and errors as clients get them.
+- ``jobs.py``: the jobs that a client may start, see and change.
+- ``state.py``: reading, writing and watching shared state.
+- ``subscriptions.py``: the capabilities and groups of a client's agent, which pause while they are forbidden.
+- ``mesh_view.py``: snapshots of the mesh with its rates, for the live page.
+"""

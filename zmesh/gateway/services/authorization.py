@@ -1,9 +1,9 @@
-"""The one check for outsiders, at every door: HTTP, WebSocket, MCP, A2A and the commands of ``zmesh``.
+"""Authorization for all frontends: HTTP, WebSocket, MCP, A2A and the commands of ``zmesh``.
 
-A door carries out each request inside ``with AuthorizedRequest(rights)``, and the code of the request calls
-``rights.check`` before it acts. The permit remembers these checks, makes them again when the policy or the token
-changes, and interrupts the request if one fails. What outlasts a request, such as a membership in a group, uses
-``rights.listen``.
+A frontend executes each request inside ``with AuthorizedRequest(rights)``, and the code of the request calls
+``rights.check`` before it acts. The ``AuthorizedRequest`` remembers these checks, repeats them when the policy or the
+token changes, and interrupts the request if one fails. Whatever outlives a request, such as a subscription to a group,
+uses ``rights.listen`` instead.
 
 ``zmesh mcp`` imports this module before the library is loaded.
 """
@@ -26,28 +26,29 @@ from weakref import WeakSet
 import zmesh.security
 from zmesh.base.model import now_ms
 from zmesh.errors import KeystoreError, NetworkError, Refused
+from zmesh.gateway.errors import Unauthenticated
 
 if TYPE_CHECKING:
     from zmesh import AgentNetwork
     from zmesh.base.process.tasks import Tasks
     from zmesh.security import Token, Tokens
 
-LOOK_S: Final = 1.0  # between two looks at the tokens of callers that are only waiting
+TOKEN_POLL_S: Final = 1.0  # between two checks of the tokens of callers that are only waiting
 MAX_REVOKED: Final = 1000  # tokens whose names are remembered, for the audit log
 SUBSCRIBE: Final = "subscribe to"
-UNNAMED: Final = re.compile(r"token-\d+")  # as ``zmesh token`` calls those that were given no name
+GENERATED_NAME: Final = re.compile(r"token-\d+")  # as ``zmesh token`` calls those that were given no name
 NODE_RULE: Final = "the rights of the gateway's machine"
-HOW_TO_GET_IN: Final = "type 'zmesh token' on the gateway's machine, and send 'Authorization: Bearer TOKEN'"
+TOKEN_ADVICE: Final = "type 'zmesh token' on the gateway's machine, and send 'Authorization: Bearer TOKEN'"
 
 T = TypeVar("T")
 Listener = Callable[[], None]
 
-_permit: ContextVar[AuthorizedRequest | None] = ContextVar("permit", default=None)  # of the running request
-_noted: WeakSet[BaseException] = WeakSet()  # refusals that are counted already
+_current_request: ContextVar[AuthorizedRequest | None] = ContextVar("request", default=None)
+_recorded: WeakSet[BaseException] = WeakSet()  # refusals that are counted already
 
 
 class Frontend(enum.StrEnum):
-    """The ways by which outsiders reach the mesh."""
+    """The APIs through which clients reach the mesh. The values are labels of metrics, and appear in the audit log."""
 
     HTTP = "http"
     WEBSOCKET = "websocket"
@@ -56,22 +57,24 @@ class Frontend(enum.StrEnum):
     COMMAND = "command"
 
 
-class NotLetIn(Refused):
-    """The caller sent no token, or an invalid one."""
-
-
 class ClientRights:
-    """The rights of the machine's own user: those of the node, which refuses by itself what it may not do.
+    """What one client may do.
 
-    ``act`` is an ``Act``, or its word in the policy. ``target`` is a capability, a group or a key, depending on
-    ``act``, or the id of the agent that receives a message.
+    This base class is for the machine's own user, who has no token, and so has the rights of the node. The node
+    enforces those itself, so only subscriptions are checked here. ``Caller`` adds the restrictions of a token.
+
+    There are three kinds of check. ``may`` only answers, and is for filtering lists. ``decide`` raises and records a
+    refusal. ``check`` also repeats the decision for as long as the running request lasts.
+
+    In all of them, ``act`` is an ``Act``, or its word in the policy. ``target`` is a capability, a group or a key,
+    depending on ``act``, or the id of the agent that receives a message.
     """
 
-    def __init__(self, network: AgentNetwork, door: Frontend) -> None:
+    def __init__(self, network: AgentNetwork, frontend: Frontend) -> None:
         self.network = network
-        self.door = door
+        self.frontend = frontend
         self._listeners: dict[Listener, None] = {}
-        self._stop_following: Listener | None = None
+        self._unsubscribe: Listener | None = None
 
     @property
     def name(self) -> str:
@@ -80,7 +83,7 @@ class ClientRights:
 
     @property
     def owner(self) -> str:
-        """Whose jobs the caller's are; "" without a token."""
+        """The owner that is stored with the client's jobs; "" without a token."""
         return ""
 
     def may(self, act: str, target: str | int) -> bool:
@@ -88,7 +91,10 @@ class ClientRights:
         return self._node_may(act, target)
 
     def _node_may(self, act: str, target: str | int) -> bool:
-        """The node checks a group only when it is joined, and what its own agents publish would go on arriving."""
+        """Check subscriptions here: the node checks a group only when it is joined.
+
+        Without this, messages from the node's own agents would continue to arrive after the right is lost.
+        """
         return act != SUBSCRIBE or self.network.allows_roles(None, zmesh.security.Act(act), target)
 
     def decide(self, act: str, target: str | int) -> None:
@@ -97,54 +103,55 @@ class ClientRights:
             try:
                 self.network.check_roles(None, zmesh.security.Act(act), target)
             except Refused as error:
-                self._refused(error, "node", f"{act} {target}", NODE_RULE)
+                self._record(error, "node", f"{act} {target}", NODE_RULE)
                 raise
 
     def check(self, act: str, target: str | int) -> None:
         """``decide`` now, and again at each change for as long as the running request lasts."""
         self.decide(act, target)
-        if (permit := _permit.get()) is not None and permit.rights is self and permit.is_open:
-            permit.needs[act, target] = None
+        request = _current_request.get()
+        if request is not None and request.rights is self and request.is_open:
+            request.checks[act, target] = None
 
     def is_valid(self) -> bool:
-        """Whether the token is still valid. This looks at the file of tokens."""
+        """Whether the token is still valid. This may read the token file."""
         return True
 
     def check_valid(self) -> None:
-        """Raise ``NotLetIn`` once the token has expired or was revoked. Call it after a wait, before data moves."""
+        """Raise ``Unauthenticated`` if the token has ended. Call it after each wait, before data moves."""
 
-    def note(self, error: BaseException | None) -> None:
-        """Count the error with which a request has ended, if this node or another one has refused it."""
-        if isinstance(error, Refused) and error not in _noted:
-            self._refused(error, "node", "", NODE_RULE)
+    def record_refusal(self, error: BaseException | None) -> None:
+        """Record the error that has ended a request, if it is a refusal of any node that is not recorded yet."""
+        if isinstance(error, Refused) and error not in _recorded:
+            self._record(error, "node", "", NODE_RULE)
 
-    def _refused(self, error: Refused, cause: str, what: str = "", rule: str = "") -> Refused:
-        _noted.add(error)
+    def _record(self, error: Refused, cause: str, what: str = "", rule: str = "") -> Refused:
+        _recorded.add(error)
         who = f"token {self.name}" if self.name and rule else ""
         with suppress(NetworkError):  # the network was left
-            self.network.note_refusal(self.door, cause, who, what or str(error), rule)
+            self.network.note_refusal(self.frontend, cause, who, what or str(error), rule)
         return error
 
     def listen(self, listener: Listener) -> Listener:
         """Call ``listener`` whenever these rights may have changed. Returns a function that ends this."""
-        self._add(listener)
-        return partial(self._forget, listener)
+        self._add_listener(listener)
+        return partial(self._remove_listener, listener)
 
-    def _add(self, listener: Listener) -> None:
-        if self._stop_following is None:
-            self._stop_following = self._follow()
+    def _add_listener(self, listener: Listener) -> None:
+        if self._unsubscribe is None:
+            self._unsubscribe = self._subscribe()
         self._listeners[listener] = None
 
-    def _follow(self) -> Listener:
-        return self.network.on_policy_change(self._changed)
+    def _subscribe(self) -> Listener:
+        return self.network.on_policy_change(self._notify_listeners)
 
-    def _forget(self, listener: Listener) -> None:
+    def _remove_listener(self, listener: Listener) -> None:
         self._listeners.pop(listener, None)
-        if not self._listeners and self._stop_following is not None:
-            self._stop_following()
-            self._stop_following = None
+        if not self._listeners and self._unsubscribe is not None:
+            self._unsubscribe()
+            self._unsubscribe = None
 
-    def _changed(self) -> None:
+    def _notify_listeners(self) -> None:
         for listener in list(self._listeners):
             if listener in self._listeners:
                 with suppress(NetworkError):  # the network was left, which ends everything
@@ -152,13 +159,17 @@ class ClientRights:
 
 
 class Caller(ClientRights):
-    """The rights of somebody who has sent a valid token: what its limits, its roles and the node all allow."""
+    """The rights of a client with a valid token.
 
-    def __init__(self, network: AgentNetwork, door: Frontend, tokens: ValidTokens, token: Token) -> None:
-        super().__init__(network, door)
+    An act is allowed only if three things allow it: the token's own limits (``zmesh token --may``), the policy for the
+    token's roles, and the rights of the gateway's node.
+    """
+
+    def __init__(self, network: AgentNetwork, frontend: Frontend, tokens: TokenValidator, token: Token) -> None:
+        super().__init__(network, frontend)
         self._tokens = tokens
         self._token = token
-        self._is_valid = True  # at the last look
+        self._is_valid = True  # at the last check
         self._limits = token.limits()
 
     @property
@@ -167,11 +178,12 @@ class Caller(ClientRights):
 
     @property
     def owner(self) -> str:
-        """The token's name, so that its successor and its namesakes on other machines have the same jobs.
+        """The token's name, so that a renewed token, and one with that name on another machine, own the same jobs.
 
-        A name that nobody has chosen says nothing of its holder, and goes to the next token once this one has ended.
+        A generated name says nothing about its user, and is reused once the token has ended. So it gets a part of the
+        token's digest as a suffix.
         """
-        return f"{self.name}~{self._token.digest.hex()[:12]}" if UNNAMED.fullmatch(self.name) else self.name
+        return f"{self.name}~{self._token.digest.hex()[:12]}" if GENERATED_NAME.fullmatch(self.name) else self.name
 
     @property
     def expires_ms(self) -> int:
@@ -180,23 +192,25 @@ class Caller(ClientRights):
 
     def copy(self) -> Caller:
         """The same caller, for something that outlasts the request."""
-        return Caller(self.network, self.door, self._tokens, self._token)
+        return Caller(self.network, self.frontend, self._tokens, self._token)
 
     def has_same_token(self, other: Caller) -> bool:
         """Whether both have the same token, not only tokens of the same name."""
         return self._token.digest == other._token.digest
 
     def renew(self, other: Caller) -> None:
-        """Go on with the token of ``other``. All that is open is checked again."""
-        self._take(other._token)
+        """Switch to the token of ``other``. All open requests are checked again."""
+        self._set_token(other._token)
 
-    def _take(self, token: Token | None) -> None:
-        if self._is_valid is (token is not None) and token in (None, self._token):
+    def _set_token(self, token: Token | None) -> None:
+        is_valid = token is not None
+        if is_valid == self._is_valid and token in (None, self._token):
             return
-        self._is_valid = token is not None
+        self._is_valid = is_valid
         if token is not None:
-            self._token, self._limits = token, token.limits()
-        self._changed()
+            self._token = token
+            self._limits = token.limits()
+        self._notify_listeners()
 
     def may(self, act: str, target: str | int) -> bool:
         roles = self._token.roles
@@ -210,12 +224,12 @@ class Caller(ClientRights):
         if self._limits is not None and not self._is_within_limits(act, target):
             what = f"{act} agent {target}" if isinstance(target, int) else f"{act} {target}"
             text = f"the token {self.name!r} does not allow to {what}: make one with {_missing_right(act, target)}"
-            raise self._refused(Refused(text), "limits", what, "the limits of the token")
+            raise self._record(Refused(text), "limits", what, "the limits of the token")
         if roles := self._token.roles:
             try:
                 self.network.check_roles(roles, zmesh.security.Act(act), target, who=f"token {self.name}")
             except Refused as error:
-                self._refused(error, "policy")  # the node logs it with the other refusals of the policy
+                self._record(error, "policy")  # the node logs it with the other refusals of the policy
                 raise
         if act == SUBSCRIBE:
             super().decide(act, target)
@@ -228,8 +242,8 @@ class Caller(ClientRights):
         if isinstance(target, str):
             return limits.find(everybody, acts(act), target) is not None
         agent = self.network.registry.agent(target)
-        able = agent.capabilities if agent is not None else ()
-        return any(limits.find(everybody, acts.ASK, capability) is not None for capability in able)
+        capabilities = agent.capabilities if agent is not None else ()
+        return any(limits.find(everybody, acts.ASK, capability) is not None for capability in capabilities)
 
     def is_valid(self) -> bool:
         try:
@@ -239,25 +253,25 @@ class Caller(ClientRights):
         token = self._token
         at_ms = now_ms()
         if not (self._is_valid and known.get(token.digest) is token and at_ms < token.expires_ms):
-            self.compare(known, at_ms)
+            self.refresh(known, at_ms)
         return self._is_valid
 
-    def compare(self, known: Mapping[bytes, Token], at_ms: int) -> None:
-        """Tell the listeners if the token is no longer what it was."""
+    def refresh(self, known: Mapping[bytes, Token], at_ms: int) -> None:
+        """Compare the token with the token file, and notify the listeners if it has changed or ended."""
         token = known.get(self._token.digest)
         if token is None or at_ms >= token.expires_ms:
-            self._take(None)
+            self._set_token(None)
         elif token is not self._token or not self._is_valid:
-            self._take(token)
+            self._set_token(token)
             self._token = token
 
     def check_valid(self) -> None:
         if not self.is_valid():
-            error = NotLetIn(f"the token {self.name!r} is not valid any more: {HOW_TO_GET_IN}")
-            raise self._refused(error, "token", "go on", _why_invalid(self._token))
+            error = Unauthenticated(f"the token {self.name!r} is not valid any more: {TOKEN_ADVICE}")
+            raise self._record(error, "token", "go on", _why_invalid(self._token))
 
-    def _follow(self) -> Listener:
-        stop = super()._follow()
+    def _subscribe(self) -> Listener:
+        stop = super()._subscribe()
         watched = self._tokens.watch(self)
 
         def stop_both() -> None:
@@ -279,19 +293,20 @@ def _why_invalid(token: Token) -> str:
 
 
 class AuthorizedRequest:
-    """One request while it is carried out, as a context manager in the request's task.
+    """Keeps one request authorized while it runs. It is a context manager for the request's task.
 
-    If something that the request has checked is forbidden later, or its token becomes invalid, the task is cancelled,
-    and the block raises ``Refused``.
+    A request can last for hours, as a stream or a watch does, so one check at its start is not enough. If an act that
+    the request has checked is forbidden later, or its token becomes invalid, the task is cancelled, and the ``with``
+    block raises ``Refused``.
     """
 
-    __slots__ = ("_is_cancelling", "_may_cancel", "_needs_token", "_task", "is_open", "loss", "needs", "rights")
+    __slots__ = ("_is_cancelling", "_may_cancel", "_needs_token", "_task", "checks", "is_open", "refusal", "rights")
 
     def __init__(self, rights: ClientRights, *, needs_token: bool = True) -> None:
-        """Without ``needs_token`` the request goes on with an invalid token, while its door holds back the results."""
+        """Without ``needs_token``, the request survives an invalid token, while its frontend holds back the results."""
         self.rights = rights
-        self.needs: dict[tuple[str, str | int], None] = {}  # acts and their targets
-        self.loss: Refused | None = None
+        self.checks: dict[tuple[str, str | int], None] = {}  # acts and their targets
+        self.refusal: Refused | None = None
         self._needs_token = needs_token
         self._may_cancel = True
         self._is_cancelling = False
@@ -299,82 +314,86 @@ class AuthorizedRequest:
 
     def __enter__(self) -> Self:
         self._task = asyncio.current_task()
-        _permit.set(self)
-        self.rights._add(self._review)
+        _current_request.set(self)
+        self.rights._add_listener(self._recheck)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self.rights._forget(self._review)
+        self.rights._remove_listener(self._recheck)
         task = self._task
         self._task = None
         self.is_open = False
-        if self._is_cancelling and task is not None and not task.uncancel() and self.loss is not None:
-            raise self.loss from None
+        if self._is_cancelling and task is not None and not task.uncancel() and self.refusal is not None:
+            raise self.refusal from None
         if error is not None:
-            self.rights.note(error)
+            self.rights.record_refusal(error)
 
     def stop_cancelling(self) -> None:
-        """Leave the task alone from now on, because its answer has begun. A stream looks at ``loss`` by itself."""
+        """Do not cancel the task any more, because its response has begun. A stream checks ``refusal`` itself."""
         self._may_cancel = False
 
-    def _review(self) -> None:
-        if self.loss is not None:
+    def _recheck(self) -> None:
+        if self.refusal is not None:
             return
         try:
             if self._needs_token:
                 self.rights.check_valid()
-            for act, target in self.needs:
+            for act, target in self.checks:
                 self.rights.decide(act, target)
         except Refused as error:
-            self._lose(error)
+            self._abort(error)
 
-    def _lose(self, error: Refused) -> None:
-        if self.loss is not None:  # looking at the token has caused a review of its own
+    def _abort(self, error: Refused) -> None:
+        if self.refusal is not None:  # checking the token has triggered a nested recheck
             return
-        self.loss = error
-        # The running task has just looked at the token itself, and is about to get the error.
+        self.refusal = error
+        # The running task has just checked the token itself, and is about to get the error.
         if self._may_cancel and self._task is not None and self._task is not asyncio.current_task():
             self._is_cancelling = self._task.cancel()
 
 
-async def with_changes(rights: ClientRights, items: AsyncIterator[T]) -> AsyncGenerator[T | None]:
+async def with_rights_changes(rights: ClientRights, items: AsyncIterator[T]) -> AsyncGenerator[T | None]:
     """Yield the items of a generator, and None between them whenever the rights may have changed. Closes it."""
-    news = asyncio.Event()
+    wakeup = asyncio.Event()
     has_changed = False
 
-    def note_change() -> None:
+    def on_change() -> None:
         nonlocal has_changed
         has_changed = True
-        news.set()
+        wakeup.set()
 
-    following = None
-    stop = rights.listen(note_change)
+    next_item = None
+    stop = rights.listen(on_change)
     try:
         while True:
-            following = asyncio.ensure_future(anext(items, None))
-            following.add_done_callback(lambda _: news.set())
-            while has_changed or not following.done():
+            next_item = asyncio.ensure_future(anext(items, None))
+            next_item.add_done_callback(lambda _: wakeup.set())
+            while has_changed or not next_item.done():
                 if has_changed:
                     has_changed = False
                     yield None
                 else:
-                    await news.wait()
-                    news.clear()
-            if (item := following.result()) is None:
+                    await wakeup.wait()
+                    wakeup.clear()
+            if (item := next_item.result()) is None:
                 return
             yield item
     finally:
         stop()
-        if following is not None:
-            following.cancel()
-            await asyncio.gather(following, return_exceptions=True)
+        if next_item is not None:
+            next_item.cancel()
+            await asyncio.gather(next_item, return_exceptions=True)
         await cast("AsyncGenerator[T]", items).aclose()
 
 
-class ValidTokens:
-    """The tokens of the gateway's machine, and the callers that must learn when theirs ends."""
+class TokenValidator:
+    """Turns bearer tokens into callers, and notifies the callers whose tokens end.
+
+    Tokens are in a file of the gateway's machine, which ``zmesh token`` changes from another process. An active request
+    checks that file itself. For callers that only wait, this class polls it.
+    """
 
     def __init__(self, network: AgentNetwork, tokens: Tokens, tasks: Tasks) -> None:
         self._network = network
@@ -383,25 +402,28 @@ class ValidTokens:
         self._known: Mapping[bytes, Token] = {}
         self._revoked: dict[bytes, Token] = {}
         self._watched: dict[Caller, None] = {}
-        self._looking: asyncio.TimerHandle | None = None
+        self._poll_timer: asyncio.TimerHandle | None = None
 
     def known(self) -> Mapping[bytes, Token]:
         """The tokens in the file, by their digests. Raises ``KeystoreError``."""
         known = self._tokens.known()
         if known is not self._known:
             gone = {digest: token for digest, token in self._known.items() if digest not in known}
-            self._known, self._revoked = known, dict([*self._revoked.items(), *gone.items()][-MAX_REVOKED:])
+            revoked = [*self._revoked.items(), *gone.items()]
+            self._revoked = dict(revoked[-MAX_REVOKED:])
+            self._known = known
         return known
 
-    def caller(self, text: str, door: Frontend, address: str = "") -> Caller:
-        """The owner of a token, which may come from a file with a line end. Raises ``NotLetIn``, ``KeystoreError``."""
+    def caller(self, text: str, frontend: Frontend, address: str = "") -> Caller:
+        """The owner of a token, which may end with a newline. Raises ``Unauthenticated``, ``KeystoreError``."""
         text = text.strip()
         digest = hashlib.sha256(text.encode(errors="surrogateescape")).digest()
         token = self.known().get(digest)
         if token is not None and now_ms() < token.expires_ms:
-            return Caller(self._network, door, self, token)
+            return Caller(self._network, frontend, self, token)
         address = address or "an unknown address"
-        if (token := token or self._revoked.get(digest)) is not None:
+        token = token or self._revoked.get(digest)
+        if token is not None:
             who = f"token {token.name}"
             what = f"enter from {address}"
             rule = _why_invalid(token)
@@ -410,36 +432,36 @@ class ValidTokens:
             what = "enter"
             rule = "the token is wrong" if text else "there is no token"
         with suppress(NetworkError):  # the network was left
-            self._network.note_refusal(door, "token", who, what, rule)
+            self._network.note_refusal(frontend, "token", who, what, rule)
         problem = "this token is not valid, or not any more" if text else "this needs a token"
-        error = NotLetIn(f"{problem}: {HOW_TO_GET_IN}")
-        _noted.add(error)
+        error = Unauthenticated(f"{problem}: {TOKEN_ADVICE}")
+        _recorded.add(error)
         raise error
 
     def watch(self, caller: Caller) -> dict[Caller, None]:
-        """Look at a caller's token each ``LOOK_S``, until the caller removes itself from the result."""
+        """Check a caller's token every ``TOKEN_POLL_S``, until the caller removes itself from the returned dict."""
         self._watched[caller] = None
-        if self._looking is None:
-            self._looking = asyncio.get_running_loop().call_later(LOOK_S, self._begin_look)
+        if self._poll_timer is None:
+            self._poll_timer = asyncio.get_running_loop().call_later(TOKEN_POLL_S, self._start_poll)
         return self._watched
 
-    def _begin_look(self) -> None:
-        """The next look is planned first, so that a failure does not end them."""
-        self._looking = None
+    def _start_poll(self) -> None:
+        """Schedule the next poll first, so that a failure does not end the polling."""
+        self._poll_timer = None
         if self._watched and self._network.is_joined:
-            self._looking = asyncio.get_running_loop().call_later(LOOK_S, self._begin_look)
-            self._tasks.spawn(self._look(), "checking tokens")
+            self._poll_timer = asyncio.get_running_loop().call_later(TOKEN_POLL_S, self._start_poll)
+            self._tasks.spawn(self._poll_tokens(), "checking tokens")
 
-    async def _look(self) -> None:
+    async def _poll_tokens(self) -> None:
         try:
             known = self.known()
-        except KeystoreError:  # nobody gets in either, and is told why
+        except KeystoreError:  # new requests fail too, and their error has the reason
             known = {}
         at_ms = now_ms()
         for caller in list(self._watched):
-            caller.compare(known, at_ms)
+            caller.refresh(known, at_ms)
 
     def close(self) -> None:
-        """Stop looking, because the gateway stops."""
-        if self._looking is not None:
-            self._looking.cancel()
+        """Stop polling, because the gateway stops."""
+        if self._poll_timer is not None:
+            self._poll_timer.cancel()

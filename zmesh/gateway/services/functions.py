@@ -1,7 +1,8 @@
-"""Typed functions for outsiders, as all doors share them: which ones a caller sees, and calls in JSON.
+"""Typed functions for the clients of all frontends: which ones a client sees, calls in JSON, and their errors.
 
-The arguments go to the function as they came, and it checks them itself. ``zmesh mcp`` imports this module before the
-library is loaded.
+Arguments are passed on unchanged, because the function validates them itself. A client must not learn the names of
+functions that it may not call, so lists and the suggestions in errors are filtered here. ``zmesh mcp`` imports this
+module before the library is loaded.
 """
 
 from __future__ import annotations
@@ -17,18 +18,21 @@ import msgspec
 import zmesh
 from zmesh.base.model import AgentNode, Capability, Choice, NodeStatus
 from zmesh.errors import HandlerFailed, InvalidArguments, NetworkError, UnknownAgent, UnknownFunction
-from zmesh.gateway.services.authorization import ClientRights, with_changes
+from zmesh.gateway.errors import api_name_of
+from zmesh.gateway.services.authorization import ClientRights, with_rights_changes
 
 if TYPE_CHECKING:
     from zmesh import Agent, AgentNetwork, FunctionInfo, Progress, RegistryEvent, RequestOptions
 
-MARK: Final = "function"  # the key in the metadata of an agent that serves one
+FUNCTION_KEY: Final = "function"  # the key in the metadata of an agent that serves one
 ASK: Final = "ask"
 ALL_KNOWN: Final = "; capabilities known: "  # in the registry's error
-ALONE: Final = " (no other node of the mesh has been found)"
-NO_WAY: Final = " (connections to a node work in only one direction: 'zmesh doctor' on the gateway's machine says why)"
-MOST_PROGRESS: Final = 100  # reports that wait for a slow reader; then the oldest are dropped
-MOST_NAMED: Final = 10  # functions in the text of an error
+ALONE_HINT: Final = " (no other node of the mesh has been found)"
+ONE_WAY_HINT: Final = (
+    " (connections to a node work in only one direction: 'zmesh doctor' on the gateway's machine says why)"
+)
+MAX_PROGRESS_REPORTS: Final = 100  # reports that wait for a slow reader; then the oldest are dropped
+MAX_NAMED: Final = 10  # functions in the text of an error
 
 
 # -- what a caller sees ------------------------------------------------------------------------------------------------
@@ -45,7 +49,7 @@ async def visible_events(rights: ClientRights) -> AsyncGenerator[RegistryEvent]:
     registry = rights.network.registry
     kinds = zmesh.RegistryEventKind
     shown: set[tuple[str, int]] = set()  # by node and id
-    async with contextlib.aclosing(with_changes(rights, registry.watch())) as events:
+    async with contextlib.aclosing(with_rights_changes(rights, registry.watch())) as events:
         async for event in events:
             if event is not None and event.agent is None:
                 yield event
@@ -70,15 +74,17 @@ def _functions_added(network: AgentNetwork) -> list[RegistryEvent]:
     return [zmesh.RegistryEvent(kind=added, node=nodes[agent.node_id], agent=agent) for agent in served]
 
 
-def about(agent: AgentNode) -> dict[str, object]:
-    """An agent's metadata for an assistant. It stands apart, because it could have keys such as ``id``."""
-    own = {key: value for key, value in agent.metadata.items() if key != MARK or _served_by(agent) is None}
-    told: dict[str, object] = {"is_function": True} if _served_by(agent) else {}
-    return told | ({"says_of_itself": own} if own else {})
+def describe_agent(agent: AgentNode) -> dict[str, object]:
+    """An agent's metadata for an assistant. It is nested, because it could have keys such as ``id``."""
+    own = {key: value for key, value in agent.metadata.items() if key != FUNCTION_KEY or _served_by(agent) is None}
+    fields: dict[str, object] = {"is_function": True} if _served_by(agent) else {}
+    return fields | ({"says_of_itself": own} if own else {})
 
 
 def _served_by(agent: AgentNode | None) -> str | None:
-    return agent.capabilities[0] if agent is not None and MARK in agent.metadata and agent.capabilities else None
+    return (
+        agent.capabilities[0] if agent is not None and FUNCTION_KEY in agent.metadata and agent.capabilities else None
+    )
 
 
 def function_at(network: AgentNetwork, to: int | Capability) -> str | None:
@@ -86,14 +92,14 @@ def function_at(network: AgentNetwork, to: int | Capability) -> str | None:
     if isinstance(to, int):
         return _served_by(network.registry.agent(to))
     try:
-        first, _, _ = network.registry.capable(to.name)[0]  # ``agents`` would look at all agents, for each request
+        first, _, _ = network.registry.capable(to.name)[0]  # ``agents`` would scan all agents, for each request
     except UnknownAgent:
         return None
     return to.name if _served_by(network.registry.agent(first)) == to.name else None
 
 
-def chosen(network: AgentNetwork, name: str, choice: Choice | None = None, key: str = "") -> Capability:
-    """A capability as a destination. Unless the caller has made a choice, a function's call goes to whoever is free."""
+def capability_destination(network: AgentNetwork, name: str, choice: Choice | None = None, key: str = "") -> Capability:
+    """A capability as a destination. By default, a function's call goes to its least busy worker."""
     if choice is None:
         choice = Choice.ROUND_ROBIN if function_at(network, Capability(name)) is None else Choice.LEAST_OUTSTANDING
     return Capability(name, choice, key)
@@ -101,11 +107,11 @@ def chosen(network: AgentNetwork, name: str, choice: Choice | None = None, key: 
 
 async def functions_for(rights: ClientRights) -> list[FunctionInfo]:
     """The functions that the caller may ask."""
-    return [info for info in await rights.network.functions() if rights.may(ASK, info.name) and _is_sound(info)]
+    return [info for info in await rights.network.functions() if rights.may(ASK, info.name) and _is_well_formed(info)]
 
 
-def _is_sound(info: FunctionInfo) -> bool:
-    """Any agent can say that it is a function. A client would reject a whole list for one wrong description."""
+def _is_well_formed(info: FunctionInfo) -> bool:
+    """Check a description, which any agent can supply. A client would reject a whole list for one malformed entry."""
     parameters = info.arguments.get("properties", {})
     required = info.arguments.get("required", [])
     if not (isinstance(parameters, dict) and isinstance(required, list)):
@@ -116,7 +122,7 @@ def _is_sound(info: FunctionInfo) -> bool:
 async def function_named(rights: ClientRights, name: str) -> FunctionInfo:
     """The description of a function. Raises ``Refused``, ``UnknownFunction``."""
     rights.check(ASK, name)
-    for info in filter(_is_sound, await rights.network.functions(name)):
+    for info in filter(_is_well_formed, await rights.network.functions(name)):
         return info
     if function_at(rights.network, Capability(name)) is not None:
         raise UnknownFunction(
@@ -127,36 +133,38 @@ async def function_named(rights: ClientRights, name: str) -> FunctionInfo:
 
 def unknown_function(rights: ClientRights, name: str) -> UnknownFunction:
     """The error for a name that nobody serves, with the nearest ones that the caller may ask."""
-    advice = _advice(rights, name, _served(rights)) + _no_way(rights)
+    advice = _suggestions(rights, name, _served(rights)) + _one_way_hint(rights)
     return UnknownFunction(f"no node serves the function {name!r:.200}{advice}")
 
 
-def _no_way(rights: ClientRights) -> str:
-    """The problem's own text has names and addresses that the caller may not see."""
+def _one_way_hint(rights: ClientRights) -> str:
+    """A hint if connections work in only one direction. It omits names and addresses that the caller may not see."""
     kinds = {problem.kind for problem in rights.network.problems()}
-    return NO_WAY if kinds & {"not_dialled", "one_sided"} else ""
+    return ONE_WAY_HINT if kinds & {"not_dialled", "one_sided"} else ""
 
 
 @contextlib.contextmanager
-def with_nearest(rights: ClientRights, to: int | Capability) -> Iterator[None]:
-    """Around whatever sends for a caller: see ``explained``."""
+def suggesting_names(rights: ClientRights, to: int | Capability) -> Iterator[None]:
+    """Apply ``with_suggestions`` to an ``UnknownAgent`` that the block raises."""
     try:
         yield
     except UnknownAgent as error:
-        raise error if isinstance(to, int) else explained(rights, to.name, error) from None
+        if isinstance(to, int):
+            raise error from None
+        raise with_suggestions(rights, to.name, error) from None
 
 
-def explained(rights: ClientRights, capability: str, error: NetworkError) -> NetworkError:
-    """The error for a capability. If nobody has it, the node's own text lists names that the caller may not see."""
+def with_suggestions(rights: ClientRights, capability: str, error: NetworkError) -> NetworkError:
+    """Rewrite the error for an unknown capability, so that it suggests only names that the caller may see."""
     if type(error) is not UnknownAgent or not rights.network.is_joined:
         return error
-    there = [agent for agent in rights.network.registry.agents() if agent.status is not NodeStatus.DISCONNECTED]
-    known = {name for agent in there for name in agent.capabilities}
+    present = [agent for agent in rights.network.registry.agents() if agent.status is not NodeStatus.DISCONNECTED]
+    known = {name for agent in present for name in agent.capabilities}
     if capability in known and ALL_KNOWN not in str(error):  # it says why its agents get no work
         return error
-    why = _no_way(rights) or (ALONE if rights.network.registry.has_met_nobody else "")
+    why = _one_way_hint(rights) or (ALONE_HINT if rights.network.registry.has_met_nobody else "")
     return UnknownAgent(
-        f"no active agent has the capability {capability!r:.200}{_advice(rights, capability, known)}{why}"
+        f"no active agent has the capability {capability!r:.200}{_suggestions(rights, capability, known)}{why}"
     )
 
 
@@ -164,15 +172,15 @@ def _served(rights: ClientRights) -> set[str]:
     return {name for name in map(_served_by, rights.network.registry.agents()) if name is not None}
 
 
-def _advice(rights: ClientRights, name: str, names: Collection[str]) -> str:
+def _suggestions(rights: ClientRights, name: str, names: Collection[str]) -> str:
     """The nearest of the names that the caller may ask, or else the first ones."""
     import difflib  # only errors need it
 
     known = {each.casefold(): each for each in sorted(names) if each != name and rights.may(ASK, each)}
     if close := difflib.get_close_matches(name[:200].casefold(), known, n=3):
         return f"; did you mean {' or '.join(repr(known[each]) for each in close)}?"
-    more = f", and {len(known) - MOST_NAMED} more" if len(known) > MOST_NAMED else ""
-    return f"; you can ask {', '.join(map(repr, list(known.values())[:MOST_NAMED]))}{more}" if known else ""
+    more = f", and {len(known) - MAX_NAMED} more" if len(known) > MAX_NAMED else ""
+    return f"; you can ask {', '.join(map(repr, list(known.values())[:MAX_NAMED]))}{more}" if known else ""
 
 
 # -- errors ------------------------------------------------------------------------------------------------------------
@@ -191,11 +199,11 @@ class Problem(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def problem_of(error: NetworkError) -> Problem:
-    """An error as outsiders get it."""
+    """An error as clients get it."""
     if isinstance(error, InvalidArguments):
         return Problem("InvalidArguments", str(error), path=error.path)
     if not isinstance(error, HandlerFailed):
-        return Problem(type(error).__name__, str(error))
+        return Problem(api_name_of(error), str(error))
     if error.is_expected:
         return Problem("ExpectedError", f"{error.error_type}: {error.error_text}", error_type=error.error_type)
     return Problem("HandlerFailed", str(error), error_type=error.error_type)
@@ -206,7 +214,7 @@ def problem_of(error: NetworkError) -> Problem:
 Values = AsyncGenerator[msgspec.Raw]
 
 
-async def values_of(
+async def call_function(
     agent: Agent,
     to: int | Capability,
     info: FunctionInfo,
@@ -228,18 +236,21 @@ async def values_of(
             on_progress=on_progress,
         ) as items:
             async for item in items:
-                yield in_one_line(item)
+                yield compact_json(item)
         return
     options: RequestOptions = {"idempotent": idempotent}
     if on_progress is not None:
         options["on_progress"] = on_progress
     if idle_timeout_s is not None:
         options["idle_timeout_s"] = idle_timeout_s
-    yield in_one_line((await agent.request(to, arguments, timeout_s=timeout_s, **options)).payload)
+    yield compact_json((await agent.request(to, arguments, timeout_s=timeout_s, **options)).payload)
 
 
-def in_one_line(payload: bytes) -> msgspec.Raw:
-    """Any agent can say that it is a function. Its bytes must not become fields or lines of the gateway's answer."""
+def compact_json(payload: bytes) -> msgspec.Raw:
+    """Validate a function's JSON, and format it as one line. Raises ``HandlerFailed``.
+
+    Any agent can claim to be a function, and its bytes must not inject fields or lines into the gateway's response.
+    """
     try:
         return msgspec.Raw(msgspec.json.format(payload.decode(), indent=-1))
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
@@ -250,28 +261,28 @@ async def with_progress(
     call: Callable[[Callable[[Progress], None]], Values],
 ) -> AsyncGenerator[msgspec.Raw | Progress]:
     """The values of a call, and between them the reports of its progress."""
-    heard: deque[Progress] = deque(maxlen=MOST_PROGRESS)
-    news = asyncio.Event()
+    reports: deque[Progress] = deque(maxlen=MAX_PROGRESS_REPORTS)
+    wakeup = asyncio.Event()
 
-    def hear(progress: Progress) -> None:
-        heard.append(progress)
-        news.set()
+    def on_progress(progress: Progress) -> None:
+        reports.append(progress)
+        wakeup.set()
 
-    async with contextlib.aclosing(call(hear)) as values:
+    async with contextlib.aclosing(call(on_progress)) as values:
         while True:
-            following = asyncio.ensure_future(anext(values, None))
-            following.add_done_callback(lambda _: news.set())
+            next_value = asyncio.ensure_future(anext(values, None))
+            next_value.add_done_callback(lambda _: wakeup.set())
             try:
-                while heard or not following.done():
-                    if heard:
-                        yield heard.popleft()
+                while reports or not next_value.done():
+                    if reports:
+                        yield reports.popleft()
                     else:
-                        await news.wait()
-                        news.clear()
+                        await wakeup.wait()
+                        wakeup.clear()
             except BaseException:
-                following.cancel()
-                await asyncio.gather(following, return_exceptions=True)
+                next_value.cancel()
+                await asyncio.gather(next_value, return_exceptions=True)
                 raise
-            if (value := following.result()) is None:
+            if (value := next_value.result()) is None:
                 return
             yield value

@@ -1,8 +1,8 @@
-"""Jobs for outsiders: the one place through which every door starts, sees, answers, cancels and retries them.
+"""Jobs for clients. Every frontend starts, reads, answers, cancels and retries them through this module.
 
-The right to ``ask`` a function is the right to its jobs. A token has it only for the jobs that it has started: those of
-others do not exist for it. With the right to ``administer`` it sees how all jobs stand, and has the jobs of every
-function that it may ask like its own.
+The right to ``ask`` a function is the right to its jobs. A token has it only for the jobs that it has started, and the
+jobs of others seem not to exist. An *operator*, who has the right to ``administer``, sees the status of all jobs, and
+can use those of every function that it may ask like its own.
 
 ``zmesh mcp`` imports this module before the library is loaded.
 """
@@ -23,8 +23,12 @@ if TYPE_CHECKING:
 OPERATE: Final = ("administer", "the mesh")  # the act and the target of an operator's right
 
 
-class OutsiderJobs:
-    """The jobs of the mesh, as one caller has them. With ``own_only``, an operator too has only its own."""
+class ClientJobs:
+    """``network.jobs`` as one client may use it.
+
+    Each job is stored with an owner, which is derived from the token that has started it. With ``own_only``, even an
+    operator sees only its own jobs.
+    """
 
     def __init__(self, rights: ClientRights, *, own_only: bool = False) -> None:
         self.rights = rights
@@ -33,8 +37,8 @@ class OutsiderJobs:
 
     async def spawn(
         self, function: str, arguments: bytes, *, job_id: str | None = None, tags: Mapping[str, str] | None = None
-    ) -> OutsiderJob:
-        """Start a job; with ``job_id`` only once. A token's id gets its owner in front, so that no other has it."""
+    ) -> ClientJob:
+        """Start a job; with ``job_id`` only once. That id is prefixed with the owner, so that tokens cannot collide."""
         self.rights.check(ASK, function)
         self.rights.check_valid()
         try:
@@ -44,11 +48,11 @@ class OutsiderJobs:
         except UnknownFunction:  # the node's own text has names that the caller may not see
             raise unknown_function(self.rights, function) from None
         status = await job.status()
-        if not self._has(status):
+        if not self._is_visible(status):
             raise UsageError(f"a program of the mesh has taken the id {job.id!r}: choose another one")
-        return OutsiderJob(self, job, status)
+        return ClientJob(self, job, status)
 
-    async def job(self, job_id: str, function: str | None = None) -> OutsiderJob:
+    async def job(self, job_id: str, function: str | None = None) -> ClientJob:
         """Find a job by its id, or by the id that this caller gave to ``spawn``. Raises ``UnknownJob``, ``Refused``."""
         jobs = self.rights.network.jobs
         if function is not None and not self._is_operator():
@@ -62,13 +66,13 @@ class OutsiderJobs:
                     raise
                 continue
             except UsageError as error:
-                # That several functions have this id would tell of the jobs of others.
+                # An error about an ambiguous id would reveal the jobs of others.
                 if isinstance(error, NotJoined) or (each == job_id and (self._is_operator() or self._is_own_id(each))):
                     raise
                 continue
-            if self._has(status):
+            if self._is_visible(status):
                 self.check(status)
-                return OutsiderJob(self, job, status)
+                return ClientJob(self, job, status)
         raise self._unknown(job_id, function)
 
     async def list(
@@ -97,8 +101,8 @@ class OutsiderJobs:
         return await self.rights.network.jobs.counts()
 
     def check(self, status: JobStatus, *, is_use: bool = False) -> None:
-        """Check the right to see how a job stands. ``is_use`` means to change it, or to read arguments or result."""
-        if not self._has(status):
+        """Check the right to see a job's status. With ``is_use``: to change it, or read its arguments or result."""
+        if not self._is_visible(status):
             raise self._unknown(status.id, status.function)
         is_own = status.owner == self.owner
         needs_ask = is_use or not self._is_operator() or (is_own and self.rights.may(ASK, status.function))
@@ -111,7 +115,7 @@ class OutsiderJobs:
     def _is_operator(self) -> bool:
         return not self._own_only and self.rights.may(*OPERATE)
 
-    def _has(self, status: JobStatus) -> bool:
+    def _is_visible(self, status: JobStatus) -> bool:
         return status.owner == self.owner or self._is_operator()
 
     def _is_own_id(self, job_id: str) -> bool:
@@ -121,7 +125,7 @@ class OutsiderJobs:
         return job_id if self._is_own_id(job_id) else f"{self.owner}:{job_id}"
 
     def _unknown(self, job_id: str, function: str | None) -> UnknownJob:
-        """The same words for a job that does not exist, and for that of somebody else."""
+        """The error for a job that does not exist. Somebody else's job gets the same one."""
         of = "" if function is None else f" of {function!r:.200}"
         who = (
             "there is no job" if self._is_operator() or not self.owner else f"the token {self.rights.name!r} has no job"
@@ -129,10 +133,10 @@ class OutsiderJobs:
         return UnknownJob(f"{who} {job_id!r:.200}{of}: check the id; ended jobs are kept for a limited time")
 
 
-class OutsiderJob:
+class ClientJob:
     """A job that a caller has found or started. Each method checks the caller's rights again."""
 
-    def __init__(self, jobs: OutsiderJobs, job: Job[object], found: JobStatus) -> None:
+    def __init__(self, jobs: ClientJobs, job: Job[object], found: JobStatus) -> None:
         self._jobs = jobs
         self._job = job
         self.function = job.function
@@ -159,24 +163,24 @@ class OutsiderJob:
 
     async def arguments_json(self) -> bytes | None:
         """None once the job is done."""
-        return await self._used().arguments_json()
+        return await self._checked_for_use().arguments_json()
 
     async def result_json(self, timeout_s: float | None = None) -> bytes:
         """Wait for the result. Raises what has ended the job otherwise."""
-        result = await self._used().result_json(timeout_s)
-        self._used()
+        result = await self._checked_for_use().result_json(timeout_s)
+        self._checked_for_use()
         return result
 
     async def answer_json(self, data: bytes, question_id: str | None = None) -> None:
-        await self._used().answer_json(data, question_id=question_id)
+        await self._checked_for_use().answer_json(data, question_id=question_id)
 
     async def cancel(self) -> bool:
         """Returns whether the job was still open."""
-        return await self._used().cancel()
+        return await self._checked_for_use().cancel()
 
     async def retry(self) -> None:
-        await self._used().retry()
+        await self._checked_for_use().retry()
 
-    def _used(self) -> Job[object]:
+    def _checked_for_use(self) -> Job[object]:
         self._jobs.check(self.found, is_use=True)
         return self._job

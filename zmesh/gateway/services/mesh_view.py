@@ -1,6 +1,6 @@
-"""The present state of the mesh for the live page.
+"""Snapshots of the mesh for the live page: its nodes and agents with their rates and problems.
 
-``MeshSampler`` asks all nodes once a second while the page is open.
+The ``Live*`` structures are the JSON of ``GET /v1/live``, so their names and fields are part of the API.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from zmesh.base.statistics import FAULTY_LOSSES
 from zmesh.base.version import __version__
 
 INTERVAL_S: Final = 1.0
-ANSWER_S: Final = 0.8  # for the answer of one node
+NODE_TIMEOUT_S: Final = 0.8  # for the answer of one node
 MAX_ASKED: Final = 100  # nodes; there are no rates for further ones
 MAX_AGENTS: Final = 1000  # in one view
-LONGEST_S: Final = 10.0  # shown for durations above the last class of ``Durations``
-UNANSWERED_S: Final = 2.0  # two questions in a row
+LONGEST_S: Final = 10.0  # shown for durations above the last bucket of ``Durations``
+UNANSWERED_S: Final = 2.0  # two samples in a row
 RECENT_S: Final = 5.0  # the longest time between two samples for a rate
 WITHHELD: Final = "only a token that may 'administer' shows the details"
 
@@ -44,12 +44,12 @@ WITHHELD: Final = "only a token that may 'administer' shows the details"
 class NodeRates(Struct, frozen=True, kw_only=True):
     """The rates and the present load of a node."""
 
-    sent: float  # messages, requests and answers a second
-    handled: float  # messages handed to its agents, a second
+    sent: float  # messages, requests and answers per second
+    handled: float  # messages handed to its agents, per second
     bytes_sent: float
     bytes_received: float
     lost: float  # messages
-    failed: float  # handlers that raised, and requests without an answer, a second
+    failed: float  # handlers that raised, and requests without an answer, per second
     waiting: int  # messages in mailboxes, and running handlers
     unacknowledged: int  # messages from here that have not arrived
     request_ms: float  # the median duration of its requests; 0 if there were none
@@ -69,11 +69,11 @@ class LiveAgent(Struct, frozen=True):
     """An agent with its load; None if its node does not report it."""
 
     info: AgentNode
-    handled: float | None  # messages a second
+    handled: float | None  # messages per second
     waiting: int | None  # messages that wait for it or are being handled
     breaker: str  # "open" while this node skips the agent because it fails too often
     failures: int | None = None  # handlers that raised and requests that timed out in it, since it was registered
-    failed: float | None = None  # the same, in a second
+    failed: float | None = None  # the same, per second
     errors: list[tuple[int, str]] = []  # the last different ones, newest first: the time in ms, and the text
     is_failing: bool = False  # its node has the problem ``agent_failing`` for it
 
@@ -89,11 +89,11 @@ class LiveMesh(Struct, frozen=True, kw_only=True):
     nodes: list[LiveNode]
     agents: list[LiveAgent]  # the first 1,000
     agent_count: int
-    traffic: list[tuple[str, str, float]]  # sender, receiver, and messages a second
-    jobs_without_worker: list[Incident] | None = None  # one for each function; None if the store has not told
+    traffic: list[tuple[str, str, float]]  # sender, receiver, and messages per second
+    jobs_without_worker: list[Incident] | None = None  # one for each function; None if the store has not answered
 
     def without_details(self) -> LiveMesh:
-        """For callers that may not administer the mesh: they see what kind of thing is wrong, and no texts."""
+        """For callers that may not administer the mesh: they see the kinds of problems, but not their texts."""
 
         def withheld(problem: Incident) -> Incident:
             return replace(problem, source="", reason=f"{problem.kind.replace('_', ' ')}; {WITHHELD}")
@@ -110,15 +110,21 @@ class _Sample(NamedTuple):
 
 
 class MeshSampler:
-    """Samples the mesh while there are watchers, once for all of them."""
+    """Samples the mesh once per second while any live page is open.
+
+    Nodes only report counters, so each rate is the difference between two samples. All open pages share one sample, and
+    nothing runs while no page is open.
+    """
 
     def __init__(self, network: AgentNetwork) -> None:
         self._network = network
-        self._tasks = Tasks(IncidentLog(lambda told: network.report_incident(told.kind, told.reason, told.source)))
+        self._tasks = Tasks(
+            IncidentLog(lambda incident: network.report_incident(incident.kind, incident.reason, incident.source))
+        )
         self._samples: dict[str, _Sample] = {}
-        self._silent_since: dict[str, float] = {}  # nodes that have not answered the last question
-        self._looking: asyncio.Task[LiveMesh] | None = None
-        self._looked_at = 0.0
+        self._silent_since: dict[str, float] = {}  # nodes that have not answered the last request
+        self._sampling: asyncio.Task[LiveMesh] | None = None
+        self._sampled_at = 0.0
         self._counting: asyncio.Task[None] | None = None
         self._jobs: list[Incident] | None = None
         self._counted_at = 0.0
@@ -136,9 +142,9 @@ class MeshSampler:
                 await asyncio.sleep(INTERVAL_S)
         finally:
             self._watchers -= 1
-            if not self._watchers and self._looking is not None:
-                self._looking.cancel()
-                self._looking = None
+            if not self._watchers and self._sampling is not None:
+                self._sampling.cancel()
+                self._sampling = None
                 self._silent_since.clear()
             if not self._watchers and self._counting is not None:
                 self._counting.cancel()
@@ -146,15 +152,15 @@ class MeshSampler:
 
     async def _view(self) -> LiveMesh:
         now = monotonic()
-        if self._looking is None or now - self._looked_at > INTERVAL_S / 2:
+        if self._sampling is None or now - self._sampled_at > INTERVAL_S / 2:
             # Each watcher awaits this task, and gets its failure.
-            self._looking = asyncio.create_task(self._look())
-            self._looked_at = now
-        looking = self._looking
-        await asyncio.wait((looking,))  # if one watcher leaves, this continues for the others
-        return looking.result()
+            self._sampling = asyncio.create_task(self._sample_mesh())
+            self._sampled_at = now
+        sampling = self._sampling
+        await asyncio.wait((sampling,))  # if one watcher leaves, this continues for the others
+        return sampling.result()
 
-    async def _look(self) -> LiveMesh:
+    async def _sample_mesh(self) -> LiveMesh:
         network = self._network
         before = self._samples
         nodes = [node for node in network.registry.nodes() if not node.is_client]
@@ -181,10 +187,14 @@ class MeshSampler:
         )
 
     async def _jobs_without_worker(self) -> list[Incident] | None:
-        """The first count of many jobs outlasts a look, and a store that is down must not hold up the page."""
+        """The functions whose jobs are blocked; None without a recent count.
+
+        The count runs in a task of its own. With many jobs it takes longer than a sample, and a store that is down must
+        not delay the page.
+        """
         if self._counting is None or self._counting.done():
             self._counting = self._tasks.spawn(self._count_jobs(), "counting jobs for the live page")
-        await asyncio.wait((self._counting,), timeout=ANSWER_S)
+        await asyncio.wait((self._counting,), timeout=NODE_TIMEOUT_S)
         return self._jobs if monotonic() - self._counted_at < RECENT_S else None
 
     async def _count_jobs(self) -> None:
@@ -203,7 +213,7 @@ class MeshSampler:
     async def _ask(self, node_id: str) -> _Sample | None:
         began = monotonic()
         try:
-            activity = await self._network.activity(node_id, ANSWER_S)
+            activity = await self._network.activity(node_id, NODE_TIMEOUT_S)
         except UsageError:  # the node runs an earlier version
             return None
         except NetworkError:
@@ -258,7 +268,7 @@ def _is_recent(sample: _Sample) -> bool:
 
 
 def _rate(before: int, now: int, earlier: _Sample, later: _Sample) -> float:
-    """The rate in a second. A counter that has decreased was restarted."""
+    """The rate per second. A counter that has decreased was restarted."""
     return round((now - before if now >= before else now) / (later.at - earlier.at), 1)
 
 
@@ -271,8 +281,8 @@ def _rates(earlier: _Sample, later: _Sample) -> NodeRates:
             sum(getattr(before, name) for name in names), sum(getattr(now, name) for name in names), earlier, later
         )
 
-    def milliseconds(durations: Durations, share: float) -> float:
-        return 1000 * min(durations.percentile(share), LONGEST_S)
+    def milliseconds(durations: Durations, quantile: float) -> float:
+        return 1000 * min(durations.percentile(quantile), LONGEST_S)
 
     return NodeRates(
         sent=rate("messages_sent"),

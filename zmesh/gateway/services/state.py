@@ -1,7 +1,7 @@
-"""Shared state for outsiders, with the check of their rights in it. Every door reads and writes through this module.
+"""Shared state for clients. Every frontend reads and writes through this module, which checks their rights.
 
-Somebody who may write a key but not read it learns nothing about it from the answer: no sum, version or earlier value,
-and not whether it was there.
+A client that may write a key but not read it learns nothing about the key from the answer: no sum, version or earlier
+value, and not whether it existed.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ import msgspec
 
 import zmesh
 from zmesh.base.model import ConsistencyLevel, DistributedState
-from zmesh.errors import ConcurrentWrites, LockLost, NetworkError, Refused
-from zmesh.gateway.services.authorization import ClientRights, with_changes
+from zmesh.errors import ConcurrentWrites, LockLost, Refused
+from zmesh.gateway.errors import ValueChanged
+from zmesh.gateway.services.authorization import ClientRights, with_rights_changes
 
 T = TypeVar("T")
 
@@ -25,11 +26,7 @@ STRONG: Final = "strong"  # the kind of a value in the strong store
 EVENTUAL: Final = ConsistencyLevel.EVENTUAL
 
 
-class ValueChanged(NetworkError):
-    """A key of the shared state has changed since the caller read it."""
-
-
-class Write(msgspec.Struct, frozen=True):
+class WriteResult(msgspec.Struct, frozen=True):
     """The result of a write. It is empty for a caller who may not read the key."""
 
     version: int = 0  # the revision, for a strong key
@@ -38,8 +35,12 @@ class Write(msgspec.Struct, frozen=True):
     replaced: list[bytes] = []
 
 
-class OutsiderState:
-    """``network.state`` with the rights of one outsider. All methods raise ``Refused``."""
+class ClientState:
+    """``network.state`` as one client may use it.
+
+    Access to a single key raises ``Refused`` if the client lacks the right. Lists and watches leave such keys out
+    instead.
+    """
 
     def __init__(self, rights: ClientRights, timeout_s: float | None = None) -> None:
         """``timeout_s`` limits the waits for the strong store. Raises ``NotJoined``."""
@@ -112,7 +113,7 @@ class OutsiderState:
         shown: dict[str, bool] = {}  # the keys that the caller has a value of, and whether it has missed changes
         stop = self._rights.listen(lambda: shown.update([(key, True) for key in shown if not self.may_read(key)]))
         try:
-            async with aclosing(with_changes(self._rights, self._state.watch(prefix))) as changes:
+            async with aclosing(with_rights_changes(self._rights, self._state.watch(prefix))) as changes:
                 async for changed in changes:
                     for key in await self._withheld(prefix, shown) if changed is None else [changed]:
                         if until_ready is not None and self.may_read(key):
@@ -139,7 +140,7 @@ class OutsiderState:
         return contents if self._shows(key) else None
 
     async def versioned_if_readable(self, key: str) -> DistributedState | None:
-        """The versioned value of a key that ``watch`` has yielded. The watch goes on if this is refused."""
+        """The versioned value of a key that ``watch`` has yielded. The watch continues if this is refused."""
         found = await self._state.get(key)
         if not self.may_read(key):
             raise Refused(f"{key!r} may not be read any more")
@@ -155,19 +156,19 @@ class OutsiderState:
     # -- writing -------------------------------------------------------------------------------------------------------
 
     def check_write(self, key: str) -> None:
-        """For a door that refuses before it receives the value."""
+        """Check the right to write, so that a frontend can refuse before it receives the value."""
         self._rights.check(WRITE, key)
 
-    async def replace(self, key: str, data: bytes, *, ttl_s: float | None = None) -> Write:
-        """Write bytes in place of all values that a key has now, also of concurrent ones."""
+    async def replace(self, key: str, data: bytes, *, ttl_s: float | None = None) -> WriteResult:
+        """Write bytes that replace all values that a key has now, including concurrent ones."""
         self._rights.check(WRITE, key)
         try:
-            there = await self._state.siblings(key) if self._state.may_read(key) else None
+            siblings_seen = await self._state.siblings(key) if self._state.may_read(key) else None
         except Refused:  # it is sealed for other nodes
             if self.may_read(key):
                 raise
-            there = None
-        return await self._put(key, data, EVENTUAL, ttl_s, there)
+            siblings_seen = None
+        return await self._put(key, data, EVENTUAL, ttl_s, siblings_seen)
 
     async def put(
         self,
@@ -177,13 +178,13 @@ class OutsiderState:
         *,
         ttl_s: float | None = None,
         seen: Mapping[str, int] | None = None,
-    ) -> Write:
+    ) -> WriteResult:
         """See ``State.put``. With ``seen`` a strong key is written only if it is unchanged: raises ``ValueChanged``."""
         if consistency is ConsistencyLevel.STRONG:
             return await self.put_strong(key, data, ttl_s=ttl_s, revision=None if seen is None else seen.get(STRONG, 0))
         self._rights.check(WRITE, key)
-        there = None if seen is None else [DistributedState(state_id=key, agent_id=0, vector_clock=dict(seen))]
-        return await self._put(key, data, consistency, ttl_s, there)
+        siblings_seen = None if seen is None else [DistributedState(state_id=key, agent_id=0, vector_clock=dict(seen))]
+        return await self._put(key, data, consistency, ttl_s, siblings_seen)
 
     async def _put(
         self,
@@ -191,37 +192,39 @@ class OutsiderState:
         data: bytes,
         consistency: ConsistencyLevel,
         ttl_s: float | None,
-        there: list[DistributedState] | None,
-    ) -> Write:
+        siblings_seen: list[DistributedState] | None,
+    ) -> WriteResult:
         try:
-            written = await self._state.put(key, data, consistency=consistency, ttl_s=ttl_s, seen=there)
+            written = await self._state.put(key, data, consistency=consistency, ttl_s=ttl_s, seen=siblings_seen)
         except ConcurrentWrites:
             if self.may_read(key):
                 raise
             raise Refused(f"{key!r} takes no more values until somebody who may read it has written it") from None
         await self._state.flushed()
         if not self.may_read(key):
-            return Write()
-        return Write(written.version, written.vector_clock, written.replicas, [each.data for each in there or ()])
+            return WriteResult()
+        return WriteResult(
+            written.version, written.vector_clock, written.replicas, [each.data for each in siblings_seen or ()]
+        )
 
     async def put_strong(
         self, key: str, data: bytes, *, ttl_s: float | None = None, revision: int | None = None
-    ) -> Write:
+    ) -> WriteResult:
         """Write a strong key, if it still has ``revision``; 0 for a key that must be new. Raises ``ValueChanged``."""
         with self._writing_strong(key, revision) as fence:
             written = await self._state.strong(key, **self._limit).put(data, ttl_s=ttl_s, fence=fence)
-        return Write(written, {STRONG: written}) if self.may_read(key) else Write()
+        return WriteResult(written, {STRONG: written}) if self.may_read(key) else WriteResult()
 
     async def delete_strong(self, key: str, *, revision: int | None = None) -> bool:
         """Remove a strong key, as ``put_strong`` writes it. Returns as ``delete`` does."""
         with self._writing_strong(key, revision) as fence:
-            was_there = await self._state.strong(key, **self._limit).delete(fence=fence)
-        return was_there or not self.may_read(key)
+            existed = await self._state.strong(key, **self._limit).delete(fence=fence)
+        return existed or not self.may_read(key)
 
     @contextmanager
     def _writing_strong(self, key: str, revision: int | None) -> Iterator[zmesh.Fence | None]:
         self._rights.check(WRITE, key)
-        if revision is not None:  # the outcome tells whether the key exists, and when it was written
+        if revision is not None:  # the outcome reveals whether the key exists, and when it was written
             self._rights.check(READ, key)
         try:
             yield None if revision is None else zmesh.Fence(key, revision)
@@ -231,11 +234,11 @@ class OutsiderState:
     async def delete(self, key: str, consistency: ConsistencyLevel = EVENTUAL) -> bool:
         """Remove a key. Returns False only if the caller may read it, and it had no value in the weak store."""
         self._rights.check(WRITE, key)
-        is_looked_at = consistency is EVENTUAL and self.may_read(key)
-        was_there = not is_looked_at or bool(await self._state.contents(key))
+        checks_existence = consistency is EVENTUAL and self.may_read(key)
+        existed = not checks_existence or bool(await self._state.contents(key))
         await self._state.delete(key, consistency=consistency)
         await self._state.flushed()
-        return was_there or not self.may_read(key)
+        return existed or not self.may_read(key)
 
     async def add(self, key: str, amount: int) -> int | None:
         """Add to a counter. Returns its value; None if the caller may not read it."""

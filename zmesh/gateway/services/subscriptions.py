@@ -1,4 +1,4 @@
-"""What the agent of a WebSocket client or an assistant offers and hears, kept in step with its rights."""
+"""The capabilities and groups of a client's agent, kept consistent with the client's rights."""
 
 from __future__ import annotations
 
@@ -25,16 +25,18 @@ class GroupPaused(HandledElsewhere):
         super().__init__(f"its receiver may not hear the group {group!r} now")
 
 
-class _Terms(NamedTuple):
+class _JoinOptions(NamedTuple):
     queue: str | None
     last_values: bool
     newest: bool = False
 
 
-class Memberships:
-    """The capabilities and groups that an outsider wants. Its agent has those of them that are allowed now.
+class ClientSubscriptions:
+    """The capabilities and groups that a WebSocket client or an assistant has requested.
 
-    One that is forbidden later pauses, and comes back by itself when it is allowed again.
+    The client's agent has only those of them that are allowed now. They share a connection with things that are still
+    allowed, so one that is forbidden later does not end the connection. It is *paused*, and resumes by itself when it
+    is allowed again. ``reconcile`` does this at each change of the policy or the token.
     """
 
     def __init__(self, rights: ClientRights, agent: Agent, tasks: Tasks, on_pause: Callable[[str], None]) -> None:
@@ -45,25 +47,25 @@ class Memberships:
         self._tasks = tasks
         self._on_pause = on_pause
         self._capabilities = agent.capabilities
-        self._groups: dict[str, _Terms] = {}
+        self._groups: dict[str, _JoinOptions] = {}
         self._left: set[str] = set()  # those of them that the agent is not in now
         self._has_newest = False  # it has ever joined a group for the newest message only
         self._is_away = False
         self._is_absent = False  # away, or without a valid token
-        self._moving = asyncio.Lock()  # held while the agent leaves groups, or joins them again
-        self.close = rights.listen(self.review)
+        self._syncing = asyncio.Lock()  # held while the agent leaves groups, or joins them again
+        self.close = rights.listen(self.reconcile)
 
     def __contains__(self, group: str) -> bool:
         return group in self._groups
 
     def offer_when_allowed(self, capability: str) -> None:
-        """Want a capability that may not be offered now. Nobody has asked for it, so this is no refusal."""
+        """Add a capability that may not be offered yet. The client has not asked for it, so no refusal is recorded."""
         self._capabilities += (capability,)
         self.paused[OFFER, capability] = ""
 
     def join_when_allowed(self, group: str, refusal: Refused) -> None:
-        """Want a group that ``join`` has just refused."""
-        self._groups[group] = _Terms(None, last_values=False)
+        """Add a group that ``join`` has just refused, as paused."""
+        self._groups[group] = _JoinOptions(None, last_values=False)
         self._left.add(group)
         self._pause(SUBSCRIBE, group, refusal)
 
@@ -74,8 +76,10 @@ class Memberships:
         self._rights.decide(SUBSCRIBE, group)
         before = self._groups.get(group)
         had_left = group in self._left
-        self._groups[group] = _Terms(queue, last_values, newest)  # first: the agent is in it even if this is cancelled
-        self._has_newest |= newest
+        # Recorded first, because the agent is in the group even if the join is cancelled.
+        self._groups[group] = _JoinOptions(queue, last_values, newest)
+        if newest:
+            self._has_newest = True
         self._left.discard(group)
         try:
             await self._agent.join_group(group, last=last, last_values=last_values, queue=queue, newest=newest)
@@ -84,7 +88,8 @@ class Memberships:
                 self._groups.pop(group, None)
             else:
                 self._groups[group] = before
-                self._left |= {group} if had_left else set()
+                if had_left:
+                    self._left.add(group)
             raise
 
     async def leave(self, group: str) -> None:
@@ -94,31 +99,33 @@ class Memberships:
         self.paused.pop((SUBSCRIBE, group), None)
         await self._agent.leave_group(group)
 
-    def hears(self, group: str | None) -> bool:
+    def may_receive(self, group: str | None) -> bool:
         """Whether a message may be passed on. Those of a paused group arrive until its publishers know."""
         return group is None or not self.paused or self._rights.may(SUBSCRIBE, group)
 
     def wants_newest(self, group: str | None) -> bool:
-        """Whether the outsider gets only the newest messages of this group."""
+        """Whether the client gets only the latest messages of this group."""
         if group is None or not self._has_newest:
             return False
-        ways = [terms.newest for name, terms in self._groups.items() if terms.queue is None and matches(name, group)]
-        return bool(ways) and all(ways)
+        modes = [
+            options.newest for name, options in self._groups.items() if options.queue is None and matches(name, group)
+        ]
+        return bool(modes) and all(modes)
 
     def check_for(self, other: ClientRights) -> None:
         """Raise ``Refused`` unless other rights allow all that the agent has now."""
-        for act, target in self._wanted():
+        for act, target in self._requested():
             if (act, target) not in self.paused:
                 other.decide(act, target)
 
     def set_away(self, *, is_away: bool) -> None:
         """An agent that is away is not chosen by capability, or in a queue that has other members."""
         self._is_away = is_away
-        self._follow()
+        self._update_agent()
 
-    def review(self) -> None:
-        """Check everything again."""
-        for act, target in self._wanted():
+    def reconcile(self) -> None:
+        """Pause what is forbidden now, and resume what is allowed again."""
+        for act, target in self._requested():
             if (act, target) not in self.paused:
                 try:
                     self._rights.decide(act, target)
@@ -126,16 +133,16 @@ class Memberships:
                     self._pause(act, target, refusal)
             elif self._rights.may(act, target):
                 del self.paused[act, target]
-        self._follow()
+        self._update_agent()
 
-    def _wanted(self) -> Sequence[tuple[str, str]]:
+    def _requested(self) -> Sequence[tuple[str, str]]:
         return [(OFFER, each) for each in self._capabilities] + [(SUBSCRIBE, each) for each in self._groups]
 
     def _pause(self, act: str, target: str, refusal: Refused) -> None:
         reason = self.paused[act, target] = f"{refusal}. {target!r} is paused until that is allowed"
         self._on_pause(reason)
 
-    def _follow(self) -> None:
+    def _update_agent(self) -> None:
         if not self._rights.network.is_joined:
             return
         self._is_absent = not self._rights.is_valid() or self._is_away
@@ -143,7 +150,7 @@ class Memberships:
         if offered != self._agent.capabilities:
             self._agent.capabilities = offered
         if any(self._belongs_in(group) == (group in self._left) for group in self._groups):
-            self._tasks.spawn(self._move(), "joining and leaving the groups of a client")
+            self._tasks.spawn(self._sync_groups(), "joining and leaving the groups of a client")
 
     def _belongs_in(self, group: str) -> bool:
         """The last member of a queue stays while it is absent, so that the messages wait for its return."""
@@ -154,19 +161,19 @@ class Memberships:
             return True
         return group not in self._left and len(self._rights.network.registry.members((group, queue))) <= 1
 
-    async def _move(self) -> None:
-        async with self._moving:
+    async def _sync_groups(self) -> None:
+        async with self._syncing:
             for group in list(self._groups):
                 try:
                     if group in self._groups:
-                        await self._move_one(group)
+                        await self._sync_group(group)
                 except NetworkError as error:  # the agent is closed, or its node may not hear the group
                     if group in self._groups:
                         self._left.add(group)
                         if isinstance(error, Refused):
                             self._pause(SUBSCRIBE, group, error)
 
-    async def _move_one(self, group: str) -> None:
+    async def _sync_group(self, group: str) -> None:
         if self._belongs_in(group):
             if group in self._left:
                 self._left.remove(group)

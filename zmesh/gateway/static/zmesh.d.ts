@@ -118,7 +118,7 @@ export interface StreamOptions extends Route {
   timeoutMs?: number;
   idleTimeoutMs?: number;
   idempotent?: boolean;
-  /** Go on with another agent, or the same one when it is back, if the handler is resumable. */
+  /** Continue with another agent, or the same one when it is back, if the handler is resumable. */
   resume?: boolean;
   signal?: AbortSignal;
 }
@@ -160,7 +160,7 @@ export interface ConnectOptions {
 }
 
 export interface MeshEvents {
-  /** `resumed` is false where the gateway had no session to go on with. */
+  /** `resumed` is false where the gateway had no session to resume. */
   connected: { resumed: boolean };
   disconnected: { error: MeshError };
   /** Messages of a group will not come; null where nobody has counted them. */

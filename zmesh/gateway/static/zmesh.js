@@ -5,7 +5,7 @@
  *     const mesh = await connect({ token });
  *     const answer = await mesh.request("summarize", { text: "..." });
  *
- * `Mesh` is what a program uses. `Session` below it keeps the connection: it reconnects, goes on where it was, and
+ * `Mesh` is what a program uses. `Session` below it keeps the connection: it reconnects, resumes where it was, and
  * sends and counts the ops of the protocol, which docs/websocket.md describes. Types are in zmesh.d.ts.
  */
 
@@ -834,7 +834,7 @@ export class Mesh extends EventTarget {
     return this.#follow({ op: "watch", prefix, consistency }, (op) => this.#run(listener, new Value(op)));
   }
 
-  /** A subscription that goes on in every session. Returns a function that ends it. */
+  /** A subscription that continues in every session. Returns a function that ends it. */
   #follow(op, onOp) {
     const call = this.#session.call(op, { again: true, onOp });
     let isStopped = false;

@@ -1,1 +1,12 @@
-"""websocket."""
+"""The WebSocket frontend, with which a browser or a program acts as an agent of the mesh.
+
+Client and gateway exchange *ops*: small JSON or MessagePack objects such as ``request``, ``answer`` or ``join``. The
+ops belong to a *session*, which outlives its connection. Each side counts the ops that it has received, and keeps those
+that it has sent until they are acknowledged. So after a reconnection both resume where they were, without losing or
+repeating an op. docs/websocket.md describes the protocol, and ``static/zmesh.js`` is its client.
+
+- ``messages.py``: the ops, and their two encodings.
+- ``endpoint.py``: the route ``/v1/socket``, its connections, and the table of sessions.
+- ``session.py``: executes the ops of one client, and passes messages of the mesh on to it.
+- ``flow_control.py``: the buffer of unacknowledged ops, and backpressure for streams.
+"""

@@ -20,7 +20,7 @@ from zmesh.errors import HandledElsewhere
 from zmesh.gateway.websocket.messages import Codec, Line, PublishedOp
 
 BUFFER_BYTES: Final = 1024 * 1024  # waiting for a client; above this, group messages are dropped, and others wait
-SENT_TOGETHER_BYTES: Final = 64 * 1024  # the ops in one WebSocket message fill about this much
+BATCH_BYTES: Final = 64 * 1024  # the ops in one WebSocket message fill about this much
 STREAM_AHEAD: Final = 256  # items of a client's stream that its reader has not used yet
 STREAM_BYTES: Final = 1024 * 1024  # the same in bytes, for any stream
 GONE: Final = "the client of the gateway has gone"
@@ -35,7 +35,12 @@ class ClientError(HandledElsewhere):
 
 
 class ResumeBuffer:
-    """The ops for a client that it has not acknowledged yet. A new connection continues after the last received one."""
+    """The ops for a client that it has not acknowledged yet.
+
+    Ops have no sequence numbers: both sides count them. An op is first *waiting*, then *sent*, and is dropped when the
+    client acknowledges a count that includes it. A new connection names the client's count, and the rest is sent again.
+    The buffer's size is also the backpressure signal: see ``is_full`` and ``wait_for_room``.
+    """
 
     def __init__(self, codec: Codec, tasks: Tasks) -> None:
         self._tasks = tasks
@@ -45,8 +50,8 @@ class ResumeBuffer:
         self._sent: deque[Line] = deque()
         self._uncounted: list[Line] = []
         self._acknowledged = 0
-        self._room: list[asyncio.Future[None]] = []
-        self._outlet: _Outlet | None = None
+        self._waiters: list[asyncio.Future[None]] = []
+        self._sender: _Sender | None = None
         self._is_closed = False
         self.size = 0  # of all stored ops
 
@@ -60,41 +65,41 @@ class ResumeBuffer:
         Raises ``UsageError``.
         """
         self.acknowledge(received)
-        self._outlet = None  # the old connection must not take any more ops
+        self._sender = None  # the old connection must not take any more ops
         self._waiting.extendleft(reversed(self._sent))
         self._sent.clear()
         self._uncounted.clear()
 
     def connect(self, send: Send, may_send: Callable[[], bool] = lambda: True) -> None:
         """Send over this connection from now on, as long as ``may_send()``."""
-        self._outlet = _Outlet(send, may_send)
+        self._sender = _Sender(send, may_send)
         self._flush_soon()
 
     def disconnect(self, send: Send) -> None:
         """Stop using a connection that has ended."""
-        if self._outlet is not None and self._outlet.send is send:
-            self._outlet = None
+        if self._sender is not None and self._sender.send is send:
+            self._sender = None
 
     def _flush_soon(self) -> None:
-        outlet = self._outlet
-        if outlet is not None and not outlet.is_busy and outlet.flushing is None:
-            outlet.flushing = self._tasks.spawn(self.flush())
+        sender = self._sender
+        if sender is not None and not sender.is_busy and sender.flushing is None:
+            sender.flushing = self._tasks.spawn(self.flush())
 
     async def flush(self) -> None:
         """Send the waiting ops, unless another task is sending them."""
-        outlet = self._outlet
-        if outlet is None or outlet.is_busy:
+        sender = self._sender
+        if sender is None or sender.is_busy:
             return
-        outlet.is_busy = True
+        sender.is_busy = True
         try:
-            while outlet is self._outlet and (self._waiting or self._uncounted) and outlet.may_send():
+            while sender is self._sender and (self._waiting or self._uncounted) and sender.may_send():
                 if lines := self._take():
-                    await outlet.send(self._message(lines))
+                    await sender.send(self._message(lines))
         except (OSError, RuntimeError):
             pass  # the connection broke or was closed; its reader will notice
         finally:
-            outlet.is_busy = False
-            outlet.flushing = None
+            sender.is_busy = False
+            sender.flushing = None
 
     def _take(self) -> list[Line]:
         """The next ops to send; empty if there are none."""
@@ -106,7 +111,7 @@ class ResumeBuffer:
         sent = self._sent
         lines = []
         size = 0
-        while waiting and size < SENT_TOGETHER_BYTES:
+        while waiting and size < BATCH_BYTES:
             line = waiting.popleft()
             sent.append(line)
             lines.append(line)
@@ -132,7 +137,7 @@ class ResumeBuffer:
         self._uncounted.append(line)
         self._flush_soon()
 
-    def sift(self, keeps: Callable[[Line], bool]) -> None:
+    def retain(self, keeps: Callable[[Line], bool]) -> None:
         """Drop some of the ops that were not sent yet."""
         waiting = self._waiting
         self._waiting = deque(filter(keeps, self._waiting))
@@ -146,12 +151,14 @@ class ResumeBuffer:
         """
         new = count - self._acknowledged
         if not 0 <= new <= len(self._sent):
-            most = self._acknowledged + len(self._sent)
-            raise UsageError(f"cannot acknowledge {count} messages: {self._acknowledged} were before, and {most} sent")
+            total_sent = self._acknowledged + len(self._sent)
+            raise UsageError(
+                f"cannot acknowledge {count} messages: {self._acknowledged} were before, and {total_sent} sent"
+            )
         for _ in range(new):
             self.size -= len(self._sent.popleft())
         self._acknowledged = count
-        if self._room and (new or not self.is_full):
+        if self._waiters and (new or not self.is_full):
             self._wake()
 
     @property
@@ -159,36 +166,36 @@ class ResumeBuffer:
         """Whether senders that can wait should wait."""
         return self.size >= BUFFER_BYTES
 
-    async def room(self) -> None:
+    async def wait_for_room(self) -> None:
         """Wait until there is room. Raises ``ClientGone`` if the client does not return."""
         while self.is_full:
             if self._is_closed:
                 raise ClientGone(GONE)
             waiter: asyncio.Future[None] = self._loop.create_future()
-            self._room.append(waiter)
+            self._waiters.append(waiter)
             await waiter
 
     async def acknowledged(self, line: Line) -> None:
-        """Wait until an op is no longer stored, or the client is given up."""
+        """Wait until an op is no longer stored, or the buffer is closed."""
         while not self._is_closed and any(line is stored for stored in chain(self._sent, self._waiting)):
             waiter: asyncio.Future[None] = self._loop.create_future()
-            self._room.append(waiter)
+            self._waiters.append(waiter)
             await waiter
 
     def close(self) -> None:
-        """Give up the client, and wake all waiting senders."""
+        """Close the buffer because the client will not return, and wake all waiting senders."""
         self._is_closed = True
         self._wake()
 
     def _wake(self) -> None:
-        waiters = self._room
-        self._room = []
+        waiters = self._waiters
+        self._waiters = []
         for waiter in waiters:
             if not waiter.done():
                 waiter.set_result(None)
 
 
-class _Outlet:
+class _Sender:
     """One connection. Only one task at a time sends over it."""
 
     __slots__ = ("flushing", "is_busy", "may_send", "send")
@@ -236,8 +243,8 @@ class ClientWork:
         self.ended: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
         self._items: deque[bytes] = deque()
         self._size = 0
-        self._news = asyncio.Event()
-        self.ended.add_done_callback(lambda _: self._news.set())
+        self._wakeup = asyncio.Event()
+        self.ended.add_done_callback(lambda _: self._wakeup.set())
 
     def end(self, answer: bytes | None = None, error: Exception | None = None) -> None:
         """Store the client's answer or error."""
@@ -254,7 +261,7 @@ class ClientWork:
             raise UsageError(f"this stream is more than {STREAM_AHEAD} items or 1 MiB ahead: wait for 'taken'")
         self._items.append(item)
         self._size += len(item)
-        self._news.set()
+        self._wakeup.set()
 
     async def items(self, taken: Callable[[int], None]) -> AsyncGenerator[bytes]:
         """Yield the items, and call ``taken`` with the number used. Raises the error that the client has reported."""
@@ -269,11 +276,11 @@ class ClientWork:
             if self.ended.done():
                 self.ended.result()
                 return
-            self._news.clear()
-            await self._news.wait()
+            self._wakeup.clear()
+            await self._wakeup.wait()
 
 
-class PublishedLines:
+class PublishedOpCache:
     """Encodes published messages once for all clients, which share the memory."""
 
     def __init__(self) -> None:

@@ -27,12 +27,12 @@ JSON_PROTOCOL: Final = "zmesh-v1"
 MSGPACK_PROTOCOL: Final = "zmesh-v1-msgpack"
 
 
-def word_of(name: str) -> str:
+def op_name(name: str) -> str:
     """The name of an op, derived from its class."""
     return name.removesuffix("Op").lower()
 
 
-class _Op(Struct, tag_field="op", tag=word_of, omit_defaults=True, gc=False, rename={"from_agent": "from"}):
+class _Op(Struct, tag_field="op", tag=op_name, omit_defaults=True, gc=False, rename={"from_agent": "from"}):
     """Base of all structures of the protocol. The field ``op`` has the class's name in lower case."""
 
 
@@ -74,7 +74,7 @@ class HelloOp(_FromClient):
     metadata: dict[str, str] = {}
 
 
-class Limits(Struct):
+class SessionLimits(Struct):
     """The limits of a session."""
 
     open: int  # requests, streams, subscriptions and writes that may be open
@@ -93,7 +93,7 @@ class WelcomeOp(_Op):
     received: int  # the number of messages received from the client in this session
     node: str  # the name of the gateway's node
     agent: str  # the id of the client's agent; empty if it has none
-    limits: Limits
+    limits: SessionLimits
     expires_in_s: float  # the remaining lifetime of the token
 
 
@@ -184,7 +184,7 @@ class CancelOp(_Op):
     id: int
 
 
-OF_HANDLERS: Final = (AnswerOp, ItemOp, EndOp, ProgressOp, DoneOp, ErrorOp)  # ops that handlers send
+HANDLER_OPS: Final = (AnswerOp, ItemOp, EndOp, ProgressOp, DoneOp, ErrorOp)  # ops that handlers send
 
 
 # -- requests of a client ----------------------------------------------------------------------------------------------

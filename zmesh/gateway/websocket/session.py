@@ -1,7 +1,7 @@
-"""The sessions of the gateway's WebSocket clients. A client may be an agent, and its session outlives its connections.
+"""The session of a WebSocket client: it executes the client's ops, and forwards messages of the mesh to it.
 
-``Session`` carries out the ops of a client, and does not depend on WebSockets. It puts ops for the client into a
-``ResumeBuffer`` (``flow.py``), which sends them over the present connection (``websocket.py``).
+A session does not depend on WebSockets. It puts the ops for the client into a ``ResumeBuffer`` (``flow_control.py``),
+which sends them over the current connection (``endpoint.py``).
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ from zmesh.base.process.tasks import is_cancelled
 from zmesh.gateway.http.context import Gateway
 from zmesh.gateway.json_input import for_json, outline
 from zmesh.gateway.services.authorization import AuthorizedRequest, Caller
-from zmesh.gateway.services.functions import chosen, explained, problem_of, visible_events
-from zmesh.gateway.services.state import OutsiderState
-from zmesh.gateway.services.subscriptions import GroupPaused, Memberships
+from zmesh.gateway.services.functions import capability_destination, problem_of, visible_events, with_suggestions
+from zmesh.gateway.services.state import ClientState
+from zmesh.gateway.services.subscriptions import ClientSubscriptions, GroupPaused
 from zmesh.gateway.websocket import messages as op
 from zmesh.gateway.websocket.flow_control import (
     BUFFER_BYTES,
@@ -46,7 +46,7 @@ from zmesh.gateway.websocket.flow_control import (
     ClientError,
     ClientGone,
     ClientWork,
-    PublishedLines,
+    PublishedOpCache,
     ResumeBuffer,
     StreamWindow,
     content_of,
@@ -54,7 +54,7 @@ from zmesh.gateway.websocket.flow_control import (
 from zmesh.gateway.websocket.messages import Codec, Line, check_content, check_size
 from zmesh.security import Act
 
-MOST_BYTES: Final = 8 * BUFFER_BYTES  # an answer that would exceed this is replaced by an error
+MAX_BUFFERED_BYTES: Final = 8 * BUFFER_BYTES  # an answer that would exceed this is replaced by an error
 UNACKNOWLEDGED: Final = 64  # the other side must acknowledge at least after so many ops
 KEYED: Final = "keyed"  # in metadata: policies take its value for a capability of the agent
 MAX_OPEN: Final = 256  # requests, streams, subscriptions and writes that one client may have open
@@ -63,20 +63,28 @@ MAX_OPEN: Final = 256  # requests, streams, subscriptions and writes that one cl
 Reply: TypeAlias = Struct | None  # None: the operation has already sent its answer
 
 
-class Session:
-    """One client: its agent in the mesh, and its open operations. For the network's event loop."""
+class ClientSession:
+    """One client of the WebSocket, across all its connections. Use it only on the network's event loop.
+
+    ``receive`` dispatches each op of the client by the two tables below this class. An op with an answer, such as
+    ``request`` or ``watch``, runs as a task under the client's id. The others, such as ``ack``, are handled at once.
+
+    A client that only sends uses the sender agent of its token. One that receives gets an agent of its own, whose
+    handler ``_handle`` turns each message into an op and waits for the client's reply. The gateway chooses the ids of
+    those ops, independently of the client's ids.
+    """
 
     def __init__(
-        self, gateway: Gateway, caller: Caller, address: str, speaker: Agent, codec: Codec, published: PublishedLines
+        self, gateway: Gateway, caller: Caller, address: str, sender: Agent, codec: Codec, published: PublishedOpCache
     ) -> None:
-        """``speaker`` is the agent that sends for clients without an agent of their own."""
+        """``sender`` is the agent that sends for clients without an agent of their own."""
         self._gateway = gateway
         self._network = network = gateway.network
         self._background = gateway.tasks
         self._address = address
         self.caller = caller = caller.copy()  # it changes with each new token
-        self._state = OutsiderState(caller)
-        self._memberships: Memberships | None = None  # of the client's own agent
+        self._state = ClientState(caller)
+        self._subscriptions: ClientSubscriptions | None = None  # of the client's own agent
         self.codec = codec
         self._published = published
         self._encode = codec.encode
@@ -84,8 +92,8 @@ class Session:
         self.buffer = ResumeBuffer(codec, gateway.tasks)
         self.received = 0  # the number of the client's ops
         self._acknowledged = 0  # of those, the acknowledged ones
-        self._speaker = speaker
-        self._is_speaker_outdated = False  # it has the name of an earlier token
+        self._sender = sender
+        self._is_sender_outdated = False  # it has the name of an earlier token
         self._agent: Agent | None = None  # the client's own agent, if it has one
         self._tasks: dict[int, asyncio.Task[None]] = {}  # by the client's id
         self._watches: set[int] = set()  # those of them that only report changes
@@ -93,11 +101,13 @@ class Session:
         self._works: dict[int, ClientWork] = {}  # by the gateway's id
         self._last_work = 0
         self._missed: Counter[str | None] = Counter()  # by group
-        self._needs_sifting = False  # whether rights have changed since the client last resumed
+        self._needs_filtering = False  # whether rights have changed since the client last resumed
         self._stop_listening = caller.listen(self._rights_changed)
-        gateway.held[speaker.agent_id] += 1
+        gateway.session_counts[sender.agent_id] += 1
 
-    async def be_agent(self, capabilities: Sequence[str] = (), metadata: Mapping[str, str] | None = None) -> Agent:
+    async def register_agent(
+        self, capabilities: Sequence[str] = (), metadata: Mapping[str, str] | None = None
+    ) -> Agent:
         """Create the client's own agent, which receives messages. Raises ``NetworkError``."""
         if self._agent is not None:
             return self._agent
@@ -107,30 +117,30 @@ class Session:
         agent = await self._network.register_agent(
             capabilities=capabilities, metadata={**(metadata or {}), "token": self.caller.name}, handler=self._handle
         )
-        self._change_speaker(agent)
+        self._change_sender(agent)
         self._agent = agent
-        self._memberships = Memberships(self.caller, agent, self._background, self._tell_paused)
+        self._subscriptions = ClientSubscriptions(self.caller, agent, self._background, self._emit_paused)
         agent.on_missed(lambda missed: self._miss(missed.group, missed.count))
         return agent
 
-    def _tell_paused(self, reason: str) -> None:
-        self._tell(op.ErrorOp("Refused", reason))
+    def _emit_paused(self, reason: str) -> None:
+        self._emit(op.ErrorOp("Refused", reason))
 
-    async def _sender(self) -> Agent:
+    async def _current_sender(self) -> Agent:
         """The agent that sends for the client. It always has the name of the client's present token."""
-        while self._is_speaker_outdated:
+        while self._is_sender_outdated:
             caller = self.caller.copy()
-            speaker = await self._gateway.agent_of(caller)
+            sender = await self._gateway.agent_of(caller)
             if self._agent is None and caller.has_same_token(self.caller):
-                self._gateway.held[speaker.agent_id] += 1
-                self._change_speaker(speaker)
-        return self._speaker
+                self._gateway.session_counts[sender.agent_id] += 1
+                self._change_sender(sender)
+        return self._sender
 
-    def _change_speaker(self, speaker: Agent) -> None:
-        """The earlier one stays for the ops that it has begun."""
-        earlier = self._speaker
-        self._speaker = speaker
-        self._is_speaker_outdated = False
+    def _change_sender(self, sender: Agent) -> None:
+        """Send with another agent from now on. The earlier one is released when the ops that use it have ended."""
+        earlier = self._sender
+        self._sender = sender
+        self._is_sender_outdated = False
         begun = asyncio.gather(
             *(task for number, task in self._tasks.items() if number not in self._watches), return_exceptions=True
         )
@@ -141,36 +151,37 @@ class Session:
         """The id of the client's agent, or "" if it has none."""
         return str(self._agent.agent_id) if self._agent is not None else ""
 
-    def show(self, token: str, address: str) -> None:
-        """Go on with this token. All open ops are checked again.
+    def use_token(self, token: str, address: str) -> None:
+        """Continue with this token. All open ops are checked again.
 
         Raises ``Refused`` if it does not allow the client's capabilities and groups, and then changes nothing.
         """
-        caller = self._gateway.caller(token, self.caller.door, address)
-        if self._memberships is not None and not caller.has_same_token(self.caller):
-            self._memberships.check_for(caller)
+        caller = self._gateway.caller(token, self.caller.frontend, address)
+        if self._subscriptions is not None and not caller.has_same_token(self.caller):
+            self._subscriptions.check_for(caller)
         if self._agent is not None and caller.name != self.caller.name:
             self._agent.metadata = {**self._agent.metadata, "token": caller.name}
-        self._is_speaker_outdated |= self._agent is None and not caller.has_same_token(self.caller)
+        if self._agent is None and not caller.has_same_token(self.caller):
+            self._is_sender_outdated = True
         self._address = address
         self.caller.renew(caller)
 
     def _rights_changed(self) -> None:
-        self._needs_sifting = True
-        self.buffer.sift(self._may_be_sent)
+        self._needs_filtering = True
+        self.buffer.retain(self._may_be_sent)
 
     def _may_be_sent(self, line: Line) -> bool:
         """Whether the client may still get an op that has waited. Answers stay: their requests were allowed."""
-        told = msgspec.msgpack.decode(line, type=_Waiting) if isinstance(line, bytes) else _decode_waiting(line)
-        if told.op == "published":
-            return told.group is None or self.caller.may(Act.SUBSCRIBE, told.group)
-        is_watched = told.op == "value" and told.id in self._watches and bool(told.seen or told.other)
-        return not is_watched or self._state.may_read(told.key)
+        outgoing = msgspec.msgpack.decode(line, type=_Waiting) if isinstance(line, bytes) else _decode_waiting(line)
+        if outgoing.op == "published":
+            return outgoing.group is None or self.caller.may(Act.SUBSCRIBE, outgoing.group)
+        is_watched = outgoing.op == "value" and outgoing.id in self._watches and bool(outgoing.seen or outgoing.other)
+        return not is_watched or self._state.may_read(outgoing.key)
 
     def withdraw(self) -> None:
         """Stop choosing the client's agent by capability, and in queues, while the client is disconnected."""
-        if self._memberships is not None:
-            self._memberships.set_away(is_away=True)
+        if self._subscriptions is not None:
+            self._subscriptions.set_away(is_away=True)
 
     def resume(self, received: int) -> None:
         """Continue after a reconnection. ``received`` is the number of ops that the client has.
@@ -178,12 +189,12 @@ class Session:
         Raises ``UsageError``.
         """
         self.buffer.resume(received)
-        if self._needs_sifting:  # of the ops that were sent, and have not arrived
-            self._needs_sifting = False
-            self.buffer.sift(self._may_be_sent)
-        self._tell_missed()
-        if self._memberships is not None:
-            self._memberships.set_away(is_away=False)
+        if self._needs_filtering:  # of the ops that were sent, and have not arrived
+            self._needs_filtering = False
+            self.buffer.retain(self._may_be_sent)
+        self._emit_missed()
+        if self._subscriptions is not None:
+            self._subscriptions.set_away(is_away=False)
 
     @property
     def expires_in_s(self) -> float:
@@ -193,8 +204,8 @@ class Session:
     async def close(self) -> None:
         """Close the agent, and cancel all open operations."""
         self._stop_listening()
-        if self._memberships is not None:
-            self._memberships.close()
+        if self._subscriptions is not None:
+            self._subscriptions.close()
         self.buffer.close()
         for work in list(self._works.values()):
             work.end(error=ClientGone(GONE))
@@ -203,16 +214,16 @@ class Session:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         if self._agent is None:
-            self._gateway.release(self._speaker)
+            self._gateway.release(self._sender)
         else:
             await self._agent.close()
 
     # -- ops of the client ---------------------------------------------------------------------------------------------
 
     def receive(self, received: Line) -> None:
-        """Carry out the ops in a message from the client.
+        """Execute the ops in a message from the client.
 
-        Raises ``NotLetIn`` or ``UsageError`` if the connection must be closed.
+        Raises ``Unauthenticated`` or ``UsageError`` if the connection must be closed.
         """
         self.caller.check_valid()
         try:
@@ -222,45 +233,47 @@ class Session:
         for line in lines:
             self._receive(line)
         if self.received - self._acknowledged >= UNACKNOWLEDGED:
-            self._tell_received()
+            self._emit_ack()
 
     def _receive(self, line: Line) -> None:
         try:
             request = self.codec.decode(line)
         except msgspec.DecodeError as error:  # includes ValidationError
             self.received += 1
-            self._tell(op.ErrorOp("UsageError", f"{error}: {line[:80]!r}", _id_of(line)))
+            self._emit(op.ErrorOp("UsageError", f"{error}: {line[:80]!r}", _id_of(line)))
             return
         kind = type(request)
         if kind is not op.AckOp and kind is not op.PingOp:
             self.received += 1
-        perform = _PERFORM.get(kind)
+        perform = _ASYNC_HANDLERS.get(kind)
         if perform is not None:
             self._begin(request, perform)
             return
-        carry_out = _CARRY_OUT.get(kind)
-        if carry_out is None:
-            raise UsageError(f"{op.word_of(kind.__name__)!r} comes first, and once for each connection")
+        handle = _SYNC_HANDLERS.get(kind)
+        if handle is None:
+            raise UsageError(f"{op.op_name(kind.__name__)!r} comes first, and once for each connection")
         try:
-            carry_out(self, request)
+            handle(self, request)
         except UsageError as error:  # without an id, because it would be one of the gateway's ids
-            if isinstance(request, op.OF_HANDLERS) and (work := self._works.get(request.id or 0)) is not None:
+            work = self._works.get(request.id or 0) if isinstance(request, op.HANDLER_OPS) else None
+            if work is not None:
                 work.end(error=ClientError(str(error)))
-            self._tell(op.ErrorOp("UsageError", f"{op.word_of(kind.__name__)}: {error}"))
+            self._emit(op.ErrorOp("UsageError", f"{op.op_name(kind.__name__)}: {error}"))
 
-    def _begin(self, request: Any, perform: Callable[[Session, Any], Awaitable[Reply]]) -> None:
+    def _begin(self, request: Any, perform: Callable[[ClientSession, Any], Awaitable[Reply]]) -> None:
         if request.id in self._tasks:
             text = f"id {request.id} is in use: count up, and use no id again"
-            self._tell(op.ErrorOp("UsageError", text, request.id))
+            self._emit(op.ErrorOp("UsageError", text, request.id))
         elif len(self._tasks) >= MAX_OPEN:
             text = f"{MAX_OPEN} requests and subscriptions of this connection are open: wait until one has ended"
-            self._tell(op.ErrorOp("TooManyOpen", text, request.id))
+            self._emit(op.ErrorOp("TooManyOpen", text, request.id))
         else:
             self._tasks[request.id] = self._background.spawn(self._run(request, perform), "an op of a client")
 
-    async def _run(self, request: Any, perform: Callable[[Session, Any], Awaitable[Reply]]) -> None:
+    async def _run(self, request: Any, perform: Callable[[ClientSession, Any], Awaitable[Reply]]) -> None:
         number = request.id
-        if is_watch := type(request) in _WATCHES:
+        is_watch = type(request) in _WATCHES
+        if is_watch:
             self._watches.add(number)
         try:
             with AuthorizedRequest(
@@ -269,12 +282,12 @@ class Session:
                 reply = await perform(self, request)
         except NetworkError as error:
             is_named = isinstance(request, op.ToAgentOp) and isinstance(request.to, str) and not request.to.isdigit()
-            problem = problem_of(explained(self.caller, request.to, error) if is_named else error)
+            problem = problem_of(with_suggestions(self.caller, request.to, error) if is_named else error)
             reply = op.ErrorOp(problem.error, problem.text, number)
         except (Exception, asyncio.CancelledError) as error:
             if is_cancelled():
                 raise
-            self._background.failed(f"a client's {op.word_of(type(request).__name__)}", error)
+            self._background.failed(f"a client's {op.op_name(type(request).__name__)}", error)
             reply = op.ErrorOp("InternalError", f"{type(error).__name__}: the gateway's log has more", number)
         finally:
             self._tasks.pop(number, None)
@@ -286,21 +299,21 @@ class Session:
     def _reply(self, number: int, reply: Struct) -> None:
         """Queue an answer without waiting for room, because the client's open operations limit the answers."""
         line = self._encode(reply)
-        if self.buffer.size + len(line) > MOST_BYTES and not isinstance(reply, op.ErrorOp):
+        if self.buffer.size + len(line) > MAX_BUFFERED_BYTES and not isinstance(reply, op.ErrorOp):
             text = f"{self.buffer.size} bytes wait for this client, with no room for {len(line)} more: read faster"
             line = self._encode(op.ErrorOp("BufferFull", text, number))
         self.buffer.put(line)
 
-    def _tell(self, told: Struct) -> None:
-        self.buffer.add(self._encode(told))
+    def _emit(self, outgoing: Struct) -> None:
+        self.buffer.add(self._encode(outgoing))
 
-    def _tell_received(self, _: op.PingOp | None = None) -> None:
+    def _emit_ack(self, _: op.PingOp | None = None) -> None:
         self._acknowledged = self.received
         self.buffer.add_uncounted(self._encode(op.AckOp(self.received)))
 
     def _acknowledge(self, ack: op.AckOp) -> None:
         self.buffer.acknowledge(ack.count)
-        self._tell_missed()
+        self._emit_missed()
 
     def _cancel(self, cancel: op.CancelOp) -> None:
         task = self._tasks.pop(cancel.id, None)  # a task that has not started cannot remove itself
@@ -308,7 +321,7 @@ class Session:
             task.cancel()
 
     async def _renew(self, request: op.TokenOp) -> Reply:
-        self.show(request.token, self._address)
+        self.use_token(request.token, self._address)
         return op.DoneOp(request.id, expires_in_s=self.expires_in_s)
 
     # -- messages of the client ----------------------------------------------------------------------------------------
@@ -325,20 +338,20 @@ class Session:
         if request.idempotent:
             options["idempotent"] = True
         if request.progress:
-            options["on_progress"] = partial(self._tell_progress, request.id)
-        sender = await self._sender()
+            options["on_progress"] = partial(self._emit_progress, request.id)
+        sender = await self._current_sender()
         answer = await sender.request(to, payload, timeout_s=timeout_s, priority=request.priority, **options)
         check_size("the answer", answer.payload)
         text, data = content_of(answer.payload)
         return op.AnswerOp(request.id, str(answer.from_agent), text, data)
 
-    def _tell_progress(self, number: int, progress: Progress) -> None:
+    def _emit_progress(self, number: int, progress: Progress) -> None:
         if not self.buffer.is_full:
-            self._tell(op.ProgressOp(number, progress.fraction, progress.text))
+            self._emit(op.ProgressOp(number, progress.fraction, progress.text))
 
     async def _stream(self, request: op.StreamOp) -> Reply:
         to = self._destination(request)
-        stream = (await self._sender()).stream(
+        stream = (await self._current_sender()).stream(
             to,
             check_content(request.text, request.data),
             timeout_s=request.timeout_s,
@@ -354,8 +367,8 @@ class Session:
                 async for item in items:
                     check_size("an item", item)
                     await window.add(len(item))
-                    await self.buffer.room()
-                    self._tell(op.ItemOp(request.id, *content_of(item)))
+                    await self.buffer.wait_for_room()
+                    self._emit(op.ItemOp(request.id, *content_of(item)))
         finally:
             self._windows.pop(request.id, None)
         return op.EndOp(request.id)
@@ -372,11 +385,11 @@ class Session:
             self.caller.check(Act.SEND, to)
             return to
         self.caller.check(Act.ASK, to.name)
-        return chosen(self._network, to.name, request.choice, request.key)
+        return capability_destination(self._network, to.name, request.choice, request.key)
 
     async def _send(self, request: op.SendOp) -> Reply:
         to = self._destination(request)
-        receipt = await (await self._sender()).send(
+        receipt = await (await self._current_sender()).send(
             to,
             check_content(request.text, request.data),
             priority=request.priority,
@@ -388,7 +401,7 @@ class Session:
     async def _publish(self, request: op.PublishOp) -> Reply:
         self.caller.check(Act.PUBLISH, request.group)
         payload = check_content(request.text, request.data)
-        sender = await self._sender()
+        sender = await self._current_sender()
         receipt = await sender.publish(
             request.group, payload, key=request.key, priority=request.priority, durable=request.durable
         )
@@ -397,9 +410,9 @@ class Session:
     async def _join(self, request: op.JoinOp) -> Reply:
         if not self.caller.may(Act.SUBSCRIBE, request.group):  # a client that is refused needs no agent
             self.caller.decide(Act.SUBSCRIBE, request.group)
-        await self.be_agent()
-        memberships = cast("Memberships", self._memberships)
-        await memberships.join(
+        await self.register_agent()
+        subscriptions = cast("ClientSubscriptions", self._subscriptions)
+        await subscriptions.join(
             request.group,
             last=request.last,
             last_values=request.last_values,
@@ -409,88 +422,95 @@ class Session:
         return op.DoneOp(request.id)
 
     async def _leave(self, request: op.LeaveOp) -> Reply:
-        if self._memberships is not None:
-            await self._memberships.leave(request.group)
+        if self._subscriptions is not None:
+            await self._subscriptions.leave(request.group)
         return op.DoneOp(request.id)
 
     # -- messages to the client ----------------------------------------------------------------------------------------
 
     def _handle(self, message: AgentMessage) -> Awaitable[bytes | None] | AsyncIterator[bytes] | None:
         if message.to_agent is None:
-            return self._hand_published(message) if self._hears(message) else None
-        return self._items_of_client(message) if message.is_stream else self._hand_over(message)
+            return self._deliver_published(message) if self._may_receive(message) else None
+        return self._items_of_client(message) if message.is_stream else self._deliver(message)
 
-    def _hears(self, message: AgentMessage) -> bool:
-        return self._memberships is None or self._memberships.hears(message.group)
+    def _may_receive(self, message: AgentMessage) -> bool:
+        return self._subscriptions is None or self._subscriptions.may_receive(message.group)
 
     def _wants_newest(self, message: AgentMessage) -> bool:
-        return self._memberships is not None and self._memberships.wants_newest(message.group)
+        return self._subscriptions is not None and self._subscriptions.wants_newest(message.group)
 
-    def _hand_published(self, message: AgentMessage) -> Awaitable[None] | None:
+    def _deliver_published(self, message: AgentMessage) -> Awaitable[None] | None:
         """Queue a published message. If there is no room, only count it, so that a slow client delays no publisher.
 
-        A newest message is handled when the client has it, so that the next one is new.
+        For a conflating subscription, the handler lasts until the client has the message, so that the next one is the
+        latest.
         """
         size = len(message.payload)
         is_newest = self._wants_newest(message)
-        may_overdraw = (is_newest or message.priority >= MessagePriority.HIGH) and self.buffer.size < MOST_BYTES // 2
+        may_overdraw = (
+            is_newest or message.priority >= MessagePriority.HIGH
+        ) and self.buffer.size < MAX_BUFFERED_BYTES // 2
         if size > (op.MAX_NEWEST_BYTES if is_newest else op.MAX_PAYLOAD_BYTES):
             self._miss(message.group, 1)
         elif is_newest and not may_overdraw:
-            return self._hand_later(message)
+            return self._deliver_later(message)
         elif self.buffer.is_full and not may_overdraw:
             self._missed[message.group] += 1
         else:
-            self.buffer.add(line := self._published.line(self.codec, message, is_newest=is_newest))
+            line = self._published.line(self.codec, message, is_newest=is_newest)
+            self.buffer.add(line)
             return self.buffer.acknowledged(line) if is_newest else None
         return None
 
-    async def _hand_later(self, message: AgentMessage) -> None:
+    async def _deliver_later(self, message: AgentMessage) -> None:
         with suppress(ClientGone):
-            await self.buffer.room()
-            if self._hears(message) and (handing := self._hand_published(message)) is not None:
-                await handing
+            await self.buffer.wait_for_room()
+            if not self._may_receive(message):
+                return
+            delivery = self._deliver_published(message)
+            if delivery is not None:
+                await delivery
 
     def _miss(self, group: str | None, count: int) -> None:
         self._missed[group] += count
-        self._tell_missed()
+        self._emit_missed()
 
-    def _tell_missed(self) -> None:
+    def _emit_missed(self) -> None:
         """Report dropped messages as soon as there is room, before any newer message."""
         if not self._missed or self.buffer.is_full:
             return
         missed = self._missed
         self._missed = Counter()
         for group, count in missed.items():
-            self._tell(op.MissedOp(count, group))
+            self._emit(op.MissedOp(count, group))
 
-    async def _hand_over(self, message: AgentMessage) -> bytes | None:
+    async def _deliver(self, message: AgentMessage) -> bytes | None:
         kind = "request" if message.message_type is MessageType.QUERY else "message"
         number, work = await self._begin_work(message, kind)
         try:
             return await work.ended
         finally:
-            self._leave_work(number)
+            self._finish_work(number)
 
     async def _items_of_client(self, message: AgentMessage) -> AsyncIterator[bytes]:
         number, work = await self._begin_work(message, "stream")
         try:
-            async with aclosing(work.items(lambda count: self._tell(op.TakenOp(number, count)))) as items:
+            async with aclosing(work.items(lambda count: self._emit(op.TakenOp(number, count)))) as items:
                 async for item in items:
                     yield item
         finally:
-            self._leave_work(number)
+            self._finish_work(number)
 
     async def _begin_work(self, message: AgentMessage, kind: str) -> tuple[int, ClientWork]:
         check_size("a message", message.payload)
-        await self.buffer.room()
-        if not self._hears(message):
+        await self.buffer.wait_for_room()
+        if not self._may_receive(message):
             raise GroupPaused(message.group)
         self._last_work = number = self._last_work + 1
         work = self._works[number] = ClientWork(message)
         text, data = content_of(message.payload)
         left_s = message.remaining_s
-        self._tell(
+        self._emit(
             op.MessageOp(
                 number,
                 str(message.from_agent),
@@ -506,11 +526,11 @@ class Session:
         )
         return number, work
 
-    def _leave_work(self, number: int) -> None:
+    def _finish_work(self, number: int) -> None:
         work = self._works.pop(number)
         work.ended.cancel()  # a handler that was cancelled while it awaited the answer has done so already
         if work.ended.cancelled():  # the requester has given up
-            self._tell(op.CancelOp(number))
+            self._emit(op.CancelOp(number))
 
     def _end_work(self, ended: op.AnswerOp | op.DoneOp | op.EndOp) -> None:
         work = self._works.get(ended.id)
@@ -530,39 +550,39 @@ class Session:
     def _progress(self, progress: op.ProgressOp) -> None:
         work = self._works.get(progress.id)
         if work is not None:
-            self._background.spawn(self._pass_on(work.message, progress))
+            self._background.spawn(self._forward_progress(work.message, progress))
 
-    async def _pass_on(self, message: AgentMessage, progress: op.ProgressOp) -> None:
+    async def _forward_progress(self, message: AgentMessage, progress: op.ProgressOp) -> None:
         try:
             await message.progress(progress.fraction, progress.text)
         except UsageError as error:
-            self._tell(op.ErrorOp("UsageError", f"progress: {error}"))
+            self._emit(op.ErrorOp("UsageError", f"progress: {error}"))
 
     # -- nodes, agents and shared state --------------------------------------------------------------------------------
 
     async def _presence(self, request: op.PresenceOp) -> Reply:
         async with aclosing(visible_events(self.caller)) as events:
             async for event in events:
-                await self.buffer.room()
+                await self.buffer.wait_for_room()
                 agent = None if event.agent is None else op.agent_row(event.agent)
-                self._tell(op.ChangeOp(request.id, event.kind, op.node_row(event.node), agent, event.reason))
+                self._emit(op.ChangeOp(request.id, event.kind, op.node_row(event.node), agent, event.reason))
         return op.EndOp(request.id)
 
     async def _watch(self, request: op.WatchOp) -> Reply:
         if request.consistency is ConsistencyLevel.STRONG:
             return await self._watch_strong(request)
-        async with aclosing(self._state.watch(request.prefix, self.buffer.room)) as changes:
+        async with aclosing(self._state.watch(request.prefix, self.buffer.wait_for_room)) as changes:
             async for key, contents in changes:
                 with suppress(Refused, ConcurrentWrites):  # an unreadable key must not hide the others
-                    self._tell(_value_op(request.id, key, await self._state.versioned_if_readable(key), contents))
+                    self._emit(_value_op(request.id, key, await self._state.versioned_if_readable(key), contents))
         return op.EndOp(request.id)
 
     async def _watch_strong(self, request: op.WatchOp) -> Reply:
         key = request.prefix
         async with aclosing(self._state.watch_strong(key)) as values:
             async for _ in values:
-                await self.buffer.room()
-                self._tell(_value_op(request.id, key, await self._state.get(key, ConsistencyLevel.STRONG), {}))
+                await self.buffer.wait_for_room()
+                self._emit(_value_op(request.id, key, await self._state.get(key, ConsistencyLevel.STRONG), {}))
         return op.EndOp(request.id)
 
     async def _get(self, request: op.GetOp) -> Reply:
@@ -588,33 +608,33 @@ class Session:
 
 
 _WATCHES: Final = (op.PresenceOp, op.WatchOp)
-_PERFORM: Final[Mapping[type, Callable[[Session, Any], Awaitable[Reply]]]] = {  # operations with an answer
-    op.TokenOp: Session._renew,
-    op.RequestOp: Session._request,
-    op.StreamOp: Session._stream,
-    op.SendOp: Session._send,
-    op.PublishOp: Session._publish,
-    op.JoinOp: Session._join,
-    op.LeaveOp: Session._leave,
-    op.PresenceOp: Session._presence,
-    op.WatchOp: Session._watch,
-    op.GetOp: Session._get,
-    op.PutOp: Session._put,
-    op.AddOp: Session._add,
-    op.DeleteOp: Session._delete,
-    op.KeysOp: Session._keys,
+_ASYNC_HANDLERS: Final[Mapping[type, Callable[[ClientSession, Any], Awaitable[Reply]]]] = {  # operations with an answer
+    op.TokenOp: ClientSession._renew,
+    op.RequestOp: ClientSession._request,
+    op.StreamOp: ClientSession._stream,
+    op.SendOp: ClientSession._send,
+    op.PublishOp: ClientSession._publish,
+    op.JoinOp: ClientSession._join,
+    op.LeaveOp: ClientSession._leave,
+    op.PresenceOp: ClientSession._presence,
+    op.WatchOp: ClientSession._watch,
+    op.GetOp: ClientSession._get,
+    op.PutOp: ClientSession._put,
+    op.AddOp: ClientSession._add,
+    op.DeleteOp: ClientSession._delete,
+    op.KeysOp: ClientSession._keys,
 }
-_CARRY_OUT: Final[Mapping[type, Callable[[Session, Any], None]]] = {  # ops that are carried out at once
-    op.AckOp: Session._acknowledge,
-    op.PingOp: Session._tell_received,
-    op.CancelOp: Session._cancel,
-    op.AnswerOp: Session._end_work,
-    op.DoneOp: Session._end_work,
-    op.EndOp: Session._end_work,
-    op.ItemOp: Session._take_item,
-    op.ErrorOp: Session._fail_work,
-    op.TakenOp: Session._taken,
-    op.ProgressOp: Session._progress,
+_SYNC_HANDLERS: Final[Mapping[type, Callable[[ClientSession, Any], None]]] = {  # ops that are handled at once
+    op.AckOp: ClientSession._acknowledge,
+    op.PingOp: ClientSession._emit_ack,
+    op.CancelOp: ClientSession._cancel,
+    op.AnswerOp: ClientSession._end_work,
+    op.DoneOp: ClientSession._end_work,
+    op.EndOp: ClientSession._end_work,
+    op.ItemOp: ClientSession._take_item,
+    op.ErrorOp: ClientSession._fail_work,
+    op.TakenOp: ClientSession._taken,
+    op.ProgressOp: ClientSession._progress,
 }
 
 
@@ -637,7 +657,7 @@ def _id_of(line: Line) -> int | None:
             found = msgspec.json.decode(line, type=_Numbered)
     except (msgspec.DecodeError, RecursionError, UnicodeError):
         return None
-    return None if found.op in {op.word_of(each.__name__) for each in op.OF_HANDLERS} else found.id
+    return None if found.op in {op.op_name(each.__name__) for each in op.HANDLER_OPS} else found.id
 
 
 class _Numbered(Struct):

@@ -1,4 +1,4 @@
-"""What the live page is told: the mesh as it is, once a second, and who leads and holds what."""
+"""What the live page receives: the mesh as it is, once per second, and who leads and holds what."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from zmesh.gateway.services.mesh_view import MeshSampler
 
 
 @in_loop
-async def test_rates_and_queues_of_all_nodes_are_told(tmp_path: Path) -> None:
+async def test_rates_and_queues_of_all_nodes_are_reported(tmp_path: Path) -> None:
     async with Mesh(tmp_path / "home") as mesh:
         a, b = await mesh.pair()
         busy = asyncio.Event()
@@ -36,16 +36,16 @@ async def test_rates_and_queues_of_all_nodes_are_told(tmp_path: Path) -> None:
                 break
         assert (agent.waiting, node.rates.waiting, len(view.nodes)) == (5, 5, 2)
         assert view.status.is_whole
-        assert {way[:2] for way in view.traffic} == {("a", "b"), ("b", "a")}  # the questions of the observer
+        assert {way[:2] for way in view.traffic} == {("a", "b"), ("b", "a")}  # the requests of the sampler
         busy.set()
         await views.aclose()
 
 
 @in_loop
-async def test_one_look_is_enough_for_all_who_watch(tmp_path: Path) -> None:
+async def test_one_sample_is_enough_for_all_who_watch(tmp_path: Path) -> None:
     async with Mesh(tmp_path / "home") as mesh:
-        observer = MeshSampler(await mesh.node("a"))
-        one, other = observer.views(), observer.views()
+        sampler = MeshSampler(await mesh.node("a"))
+        one, other = sampler.views(), sampler.views()
         first, second = await asyncio.gather(anext(one), anext(other))
         assert first is second
         await one.aclose()
@@ -64,7 +64,7 @@ async def test_views_come_as_events_that_the_description_knows(tmp_path: Path) -
 
 
 @in_loop
-async def test_who_leads_and_who_holds_a_lock_is_told(tmp_path: Path) -> None:
+async def test_who_leads_and_who_holds_a_lock_is_reported(tmp_path: Path) -> None:
     async with gateway(tmp_path) as (network, client):
         async with client.get("/v1/leaders") as answer:
             assert (await answer.json())["holders"] == []  # and asking has not begun a strong store

@@ -1,4 +1,4 @@
-"""Every act at every door needs its right, and what is open ends or pauses when that right is lost.
+"""Every act at every frontend needs its right, and what is open ends or pauses when that right is lost.
 
 The tables below are compared with the real routes, ops, tools and commands. Whoever adds one adds its row here.
 """
@@ -20,7 +20,7 @@ from zmesh import Capability, NetworkError
 from zmesh.gateway.a2a.endpoint import METHODS
 from zmesh.gateway.mcp.assistant import TOOLS
 from zmesh.gateway.mcp.jsonrpc import TASK_METHODS
-from zmesh.gateway.services.authorization import LOOK_S, AuthorizedRequest
+from zmesh.gateway.services.authorization import TOKEN_POLL_S, AuthorizedRequest
 from zmesh.gateway.websocket import messages as protocol
 from zmesh.tools.cli import shell_parser
 from zmesh.tools.framework.context import CommandContext
@@ -34,7 +34,7 @@ OF_DESK = ("offer shout", "read other")
 ANY_TOKEN = ""  # it shows who is in the mesh, or concerns only the caller itself
 FILTERED = "filtered"  # it leaves out the key "door" without the right to read it
 
-# For each entry of a door: the right that it needs, and ways to use it. One that ends in "..." stays open.
+# For each entry of a frontend: the right that it needs, and its usages. One that ends in "..." stays open.
 HTTP = {
     "GET /v1/nodes": (ANY_TOKEN, ""),
     "GET /v1/agents": (ANY_TOKEN, ""),
@@ -42,7 +42,7 @@ HTTP = {
     "GET /v1/live": (ANY_TOKEN, "..."),
     "GET /v1/functions": (ANY_TOKEN, ""),  # test_functions.py shows what each list leaves out
     "POST /mcp": (ANY_TOKEN, ""),
-    "POST /a2a/{name:path}": (ANY_TOKEN,),  # a door of its own, below
+    "POST /a2a/{name:path}": (ANY_TOKEN,),  # a frontend of its own, below
     "GET /mcp": (ANY_TOKEN, "?functions=*..."),
     "POST /v1/request/{to:path}?": ("ask slower", "slower..."),
     "POST /v1/request/{to:path}": ("ask slow", "slow...", "8..."),
@@ -77,7 +77,7 @@ HTTP = {
     "GET /metrics": ("read metrics", ""),
 }
 WITHOUT_TOKEN = {"/", "/health", "/openapi.json", "/.well-known/{rest:path}", "/v1/socket", "/zmesh.js", "/zmesh.d.ts"}
-WITHOUT_TOKEN |= {"/a2a/{name:path}/.well-known/agent-card.json"}  # a token makes it tell more: see A2A
+WITHOUT_TOKEN |= {"/a2a/{name:path}/.well-known/agent-card.json"}  # a token makes it reveal more: see A2A
 WITHOUT_TOKEN |= {"/page.js", "/page.css", "/icon.svg", "/grafana.json", "/alerts.yml"}
 WITHOUT_TOKEN |= {"/elements.js", "/tables.js", "/functions.js", "/fields.js", "/jobs.js"}
 
@@ -121,7 +121,7 @@ MCP = {
     "put": ("write door", '{"key": "door", "text": ""}'),
 }
 
-A2A = {  # a way is the function, and the id of a task
+A2A = {  # a usage is the function, and the id of a task
     "card": ("ask slower", "slower"),
     "GetExtendedAgentCard": ("ask slower", "slower"),
     "SendMessage": ("ask slower", "slower..."),
@@ -171,7 +171,7 @@ OTHER_COMMANDS = {
     "policy apply, policy observe, policy undo, policy remove",
     "are decided by the nodes that they ask": "why, doctor, drain, bench, losses, top, report, audit verify, "
     "audit search, audit accept, raft snapshot, raft transfer, raft add, raft remove, raft auto",
-    "is a door itself": "mcp",
+    "is a frontend itself": "mcp",
 }
 
 
@@ -194,12 +194,14 @@ async def test_every_route_op_tool_and_command_has_its_row(desk):
     assert set(COMMANDS) == listed(COMMAND) | {name for names in OTHER_COMMANDS.values() for name in names.split(", ")}
 
 
-# -- each door's way to do something, and to collect all that it answers -----------------------------------------------
+# -- how each frontend does something, and collects all its answers ----------------------------------------------------
 
 
-async def over_http(desk, token, name, way, heard, body=b"1234"):
+async def over_http(desk, token, name, usage, heard, body=b"1234"):
     method, path = name.split(" ")
-    exchange = desk.begin(method, path.partition("{")[0] + way, token, b"{}" if way == "slower" else body, Host="desk")
+    exchange = desk.begin(
+        method, path.partition("{")[0] + usage, token, b"{}" if usage == "slower" else body, Host="desk"
+    )
     try:
         while True:
             heard.append((await exchange.heard.get()).get("body", b"").decode())
@@ -207,8 +209,8 @@ async def over_http(desk, token, name, way, heard, body=b"1234"):
         exchange.task.cancel()
 
 
-async def over_websocket(desk, token, name, way, heard):
-    name, fields = name.removesuffix("?"), json.loads(way)
+async def over_websocket(desk, token, name, usage, heard):
+    name, fields = name.removesuffix("?"), json.loads(usage)
     client = await Client(desk).begin(token=token, **(fields if name == "hello" else {}))
     heard.append(json.dumps(client.welcome))
     if name != "hello":
@@ -218,13 +220,13 @@ async def over_websocket(desk, token, name, way, heard):
             heard.append(await client.socket.recv())
 
 
-async def over_mcp(desk, token, name, way, heard):
+async def over_mcp(desk, token, name, usage, heard):
     request_of = with_tasks if name in TASK_METHODS else call_of
-    await over_http(desk, token, "POST /mcp", "", heard, request_of(name.removesuffix("?"), **json.loads(way)))
+    await over_http(desk, token, "POST /mcp", "", heard, request_of(name.removesuffix("?"), **json.loads(usage)))
 
 
-async def over_a2a(desk, token, name, way, heard):
-    function, _, task = way.partition(" ")
+async def over_a2a(desk, token, name, usage, heard):
+    function, _, task = usage.partition(" ")
     if name == "card":
         await over_http(desk, token, "GET /a2a/", f"{function}/.well-known/agent-card.json", heard)
         return
@@ -233,13 +235,13 @@ async def over_a2a(desk, token, name, way, heard):
     await over_http(desk, token, "POST /a2a/", f"{function}/", heard, body.encode())
 
 
-async def by_command(desk, _token, name, way, heard):
+async def by_command(desk, _token, name, usage, heard):
     name = name.removesuffix("?")
     context = CommandContext(desk.network, 5.0, heard.append, agent=await desk.network.register_agent())
     if not COMMANDS[name].is_endless:
-        heard.extend((await run_line(context, f"{name} {way}")).lines)
+        heard.extend((await run_line(context, f"{name} {usage}")).lines)
         return
-    arguments = COMMANDS[name].values(desk.parser.parse_args(f"{name} {way}".split()))
+    arguments = COMMANDS[name].values(desk.parser.parse_args(f"{name} {usage}".split()))
     try:
         with AuthorizedRequest(context.rights):
             async with aclosing(COMMANDS[name].run(context, **arguments)) as reports:
@@ -249,17 +251,17 @@ async def by_command(desk, _token, name, way, heard):
         heard.append(str(error))
 
 
-DOORS = {"http": (HTTP, over_http), "websocket": (WEBSOCKET, over_websocket), "mcp": (MCP, over_mcp)}
-DOORS |= {"a2a": (A2A, over_a2a)}
-ALL_DOORS = DOORS | {"command": (COMMAND, by_command)}
+FRONTENDS = {"http": (HTTP, over_http), "websocket": (WEBSOCKET, over_websocket), "mcp": (MCP, over_mcp)}
+FRONTENDS |= {"a2a": (A2A, over_a2a)}
+ALL_FRONTENDS = FRONTENDS | {"command": (COMMAND, by_command)}
 
 
 class Attempt:
-    """Uses an entry of a door while the block runs."""
+    """Uses an entry of a frontend while the block runs."""
 
-    def __init__(self, desk, door, token, name, way):
+    def __init__(self, desk, frontend, token, name, usage):
         self._heard = []
-        self._begin = lambda: ALL_DOORS[door][1](desk, token, name, way.removesuffix("..."), self._heard)
+        self._begin = lambda: ALL_FRONTENDS[frontend][1](desk, token, name, usage.removesuffix("..."), self._heard)
 
     async def __aenter__(self):
         self._task = asyncio.ensure_future(self._begin())
@@ -331,18 +333,18 @@ async def prepare(desk):
     return running.__len__
 
 
-def rows(door, *, only_open=False):
-    table = ALL_DOORS[door][0]
-    found = [(name, right, way) for name, (right, *ways) in table.items() for way in ways]
+def rows(frontend, *, only_open=False):
+    table = ALL_FRONTENDS[frontend][0]
+    found = [(name, right, usage) for name, (right, *usages) in table.items() for usage in usages]
     return [row for row in found if row[2].endswith("...") or not only_open]
 
 
-@pytest.mark.parametrize("door", DOORS)
+@pytest.mark.parametrize("frontend", FRONTENDS)
 @at_desk
-async def test_each_act_needs_its_right(desk, door):
+async def test_each_act_needs_its_right(desk, frontend):
     await prepare(desk)
-    refusals = await walk(desk, door, "guest", desk.token("anna", roles=["guest"]))
-    assert desk.network.refusals_by_door() == {(door, "policy"): refusals}
+    refusals = await walk(desk, frontend, "guest", desk.token("anna", roles=["guest"]))
+    assert desk.network.refusals_by_door() == {(frontend, "policy"): refusals}
 
 
 @with_store
@@ -356,72 +358,72 @@ async def test_each_command_needs_its_right(desk):
     assert desk.network.refusals_by_door() == {("command", "node"): refusals}
 
 
-async def walk(desk, door, party, token, *always):
-    """Try each way with all rights but its own, and with that one alone. Returns the number of refusals."""
+async def walk(desk, frontend, party, token, *always):
+    """Try each usage with all rights but its own, and with that one alone. Returns the number of refusals."""
     refusals = 0
-    for name, right, way in rows(door):
+    for name, right, usage in rows(frontend):
         await desk.network.apply_policy(policy(party, [*always, *(without(right) if right else ["read other"])]))
-        async with Attempt(desk, door, token, name, way) as attempt:
-            assert attempt.is_refused == (right not in (ANY_TOKEN, FILTERED)), (name, way, attempt.text)
-            assert right != FILTERED or "door" not in attempt.text, (name, way)
+        async with Attempt(desk, frontend, token, name, usage) as attempt:
+            assert attempt.is_refused == (right not in (ANY_TOKEN, FILTERED)), (name, usage, attempt.text)
+            assert right != FILTERED or "door" not in attempt.text, (name, usage)
             refusals += attempt.is_refused
         if right:
             await desk.network.apply_policy(policy(party, [*always, "read door" if right == FILTERED else right]))
-            async with Attempt(desk, door, token, name, way) as attempt:
-                assert not attempt.is_refused, (name, way, attempt.text)
-                assert right != FILTERED or "door" in attempt.text, (name, way, attempt.text)
+            async with Attempt(desk, frontend, token, name, usage) as attempt:
+                assert not attempt.is_refused, (name, usage, attempt.text)
+                assert right != FILTERED or "door" in attempt.text, (name, usage, attempt.text)
     return refusals
 
 
-@pytest.mark.parametrize("door", DOORS)
+@pytest.mark.parametrize("frontend", FRONTENDS)
 @at_desk
-async def test_what_is_open_is_told_at_once_when_a_policy_forbids_it_and_not_when_one_is_observed(desk, door):
+async def test_what_is_open_is_refused_at_once_when_a_policy_forbids_it_and_not_when_one_is_observed(desk, frontend):
     running = await prepare(desk)
     token = desk.token("anna", roles=["guest"])
-    for name, right, way in rows(door, only_open=True):
+    for name, right, usage in rows(frontend, only_open=True):
         if right in (ANY_TOKEN, FILTERED):
             continue
         await desk.network.apply_policy(policy("guest", RIGHTS))
-        async with Attempt(desk, door, token, name, way) as attempt:
+        async with Attempt(desk, frontend, token, name, usage) as attempt:
             await desk.network.apply_policy(policy("guest", without(right)), observe=True)
             await asyncio.sleep(MOMENT_S)
-            assert not attempt.is_refused, (name, way)
-            assert "token anna" in repr(await desk.network.policy_status()), (name, way)
+            assert not attempt.is_refused, (name, usage)
+            assert "token anna" in repr(await desk.network.policy_status()), (name, usage)
             handlers = running()
             await desk.network.apply_policy(policy("guest", without(right)))
             await asyncio.sleep(MOMENT_S)
-            assert attempt.is_refused, (name, way, attempt.text)
-            assert running() == handlers - (right.startswith("ask slow") and "/send/" not in name), (name, way)
+            assert attempt.is_refused, (name, usage, attempt.text)
+            assert running() == handlers - (right.startswith("ask slow") and "/send/" not in name), (name, usage)
 
 
-@pytest.mark.parametrize("door", DOORS)
+@pytest.mark.parametrize("frontend", FRONTENDS)
 @at_desk
-async def test_what_is_open_ends_with_its_token(desk, door):
+async def test_what_is_open_ends_with_its_token(desk, frontend):
     await prepare(desk)
-    for name, _, way in rows(door, only_open=True):
-        async with Attempt(desk, door, desk.token("anna"), name, way) as attempt:
+    for name, _, usage in rows(frontend, only_open=True):
+        async with Attempt(desk, frontend, desk.token("anna"), name, usage) as attempt:
             desk.revoke("anna")
-            await asyncio.sleep(LOOK_S + MOMENT_S)
-            assert attempt.is_refused, (name, way, attempt.text)
+            await asyncio.sleep(TOKEN_POLL_S + MOMENT_S)
+            assert attempt.is_refused, (name, usage, attempt.text)
             assert not any(desk.network.registry.agents(capability=each) for each in ("page", "anna"))
 
 
-@pytest.mark.parametrize("door", DOORS)
+@pytest.mark.parametrize("frontend", FRONTENDS)
 @at_desk
-async def test_no_act_is_done_with_a_token_that_was_just_revoked(desk, door):
+async def test_no_act_is_done_with_a_token_that_was_just_revoked(desk, frontend):
     token = desk.token("anna")
     client = await Client(desk).begin(token=token)
     desk.revoke("anna")
     await client.send(op="put", id=1, key="door", text="open")
     assert (await client.next())["error"] == "NotLetIn"
-    for name, _, way in rows(door):
-        async with Attempt(desk, door, token, name, way) as attempt:
-            assert attempt.is_refused, (name, way)
+    for name, _, usage in rows(frontend):
+        async with Attempt(desk, frontend, token, name, usage) as attempt:
+            assert attempt.is_refused, (name, usage)
     assert await desk.network.state.contents("door") == {}
 
 
 @at_desk
-async def test_nothing_reaches_a_token_between_its_revocation_and_the_next_look(desk):
+async def test_nothing_reaches_a_token_between_its_revocation_and_the_next_poll(desk):
     chair, token = await desk.network.register_agent(), desk.token("anna")
     await told(desk, token, "who")
     async with (
@@ -499,7 +501,7 @@ async def test_capabilities_are_offered_whenever_they_are_allowed(desk):
 
 
 @at_desk
-async def test_who_watches_the_registry_is_told_of_functions_that_a_policy_shows_or_hides(desk):
+async def test_who_watches_the_registry_learns_of_functions_that_a_policy_shows_or_hides(desk):
     await prepare(desk)
     await desk.network.apply_policy(policy("guest", ["ask shout"]))
     client = await Client(desk).begin(token=desk.token(roles=["guest"]))
@@ -567,7 +569,7 @@ async def test_a_durable_message_that_an_assistant_may_no_longer_read_is_not_tak
     assert [letter["text"] for letter in (await told(desk, token, "read", wait_s=60))["result"]] == ["secret"]
 
 
-# -- what a write tells ------------------------------------------------------------------------------------------------
+# -- what a write reveals ----------------------------------------------------------------------------------------------
 
 
 @at_desk

@@ -1,4 +1,4 @@
-"""``zmesh`` through a running node's door: the same output and exit codes as by joining the mesh, and nobody else's."""
+"""``zmesh`` through a node's command socket: the same output and exit codes as by joining, and for no other user."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.tools.programs import (
     Program,
     command,
     environment,
-    joining_patiently,
+    joining_with_long_timeout,
     node_here,
     run,
     run_here,
@@ -63,7 +63,7 @@ def comparable(output: bytes) -> list[object]:
         "send echo hi",
         "request --stream echo hi",
         "state get nothing",
-        *slow(  # joining waits for news of the mesh each time
+        *slow(  # joining waits for the initial sync each time
             "members --json",
             "agents --capability echo",
             "request echo hi",
@@ -84,7 +84,7 @@ def comparable(output: bytes) -> list[object]:
 )
 def test_a_node_answers_as_whoever_joins_does(home: Path, line: str) -> None:
     asked = run_via_node(*line.split(), home=home)
-    with joining_patiently():
+    with joining_with_long_timeout():
         joined = run_here("zmesh", *line.split(), home=home)
     assert (asked.returncode, asked.stderr) == (joined.returncode, joined.stderr)
     assert comparable(asked.stdout) == comparable(joined.stdout)
@@ -185,9 +185,9 @@ def test_a_node_that_does_not_react_is_not_waited_for(tmp_path: Path) -> None:
 
 @contextlib.contextmanager
 def earlier_node(home: Path) -> Iterator[None]:
-    """The door of a node that has run since before an upgrade, and does not know the one command that it gets."""
-    door = home / "default" / "nodes" / "before-the-upgrade" / "door"
-    door.parent.mkdir()
+    """The socket of a node that has run since before an upgrade, and does not know the one command that it gets."""
+    socket_file = home / "default" / "nodes" / "before-the-upgrade" / "door"
+    socket_file.parent.mkdir()
 
     def object_once() -> None:
         with listener.accept()[0] as connection:
@@ -195,7 +195,7 @@ def earlier_node(home: Path) -> Iterator[None]:
             connection.recv(65536)
             connection.sendall(msgpack.packb(["end", 2, "unknown argument '--new'"]))
 
-    with socket_path(door) as name, socket.socket(socket.AF_UNIX) as listener, ThreadPoolExecutor() as threads:
+    with socket_path(socket_file) as name, socket.socket(socket.AF_UNIX) as listener, ThreadPoolExecutor() as threads:
         listener.bind(name)
         listener.listen()
         listener.settimeout(PATIENCE_S)
@@ -228,9 +228,9 @@ def test_a_command_that_no_node_knows_joins_or_asks_for_a_restart(home: Path, li
 
 def test_a_node_that_hangs_hides_no_other(tmp_path: Path) -> None:
     with node_here(tmp_path, "--name", "desk"), socket.socket(socket.AF_UNIX) as hanging:
-        door = tmp_path / "default" / "nodes" / "asked-first" / "door"
-        door.parent.mkdir()
-        with socket_path(door) as name:
+        socket_file = tmp_path / "default" / "nodes" / "asked-first" / "door"
+        socket_file.parent.mkdir()
+        with socket_path(socket_file) as name:
             hanging.bind(name)
         hanging.listen()
         assert run_via_node("ready", home=tmp_path).returncode == 0
@@ -239,9 +239,9 @@ def test_a_node_that_hangs_hides_no_other(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_a_node_that_is_busy_is_waited_for(tmp_path: Path) -> None:
     """Else the command would join by itself, and say that no node runs."""
-    door = tmp_path / "default" / "nodes" / "desk" / "door"
-    door.parent.mkdir(parents=True)
-    with socket_path(door) as name, socket.socket(socket.AF_UNIX) as node:
+    socket_file = tmp_path / "default" / "nodes" / "desk" / "door"
+    socket_file.parent.mkdir(parents=True)
+    with socket_path(socket_file) as name, socket.socket(socket.AF_UNIX) as node:
         node.bind(name)
         node.listen()
         node.settimeout(PATIENCE_S)
@@ -266,13 +266,13 @@ print(connection.recv(100))
 @pytest.mark.system
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 @pytest.mark.parametrize(("user", "greeting"), [(0, "b'\\x92\\xa5zmesh\\x01'"), (65534, "b''")])
-def test_another_user_gets_no_answer_even_if_the_files_let_it_in(tmp_path: Path, user: int, greeting: str) -> None:
+def test_another_user_gets_no_answer_even_if_the_files_permit_it(tmp_path: Path, user: int, greeting: str) -> None:
     with node_here(tmp_path, "--name", "desk"), tempfile.TemporaryDirectory() as public:
-        door = tmp_path / "default" / "nodes" / "desk" / "door"
-        assert door.stat().st_mode & 0o777 == 0o600
-        door.chmod(0o666)
+        socket_file = tmp_path / "default" / "nodes" / "desk" / "door"
+        assert socket_file.stat().st_mode & 0o777 == 0o600
+        socket_file.chmod(0o666)
         Path(public).chmod(0o755)
-        os.link(door, f"{public}/door")
+        os.link(socket_file, f"{public}/door")
         asked = subprocess.run(
             [sys.executable, "-c", GREETED, f"{public}/door", str(user)],
             env=environment(tmp_path),
@@ -285,9 +285,9 @@ def test_another_user_gets_no_answer_even_if_the_files_let_it_in(tmp_path: Path,
 
 
 def test_nonsense_and_haste_do_no_harm(home: Path) -> None:
-    door = home / "default" / "nodes" / "desk" / "door"
+    socket_file = home / "default" / "nodes" / "desk" / "door"
     for said in (b"", b"GET / HTTP/1.1\r\n\r\n", b"\x01", b"\x92\xa3run\x00", b"\xc1" * 100):
-        with socket_path(door) as name, socket.socket(socket.AF_UNIX) as connection:
+        with socket_path(socket_file) as name, socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(PATIENCE_S)
             connection.connect(name)
             connection.sendall(said)

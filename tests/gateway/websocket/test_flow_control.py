@@ -15,8 +15,8 @@ from zmesh import UsageError
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.tasks import Tasks
 from zmesh.gateway.websocket.flow_control import (
+    BATCH_BYTES,
     BUFFER_BYTES,
-    SENT_TOGETHER_BYTES,
     ClientGone,
     ResumeBuffer,
     StreamWindow,
@@ -43,7 +43,7 @@ class Reader:
         return str(self.sent - 1)
 
     async def connect(self, buffer: ResumeBuffer) -> None:
-        """Go on over a new connection."""
+        """Resume over a new connection."""
         connection = object()
         self._connection, self.is_connected = connection, True
 
@@ -105,7 +105,7 @@ async def test_a_sender_waits_at_a_full_buffer_until_the_client_acknowledges_or_
     buffer, sent = new_buffer(), asyncio.Queue()
     buffer.connect(sent.put)
     buffer.add("x" * BUFFER_BYTES)
-    waiting = asyncio.ensure_future(buffer.room())
+    waiting = asyncio.ensure_future(buffer.wait_for_room())
     await sent.get()
     await asyncio.sleep(0)
     assert not waiting.done()
@@ -119,7 +119,7 @@ async def test_ops_are_sent_in_messages_of_a_limited_size_and_uncounted_ones_not
     buffer, sent = new_buffer(), asyncio.Queue()
     buffer.add_uncounted("for the connection before")
     for _ in range(3):
-        buffer.add("x" * (SENT_TOGETHER_BYTES // 2))
+        buffer.add("x" * (BATCH_BYTES // 2))
     buffer.resume(0)
     buffer.connect(sent.put)
     await asyncio.sleep(0)

@@ -1,0 +1,47 @@
+"""The gateway's own errors, and the names under which clients see errors.
+
+``zmesh mcp`` imports this module before the library is loaded.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from zmesh.errors import NetworkError, Refused
+
+BUSY_S: Final = 1  # when to retry if it is unknown when there will be room
+
+
+class Unauthenticated(Refused):
+    """The caller sent no token, or an invalid one."""
+
+
+class Overloaded(NetworkError):
+    """The gateway cannot accept this request now. ``retry_s`` says when to try again."""
+
+    def __init__(self, text: str, status: int, retry_s: int = BUSY_S) -> None:
+        super().__init__(text)
+        self.status = status  # 429 if this caller exceeds its limit, 503 if all callers together do
+        self.retry_s = retry_s
+
+
+class KeyNotFound(NetworkError):
+    """A key of the shared state has no value."""
+
+
+class ValueChanged(NetworkError):
+    """A key of the shared state has changed since the caller read it."""
+
+
+# Clients compare the field ``error`` of a response with these names, so they are part of the API.
+_API_NAMES: Final[dict[type[NetworkError], str]] = {
+    Unauthenticated: "NotLetIn",
+    Overloaded: "TooMuch",
+    KeyNotFound: "NoSuchKey",
+}
+
+
+def api_name_of(error: NetworkError) -> str:
+    """The name of an error in responses. For most errors it is the name of their class."""
+    kind = type(error)
+    return _API_NAMES.get(kind, kind.__name__)
