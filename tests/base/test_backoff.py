@@ -24,9 +24,9 @@ def test_pauses_double_up_to_the_longest():
 
 
 def test_dice_shorten_a_pause_by_up_to_a_quarter():
-    dice = random.Random(1)
+    rng = random.Random(1)
     for failures, expected in ((1, 1.0), (3, 4.0), (4, 5.0)):
-        pauses = [Backoff(1.0, 5.0).pause_s(failures, dice) for _ in range(100)]
+        pauses = [Backoff(1.0, 5.0).pause_s(failures, rng) for _ in range(100)]
         assert 0.75 * expected <= min(pauses) < 0.8 * expected
         assert 0.95 * expected < max(pauses) <= expected
 

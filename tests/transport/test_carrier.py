@@ -15,7 +15,7 @@ from tests.transport.ends import MOMENT_S, End, cut_all, ends, turns, until
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.tasks import Tasks
 from zmesh.node.control.admission import HOLD_S
-from zmesh.transport.connections import EXIT_S, PATIENCE_S, RETRY, STEADY_S, TLS_PATIENCE_S, PeerTransport
+from zmesh.transport.connections import EXIT_S, RETRY, STEADY_S, TLS_FALLBACK_S, UNIX_FALLBACK_S, PeerTransport
 from zmesh.transport.zeromq import NoMoreFiles
 
 
@@ -89,7 +89,7 @@ async def waiting_for_admission(a, b):
     """A transport that has given up waiting for its Unix socket, and is connected over ZeroMQ."""
     b.allowed.forget("a")
     way = Dialling(a, b)
-    await a.clock.advance(PATIENCE_S)
+    await a.clock.advance(UNIX_FALLBACK_S)
     way.dealer.plug_in()
     assert (way.state, way.told) == (("tcp", True), ["connected"])
     return way
@@ -132,7 +132,7 @@ async def test_zeromq_is_opened_for_a_slow_peer_and_closed_if_its_answer_still_c
     async with ends(tmp_path, "a", "b") as (a, b):
         b.allowed.forget("a")
         way = Dialling(a, b)
-        await a.clock.advance(PATIENCE_S - MOMENT_S)
+        await a.clock.advance(UNIX_FALLBACK_S - MOMENT_S)
         assert way.state == ("", False)
         await a.clock.advance(2 * MOMENT_S)
         assert way.state == ("", True)
@@ -148,7 +148,7 @@ async def test_nobody_waits_for_a_port_that_answers_nothing(tmp_path):
         async with ends(tmp_path, "a", "b", way="tls") as (a, b):
             b.dialled_at = port
             way = Dialling(a, b)
-            await a.clock.advance(TLS_PATIENCE_S)
+            await a.clock.advance(TLS_FALLBACK_S)
             way.dealer.plug_in()
             assert way.transport.send((b"\x91",))
             assert (way.state, way.told, way.dealer.sent) == (("tcp", True), ["connected"], [b"\x91"])
@@ -158,10 +158,10 @@ async def test_nobody_waits_for_a_port_that_answers_nothing(tmp_path):
 async def test_a_patient_node_waits_longer_for_a_unix_socket(tmp_path):
     async with ends(tmp_path, "a", "b") as (a, b):
         b.allowed.forget("a")
-        way = Dialling(a, b, least_wait_s=1.5 * PATIENCE_S)
-        await a.clock.advance(1.4 * PATIENCE_S)
+        way = Dialling(a, b, least_wait_s=1.5 * UNIX_FALLBACK_S)
+        await a.clock.advance(1.4 * UNIX_FALLBACK_S)
         assert way.state == ("", False)
-        await a.clock.advance(0.2 * PATIENCE_S)
+        await a.clock.advance(0.2 * UNIX_FALLBACK_S)
         assert way.state == ("", True)
 
 

@@ -17,7 +17,7 @@ from zmesh.base.model import now_ms
 from zmesh.base.process.forks import direct_descriptors
 from zmesh.node.control.admission import HOLD_S
 from zmesh.security.crypto.keys import signing_public_of
-from zmesh.transport.inbound import LISTENERS, REVIEW_S, REVIEWS
+from zmesh.transport.inbound import LISTENERS, RECHECK_ROUNDS, RECHECK_S
 from zmesh.transport.shared_memory import SLOTS
 from zmesh.transport.zeromq import has_input
 
@@ -185,13 +185,13 @@ async def test_a_node_that_is_not_admitted_is_not_let_in_until_it_is(tmp_path, w
 async def test_a_node_that_is_not_admitted_any_more_is_cut_off(tmp_path, way, why):
     async with ends(tmp_path, "a", "b", way=way) as (a, b):
         _, told = await a.direct_to(b)
-        await a.clock.advance(3 * REVIEW_S)
+        await a.clock.advance(3 * RECHECK_S)
         assert b.incidents == []
         if why == "forgotten":
             b.allowed.forget("a")
         else:
             b.zap.now_ms = lambda: 1 << 60
-        await a.clock.advance(REVIEW_S + 2 * HOLD_S)
+        await a.clock.advance(RECHECK_S + 2 * HOLD_S)
         assert b.incidents_of("refused_tls_connection" if way == "tls" else "refused_unix_connection") == [
             f"a connection to this node's {LISTENERS[way][0]} was refused: node a may not be connected any more"
         ]
@@ -204,20 +204,20 @@ async def test_a_connection_ends_when_its_key_gets_another_name(tmp_path):
         _, told = await a.direct_to(b)
         signing_public = signing_public_of(a.identity.signing_seed)
         b.admit_certificate(a.mesh.authority.issue("c", a.identity.curve_public, signing_public, now_ms()))
-        await a.clock.advance(REVIEW_S)
+        await a.clock.advance(RECHECK_S)
         assert told == ["ended"]
 
 
 @in_loop
 async def test_every_connection_has_its_turn_to_be_reviewed(tmp_path):
     async with ends(tmp_path, "a", "b", "c") as (a, b, c):
-        others = [await a.direct_to(b) for _ in range(2 * REVIEWS - 1)]
+        others = [await a.direct_to(b) for _ in range(2 * RECHECK_ROUNDS - 1)]
         _, told = await c.direct_to(b)
         b.zap.accepted = 0
         b.allowed.forget("c")
-        await a.clock.advance(REVIEW_S)
+        await a.clock.advance(RECHECK_S)
         assert b.zap.accepted == 2, "a part at a time"
-        await a.clock.advance((REVIEWS - 1) * REVIEW_S + 2 * HOLD_S)
+        await a.clock.advance((RECHECK_ROUNDS - 1) * RECHECK_S + 2 * HOLD_S)
         assert (told, [told for _, told in others if told]) == (["ended"], [])
 
 
@@ -242,7 +242,7 @@ async def test_a_revoked_node_that_says_nothing_is_cut_off_too(tmp_path, way):
     async with ends(tmp_path, "a", "b", "c", way=way) as (a, b, c):
         told = [(await end.direct_to(b))[1] for end in (c, a, a)]
         b.plane_state.expelled["a"] = None
-        await a.clock.advance(REVIEW_S)
+        await a.clock.advance(RECHECK_S)
         await soon(way, lambda: told == [[], ["ended"], ["ended"]], "both of its connections were cut")
 
 
@@ -276,7 +276,7 @@ async def test_frames_after_a_marker_wait_for_the_same_marker_over_zeromq(tmp_pa
             assert sender.send_marker(marker)
             sender.send((data,))
             await until(lambda data=data: data in b.received.data, "it has come")
-        await a.clock.advance(REVIEW_S)
+        await a.clock.advance(RECHECK_S)
         assert (b.received.data, told) == ([b"first", b"second"], [])
         assert dealer.send_marker(5)
         await until(lambda: told and len(b.received.frames) > 2, "the marker has come")
@@ -312,7 +312,7 @@ async def test_a_connection_that_waits_for_a_marker_ends_with_its_peer(tmp_path,
         assert hung_up.poll(PATIENCE_S * 1000)
         await turns()
         assert incoming in direct_descriptors, "it has read on, and would keep any amount of data"
-        await a.clock.advance(REVIEW_S)
+        await a.clock.advance(RECHECK_S)
         assert (direct_descriptors, b.received.frames) == (before, [])
 
 

@@ -17,7 +17,7 @@ from zmesh.base.limits import MAX_PART_BYTES
 from zmesh.transport.shared_memory import SLOTS, SharedMemoryReader
 from zmesh.transport.unix_sockets import (
     CHUNK_BYTES,
-    FRAMES_PER_TURN,
+    FRAMES_PER_TICK,
     IN_CHUNKS,
     IN_MEMORY,
     PACKET_BYTES,
@@ -165,7 +165,7 @@ async def test_a_reader_that_is_stopped_during_a_frame_reads_no_other(read, stop
 
 
 @pytest.mark.parametrize(
-    ("read", "most"), [(PacketReader.read, FRAMES_PER_TURN), (PacketReader.read_all, READ_ALL_PACKETS)]
+    ("read", "most"), [(PacketReader.read, FRAMES_PER_TICK), (PacketReader.read_all, READ_ALL_PACKETS)]
 )
 @in_loop
 async def test_a_node_that_never_stops_sending_does_not_stop_the_others(read, most):

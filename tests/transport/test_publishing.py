@@ -10,7 +10,7 @@ import zmq
 
 from tests.support.real_meshes import in_loop
 from tests.transport.ends import MIB, cut_all, ends, on_asyncio, turns, until
-from zmesh.transport.connections import PATIENCE_S, RETRY
+from zmesh.transport.connections import RETRY, UNIX_FALLBACK_S
 from zmesh.transport.unix_sockets import MAX_WAITING
 
 both_ways = pytest.mark.parametrize("way", ["unix", "tcp"])
@@ -127,7 +127,7 @@ async def test_a_subscription_moves_to_zeromq_and_back_with_its_topics(tmp_path)
         publisher = Publisher(b)
         subscription, heard = await publisher.subscriber(a, b"news\0", b"old\0")
         subscription.unsubscribe(b"old\0")
-        await a.clock.advance(2 * PATIENCE_S)
+        await a.clock.advance(2 * UNIX_FALLBACK_S)
         assert b.zap.accepted == 2, "the Unix socket and its review, and no connection of ZeroMQ"
         cut_all()
         await publisher.until_asked(3)
@@ -161,7 +161,7 @@ async def test_a_subscription_uses_zeromq_if_the_unix_socket_is_slow(tmp_path):
     async with ends(tmp_path, "b", "a") as (b, a):
         b.allowed.forget("a")
         a.owning(a.transports.new_subscription(b.publish_address, pytest.fail))
-        await a.clock.advance(PATIENCE_S)
+        await a.clock.advance(UNIX_FALLBACK_S)
         await until(b.bound.monitors[3].events, "ZeroMQ connects")
 
 

@@ -44,7 +44,7 @@ from zmesh.transport.relay.thread import OwnPorts, RelayThread, relayed_address
 
 HOST = "127.0.0.1"
 INCARNATION = 7
-PATIENT = RelayLimits(handshake_s=60.0, ring_s=60.0)
+PATIENT = RelayLimits(handshake_s=60.0, answer_s=60.0)
 
 
 class Member:
@@ -80,14 +80,14 @@ class Scene:
         self.stack.push_async_callback(asyncio.to_thread, member.thread.stop)
         return member
 
-    async def guest(self, name="guest", ports=(0,)):
-        guest = self.add(name)
+    async def relayed(self, name="guest", ports=(0,)):
+        relayed = self.add(name)
         for port in ports:
-            server = await asyncio.start_server(self._echo, HOST, guest.port + port)
+            server = await asyncio.start_server(self._echo, HOST, relayed.port + port)
             self.stack.callback(server.close)
-        guest.thread.hold("relay", self.offset, INCARNATION)
-        await until(lambda: guest.is_up, "the guest has a line")
-        return guest
+        relayed.thread.hold("relay", self.offset, INCARNATION)
+        await until(lambda: relayed.is_up, "the guest has a line")
+        return relayed
 
     async def _echo(self, reader, writer):
         self.accepted.append(writer.get_extra_info("sockname")[1])
@@ -143,7 +143,7 @@ def test_the_bytes_are_those_of_the_specification():
     call = RelayRequest(RelayPurpose.CALL, 0x0102, 3, name_hash("laptop"))
     assert encode_request(call)[:10] == bytes.fromhex("02 03 0000000000000102")
     assert len(encode_request(call)) == 26
-    assert encode_signal(RelaySignal(SignalKind.RING, 9, 5)) == bytes.fromhex("03 09 0000000000000005")
+    assert encode_signal(RelaySignal(SignalKind.INCOMING_CALL, 9, 5)) == bytes.fromhex("03 09 0000000000000005")
 
 
 @pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
@@ -151,11 +151,11 @@ def test_the_bytes_are_those_of_the_specification():
 @in_loop
 async def test_bytes_arrive_whole_in_both_directions_and_the_end_comes_after_them(loop, caller_name):
     async with scene() as made:
-        await made.guest()
+        await made.relayed()
         caller = made.members.get(caller_name) or made.add(caller_name)
         host, port = relayed_address(Contact("guest", INCARNATION, (), 1, ""), RelayAddress("relay", made.offset, 1))
-        stand_in = caller.thread.path_to(host).proxy.endpoint_for(host, port)
-        reader, writer = await asyncio.open_connection(HOST, int(stand_in.rpartition(":")[2]))
+        forward = caller.thread.path_to(host).proxy.endpoint_for(host, port)
+        reader, writer = await asyncio.open_connection(HOST, int(forward.rpartition(":")[2]))
         data = random.Random(1).randbytes(6 << 20)
         writer.write(data)
         writer.write_eof()
@@ -165,12 +165,12 @@ async def test_bytes_arrive_whole_in_both_directions_and_the_end_comes_after_the
 
 @pytest.mark.parametrize("wish", RelayPurpose)
 @in_loop
-async def test_a_key_that_is_not_admitted_is_refused(wish):
+async def test_a_key_that_is_not_admitted_is_refused(purpose):
     async with scene() as made:
-        await made.guest()
+        await made.relayed()
         stranger = made.add("stranger")
         del made.relay.admitted[stranger.keys[0]]
-        request = RelayRequest(wish, INCARNATION, 0, name_hash("guest"))
+        request = RelayRequest(purpose, INCARNATION, 0, name_hash("guest"))
         assert await refusal(made.ask(stranger, request)) is Reply.UNKNOWN
         assert not made.accepted
 
@@ -178,7 +178,7 @@ async def test_a_key_that_is_not_admitted_is_refused(wish):
 @in_loop
 async def test_a_key_must_be_proved():
     async with scene() as made:
-        member, request = made.add("member"), encode_request(RelayRequest(RelayPurpose.STAY, INCARNATION))
+        member, request = made.add("member"), encode_request(RelayRequest(RelayPurpose.TUNNEL, INCARNATION))
         for secret, is_granted in ((zmq.curve_keypair()[1], False), (member.keys[1], True)):
             dialler = CarelessDialler(PROTOCOL, member.keys[0], secret, made.relay.keys[0])
             connection = made.kept(await dial(HOST, made.address.port))
@@ -193,28 +193,28 @@ async def test_a_relay_without_the_members_key_is_not_used():
     async with scene() as made:
         member, expected = made.add("member"), replace(made.address, curve_public=zmq.curve_keypair()[0])
         with pytest.raises(OSError, match="does not have the key"):
-            await ask_relay(member.keys, expected, RelayRequest(RelayPurpose.STAY, INCARNATION))
+            await ask_relay(member.keys, expected, RelayRequest(RelayPurpose.TUNNEL, INCARNATION))
 
 
 @in_loop
 async def test_only_the_guest_that_was_rung_can_answer():
     async with scene() as made:
-        guest, thief = made.add("guest"), made.add("thief")
-        line = await made.ask(guest, RelayRequest(RelayPurpose.STAY, INCARNATION))
-        await made.ask(thief, RelayRequest(RelayPurpose.STAY, INCARNATION, 0, name_hash("guest")))
+        relayed, thief = made.add("guest"), made.add("thief")
+        tunnel = await made.ask(relayed, RelayRequest(RelayPurpose.TUNNEL, INCARNATION))
+        await made.ask(thief, RelayRequest(RelayPurpose.TUNNEL, INCARNATION, 0, name_hash("guest")))
         calling = asyncio.ensure_future(made.call(made.add("caller")))
-        answer = RelayRequest(RelayPurpose.ANSWER, decode_signal(await receive_exactly(line, SIGNAL_BYTES)).number)
+        answer = RelayRequest(RelayPurpose.ANSWER, decode_signal(await receive_exactly(tunnel, SIGNAL_BYTES)).number)
         assert await refusal(made.ask(thief, answer)) is Reply.ABSENT
-        send_now(await made.ask(guest, answer), b"it is me")
+        send_now(await made.ask(relayed, answer), b"it is me")
         assert await receive_exactly(await calling, 8) == b"it is me"
 
 
 @in_loop
 async def test_only_a_member_that_has_asked_for_it_is_called():
     async with scene() as made:
-        guest, caller = await made.guest(), made.add("caller")
+        relayed, caller = await made.relayed(), made.add("caller")
         assert await echoes(connection := await made.call(caller))
-        guest.thread.hang_up("relay")
+        relayed.thread.hang_up("relay")
         assert await has_ended(connection)
         for name in ("guest", HOST):
             assert await refusal(made.call(caller, name)) is Reply.ABSENT
@@ -224,20 +224,20 @@ async def test_only_a_member_that_has_asked_for_it_is_called():
 @in_loop
 async def test_a_guest_leads_calls_only_to_its_own_ports():
     async with scene() as made:
-        guest, caller = await made.guest(ports=(3, 4)), made.add("caller")
+        relayed, caller = await made.relayed(ports=(3, 4)), made.add("caller")
         assert await echoes(await made.call(caller, port=3))
         other = await made.call(caller, port=4)
         with pytest.raises(ConnectionError):
             await echoes(other)
-        assert made.accepted == [guest.port + 3]
+        assert made.accepted == [relayed.port + 3]
 
 
 @pytest.mark.parametrize("revoked", ["guest", "caller"])
 @in_loop
 async def test_revoking_ends_forwarding(revoked):
     async with scene() as made:
-        await made.guest()
-        await made.guest("bystander")
+        await made.relayed()
+        await made.relayed("bystander")
         connection, other = await made.call(made.add("caller")), await made.call(made.add("other"), "bystander")
         assert await echoes(connection)
         del made.relay.admitted[made.members[revoked].keys[0]]
@@ -250,21 +250,21 @@ async def test_revoking_ends_forwarding(revoked):
 @in_loop
 async def test_a_guest_that_is_no_longer_admitted_loses_its_line():
     async with scene() as made:
-        guest = made.add("guest")
-        line = await made.ask(guest, RelayRequest(RelayPurpose.STAY, INCARNATION))
-        del made.relay.admitted[guest.keys[0]]
-        send_now(line, b"\x01\x01")
+        relayed = made.add("guest")
+        tunnel = await made.ask(relayed, RelayRequest(RelayPurpose.TUNNEL, INCARNATION))
+        del made.relay.admitted[relayed.keys[0]]
+        send_now(tunnel, b"\x01\x01")
         with pytest.raises(ConnectionError):
-            await receive_exactly(line, 2 * SIGNAL_BYTES)
+            await receive_exactly(tunnel, 2 * SIGNAL_BYTES)
 
 
 @in_loop
 async def test_guests_and_calls_are_limited():
-    async with scene(replace(PATIENT, guests=2, pipes=3, pipes_of_member=2)) as made:
-        await made.guest("first")
-        await made.guest("second")
+    async with scene(replace(PATIENT, relayed_nodes=2, pipes=3, pipes_of_member=2)) as made:
+        await made.relayed("first")
+        await made.relayed("second")
         greedy, modest = made.add("greedy"), made.add("modest")
-        assert await refusal(made.ask(greedy, RelayRequest(RelayPurpose.STAY, INCARNATION))) is Reply.FULL
+        assert await refusal(made.ask(greedy, RelayRequest(RelayPurpose.TUNNEL, INCARNATION))) is Reply.FULL
         calls = [await made.call(greedy, name) for name in ("first", "second")]
         assert await refusal(made.call(greedy, "first")) is Reply.FULL
         calls.append(await made.call(modest, "first"))
@@ -276,17 +276,17 @@ async def test_guests_and_calls_are_limited():
 @in_loop
 async def test_a_name_has_two_lines_at_most_and_the_oldest_gives_way():
     async with scene() as made:
-        guest = made.add("guest")
-        lines = [await made.ask(guest, RelayRequest(RelayPurpose.STAY, incarnation)) for incarnation in (1, 2, 3)]
+        relayed = made.add("guest")
+        lines = [await made.ask(relayed, RelayRequest(RelayPurpose.TUNNEL, incarnation)) for incarnation in (1, 2, 3)]
         assert await has_ended(lines[0])
         send_now(lines[1], b"\x01")
-        assert decode_signal(await receive_exactly(lines[1], SIGNAL_BYTES)).word is SignalKind.IDLE
+        assert decode_signal(await receive_exactly(lines[1], SIGNAL_BYTES)).kind is SignalKind.IDLE
 
 
 @in_loop
 async def test_connections_that_prove_nothing_are_limited_and_calls_go_on():
     async with scene(replace(PATIENT, handshakes_from=4)) as made:
-        await made.guest()
+        await made.relayed()
         connection = await made.call(made.add("caller"))
         silent = [made.kept(await dial(HOST, made.address.port)) for _ in range(5)]
         assert await has_ended(silent[-1])
@@ -298,10 +298,10 @@ async def test_connections_that_prove_nothing_are_limited_and_calls_go_on():
 @in_loop
 async def test_a_silent_guest_is_dismissed_and_one_that_runs_dials_again():
     async with scene(replace(PATIENT, silence_s=0.01)) as made:
-        assert await has_ended(await made.ask(made.add("silent"), RelayRequest(RelayPurpose.STAY, INCARNATION)))
-        guest = made.add("guest")
-        guest.thread.hold("relay", made.offset, INCARNATION)
-        await until(lambda: sum(state.is_up for state in guest.states) >= 2, "the guest has a second line")
+        assert await has_ended(await made.ask(made.add("silent"), RelayRequest(RelayPurpose.TUNNEL, INCARNATION)))
+        relayed = made.add("guest")
+        relayed.thread.hold("relay", made.offset, INCARNATION)
+        await until(lambda: sum(state.is_up for state in relayed.states) >= 2, "the guest has a second line")
 
 
 @in_loop
@@ -313,8 +313,8 @@ async def test_a_silent_line_is_given_up_early_if_the_relays_machine_answers():
         listener.setblocking(False)
         relay = ControlAddress(HOST, listener.getsockname()[1], keys[0])
         owner = SimpleNamespace(tunnel_changed=lambda _: None)
-        line = Tunnel("relay", 0, INCARNATION, keys, owner, Pipes(loop), tasks, 8.0)
-        using = asyncio.create_task(line.use(await dial(relay.host, relay.port), relay))
+        tunnel = Tunnel("relay", 0, INCARNATION, keys, owner, Pipes(loop), tasks, 8.0)
+        using = asyncio.create_task(tunnel.use(await dial(relay.host, relay.port), relay))
         frozen = stack.enter_context((await loop.sock_accept(listener))[0])
         stack.push_async_callback(tasks.close)
         await using
@@ -356,10 +356,10 @@ async def test_an_idle_pipe_ends_and_one_in_use_stays():
     async with AsyncExitStack() as stack:
         all_pipes = Pipes(asyncio.get_running_loop())
         (idle, _), (one, other) = joined(all_pipes, stack), joined(all_pipes, stack)
-        for _ in range(pipes.IDLE_REVIEWS + 1):
+        for _ in range(pipes.IDLE_SWEEPS + 1):
             send_now(one, b"x")
             await receive_exactly(other, 1)
-            all_pipes.review()
+            all_pipes.sweep()
         assert len(all_pipes) == 1
         assert await has_ended(idle)
 
@@ -374,7 +374,7 @@ async def test_a_stand_in_that_nobody_uses_is_closed():
     await turns()
     for _ in range(2):
         assert unused in direct_descriptors
-        made.review()
+        made.sweep()
         assert made.port_for("used", 0) == used
         await turns()
     assert unused not in direct_descriptors

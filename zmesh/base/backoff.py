@@ -23,10 +23,10 @@ class Backoff(Struct, frozen=True):
     first_s: float
     longest_s: float = math.inf  # only for attempts that end at a deadline
 
-    def pause_s(self, failures: int, dice: random.Random | None = None) -> float:
-        """The pause after this number of failures in a row. ``dice`` shorten it by up to ``SPREAD``."""
+    def pause_s(self, failures: int, rng: random.Random | None = None) -> float:
+        """The pause after this number of failures in a row. ``rng`` shorten it by up to ``SPREAD``."""
         pause_s = min(self.first_s * 2.0 ** min(max(failures - 1, 0), MAX_DOUBLINGS), self.longest_s)
-        return pause_s if dice is None else pause_s * dice.uniform(1.0 - SPREAD, 1.0)
+        return pause_s if rng is None else pause_s * rng.uniform(1.0 - SPREAD, 1.0)
 
     def longer(self, pause_s: float) -> float:
         """The pause that follows this one. The first follows 0."""

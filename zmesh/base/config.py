@@ -147,16 +147,16 @@ class NetworkConfig:
         if self.mesh is not None:
             return self.mesh
         # Skip hidden directories: a mesh that another process is creating has a hidden name until it is complete.
-        there = sorted(path.parent.name for path in self.home.glob("[!.]*/mesh.msgpack") if ASIDE not in str(path))
+        present = sorted(path.parent.name for path in self.home.glob("[!.]*/mesh.msgpack") if ASIDE not in str(path))
         with contextlib.suppress(OSError):
             joined = (self.home / JOINED_LAST).read_text(encoding="utf-8").strip()
-            if joined in there:
+            if joined in present:
                 return joined
-        if len(there) > 1 and DEFAULT_MESH not in there:
+        if len(present) > 1 and DEFAULT_MESH not in present:
             raise ConfigurationError(
-                f"{self.home} holds the meshes {', '.join(there)}: say which with mesh=, or --mesh"
+                f"{self.home} holds the meshes {', '.join(present)}: say which with mesh=, or --mesh"
             )
-        return there[0] if len(there) == 1 else DEFAULT_MESH
+        return present[0] if len(present) == 1 else DEFAULT_MESH
 
     @property
     def effective_timings(self) -> Timings:
@@ -352,7 +352,7 @@ def membership_settings(timings: Timings) -> MembershipSettings:
     return structs.replace(settings, near=_heartbeats(timings), forget_after_s=timings.forget_after_s)
 
 
-_SLOWED = (
+_SCALED_FIELDS = (
     "probe_wait_s ask_wait_s hold_s lossy_hold_s takeover_s batch_max_s join_quiet_s timeout_scale "
     "proposal_retry_s "
     "hello_interval_s reunion_interval_s"
@@ -362,8 +362,8 @@ _SLOWED = (
 def _adapted(settings: MembershipSettings, timings: Timings) -> MembershipSettings:
     """A large mesh is at least as patient as its user wants a small one to be."""
     wide = HeartbeatTimings(*map(max, structs.astuple(settings.wide), structs.astuple(_heartbeats(timings))))
-    slowed = {name: getattr(settings, name) * timeout_scale_of(timings) for name in _SLOWED.split()}
-    return structs.replace(settings, wide=wide, **slowed)
+    scaled = {name: getattr(settings, name) * timeout_scale_of(timings) for name in _SCALED_FIELDS.split()}
+    return structs.replace(settings, wide=wide, **scaled)
 
 
 # -- addresses ---------------------------------------------------------------------------------------------------------
@@ -829,14 +829,14 @@ def _origin(text: str) -> str:
     return origin
 
 
-def _kept_if(parse: Callable[[str], object]) -> Callable[[str], str]:
+def _validated_by(parse: Callable[[str], object]) -> Callable[[str], str]:
     """A parser that validates a text with ``parse``, and returns the text without surrounding blanks."""
 
-    def kept(text: str) -> str:
+    def validate(text: str) -> str:
         parse(text.strip())
         return text.strip()
 
-    return kept
+    return validate
 
 
 _FILE = Setting("config", "a TOML file holding any of these settings", metavar="FILE.toml", in_file=False)
@@ -844,7 +844,7 @@ LISTEN = Setting(
     "listen",
     "the first of four ports (default: every interface, from 7650)",
     metavar="tcp://HOST:PORT",
-    parse=_kept_if(parse_address),
+    parse=_validated_by(parse_address),
 )
 COMMON_SETTINGS = (
     Setting(
@@ -859,7 +859,7 @@ COMMON_SETTINGS = (
         "a node to dial; may be repeated",
         ValueKind.LIST,
         metavar="tcp://HOST:PORT",
-        parse=_kept_if(parse_peer_address),
+        parse=_validated_by(parse_peer_address),
     ),
     Setting(
         "discover",
@@ -867,7 +867,7 @@ COMMON_SETTINGS = (
         ValueKind.LIST,
         metavar="URL",
         separator=r",(?=\s*[A-Za-z]+://)",  # the members of an etcd are separated by commas too
-        parse=_kept_if(parse_discovery_address),
+        parse=_validated_by(parse_discovery_address),
     ),
     Setting("mdns", "look for nodes on the local network, and be found there (default: yes)", ValueKind.SWITCH),
     Setting(
@@ -884,7 +884,7 @@ COMMON_SETTINGS = (
         "strong",
         "an etcd to hold strong keys and locks, the same on all nodes (default: the mesh holds them)",
         metavar="etcd://HOST:PORT,...",
-        parse=_kept_if(parse_etcd_address),
+        parse=_validated_by(parse_etcd_address),
     ),
     Setting(
         "preset",
@@ -933,7 +933,7 @@ _NODE_ONLY = (
         "http",
         "serve programs, browsers and assistants by HTTP here, with tokens from 'zmesh token'; https:// for TLS",
         metavar="HOST:PORT",
-        parse=_kept_if(parse_http_address),
+        parse=_validated_by(parse_http_address),
     ),
     Setting(
         "http_certificate",
@@ -1053,7 +1053,7 @@ def read_settings_file(path: str) -> dict[str, Value]:
     try:
         found = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        what, line = _place(str(error), text)
+        what, line = _split_toml_error(str(error), text)
         typeset = re.search("[\N{NO-BREAK SPACE}\u2018-\u201f]", text.splitlines()[line - 1] if text else "")
         advice = f" (it has {typeset[0]!a}, which is no plain blank or quotation mark)" if typeset else ""
         raise ConfigurationError(f"{path}, line {line}: not valid TOML: {what}{advice}") from None
@@ -1079,7 +1079,7 @@ def _text_of(path: str) -> str:
         ) from None
 
 
-def _place(message: str, text: str) -> tuple[str, int]:
+def _split_toml_error(message: str, text: str) -> tuple[str, int]:
     """Split the message of tomllib into the text and the line number, which is at its end."""
     match = re.fullmatch(r"(.*) \(at (?:line (\d+), column \d+|end of document)\)", message, re.DOTALL)
     if match is None:

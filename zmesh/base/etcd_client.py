@@ -65,7 +65,7 @@ def _probe(response: aiohttp.ClientResponse) -> None:
         keep_alive(connection, **PROBES)
 
 
-def _said(reasons: Reasons) -> str:
+def _describe(reasons: Reasons) -> str:
     return "; ".join(map(str, reasons.values())) or "its members do not answer"
 
 
@@ -84,13 +84,13 @@ class EtcdClient:
         self._address = address
         self._clock = clock
         self._thread = LoopThread(asyncio.get_running_loop())
-        self._turn = 0
+        self._endpoint_index = 0
         self.is_failing = False  # whether a request has failed at a member, and none was answered since
         self.token: str | None = None  # "": the cluster has no users
         self._logins: dict[str, asyncio.Task[None]] = {}  # running logins, by the member that checks the password
         self._leaderless_since = self._leaderless_at = NEVER  # when a member first and last reported this
         self.session: aiohttp.ClientSession | None = None
-        self._heard_at: dict[str, float] = {}
+        self._answered_at: dict[str, float] = {}
         self._streams: dict[aiohttp.StreamReader, None] = {}
         self._slots = asyncio.Semaphore(MAX_REQUESTS)
         self._error: NetworkError | None = None
@@ -101,7 +101,7 @@ class EtcdClient:
     def endpoint(self) -> str:
         """The member to ask now. Raises the error of ``close``."""
         self._check_open()
-        return self._address.endpoints[self._turn % len(self._address.endpoints)]
+        return self._address.endpoints[self._endpoint_index % len(self._address.endpoints)]
 
     @property
     def _attempt_s(self) -> float:
@@ -110,38 +110,38 @@ class EtcdClient:
     def give_up(self, endpoint: str) -> None:
         """Switch to the next member, unless another request has already done so."""
         self.is_failing = True
-        if endpoint == self._address.endpoints[self._turn % len(self._address.endpoints)]:
-            self._turn += 1
+        if endpoint == self._address.endpoints[self._endpoint_index % len(self._address.endpoints)]:
+            self._endpoint_index += 1
 
     # -- requests ------------------------------------------------------------------------------------------------------
 
-    async def ask(self, path: str, question: msgspec.Struct, kind: type[T], timeout_s: float) -> T:
+    async def ask(self, path: str, request: msgspec.Struct, kind: type[T], timeout_s: float) -> T:
         """Send a request, and return the answer of any member. Raises ``MinorityPartition`` if none answers in time.
 
         Raises ``LeaseGone``, and other kinds of ``NetworkError`` for requests that every member refuses.
         """
-        return decode(await self.ask_for_bytes(path, encode(question), timeout_s), kind)
+        return decode(await self.ask_for_bytes(path, encode(request), timeout_s), kind)
 
-    async def ask_for_bytes(self, path: str, question: bytes, timeout_s: float) -> bytes:
+    async def ask_for_bytes(self, path: str, request: bytes, timeout_s: float) -> bytes:
         """Like ``ask``, with JSON for the question and the answer."""
         self._check_open()
         reasons: Reasons = {}
         try:
             async with asyncio.timeout(timeout_s), self._slots:
-                return await self._ask_all(path, question, min(self._attempt_s, timeout_s / 2), reasons)
+                return await self._ask_all(path, request, min(self._attempt_s, timeout_s / 2), reasons)
         except TimeoutError:
             self.is_failing = True
-            raise MinorityPartition(f"etcd did not answer in time: {_said(reasons)}{self._if_silent}") from None
+            raise MinorityPartition(f"etcd did not answer in time: {_describe(reasons)}{self._if_silent}") from None
 
-    async def _ask_all(self, path: str, question: bytes, attempt_s: float, reasons: Reasons) -> bytes:
+    async def _ask_all(self, path: str, request: bytes, attempt_s: float, reasons: Reasons) -> bytes:
         attempts = 0
         rounds = 1
-        patience = Backoff(attempt_s)
+        timeouts = Backoff(attempt_s)
         while True:
             endpoint = self.endpoint
             attempts += 1
             try:
-                return await self._ask_one(endpoint, path, question, patience.pause_s(rounds))
+                return await self._ask_one(endpoint, path, request, timeouts.pause_s(rounds))
             except LeaseGone:
                 raise LeaseGone(is_repeated=attempts > 1) from None
             except MemberUnavailable as error:
@@ -169,29 +169,29 @@ class EtcdClient:
         self._leaderless_at = now
         if now - self._leaderless_since > max(ELECTION_S, self._least_wait_s):
             raise MinorityPartition(
-                f"etcd has had no leader for a long time: start its missing members ({_said(reasons)}){self._if_silent}"
+                f"etcd has had no leader for a long time: start its missing members ({_describe(reasons)}){self._if_silent}"
             )
 
-    async def _ask_one(self, endpoint: str, path: str, question: bytes, timeout_s: float) -> bytes:
+    async def _ask_one(self, endpoint: str, path: str, request: bytes, timeout_s: float) -> bytes:
         token = self.token
         try:
             async with asyncio.timeout(timeout_s):
                 token = await self._token_from(endpoint)
-                async with await self._post(endpoint, path, question, token) as response:
+                async with await self._post(endpoint, path, request, token) as response:
                     data = await response.read()
         except (TimeoutError, aiohttp.ClientError, OSError) as error:
-            raise _lost(endpoint, error) from None
-        self._heard_at[endpoint] = self._clock()
+            raise _unavailable(endpoint, error) from None
+        self._answered_at[endpoint] = self._clock()
         last = data.rstrip().rpartition(b"\n")[2]  # a stream of requests has several lines and status 200
         if response.status != OK or last.startswith(FAILURE):
-            raise self._noted(failure_of(endpoint, last), token)
+            raise self._handle_token_failure(failure_of(endpoint, last), token)
         self._leaderless_at = NEVER
         self.is_failing = False
         return data
 
-    async def _post(self, endpoint: str, path: str, question: bytes, token: str) -> aiohttp.ClientResponse:
+    async def _post(self, endpoint: str, path: str, request: bytes, token: str) -> aiohttp.ClientResponse:
         headers = HEADERS | {"Authorization": token} if token else HEADERS
-        return await self._open().post(endpoint + path, data=BytesIO(question), headers=headers)  # can be large
+        return await self._open().post(endpoint + path, data=BytesIO(request), headers=headers)  # can be large
 
     def _open(self) -> aiohttp.ClientSession:
         self._check_open()
@@ -230,8 +230,8 @@ class EtcdClient:
             login.exception()  # marks the error as seen, since no task may be waiting for it
 
     async def authenticate(self, endpoint: str) -> str:
-        question = encode(AuthenticateRequest(self._address.user, self._address.password))
-        async with self._open().post(f"{endpoint}/v3/auth/authenticate", data=question, headers=HEADERS) as response:
+        request = encode(AuthenticateRequest(self._address.user, self._address.password))
+        async with self._open().post(f"{endpoint}/v3/auth/authenticate", data=request, headers=HEADERS) as response:
             data = await response.read()
         if response.status == OK:
             return decode(data, AuthenticateResponse).token
@@ -244,7 +244,7 @@ class EtcdClient:
         """Make the next request log in again."""
         self.token = None
 
-    def _noted(self, failure: Exception, token: str) -> Exception:
+    def _handle_token_failure(self, failure: Exception, token: str) -> Exception:
         """If the token has expired, let the next attempt log in again."""
         if isinstance(failure, TokenRefused) and self._address.user:
             if token == self.token:  # else there is another one already
@@ -282,9 +282,9 @@ class EtcdClient:
         return [lease for lease in leases if ttls_s[lease] > 0]
 
     async def _renew(self, leases: Sequence[int], timeout_s: float) -> dict[int, int]:
-        question = b"\n".join(encode(LeaseRequest(lease)) for lease in leases)
-        said = await self.ask_for_bytes("/v3/lease/keepalive", question, timeout_s)
-        answers = [decode(line, LeaseKeepAliveLine).result for line in said.splitlines() if line.strip()]
+        request = b"\n".join(encode(LeaseRequest(lease)) for lease in leases)
+        reply = await self.ask_for_bytes("/v3/lease/keepalive", request, timeout_s)
+        answers = [decode(line, LeaseKeepAliveLine).result for line in reply.splitlines() if line.strip()]
         return {answer.ID: answer.TTL for answer in answers}
 
     async def revoke_lease(self, lease: int, timeout_s: float) -> None:
@@ -294,25 +294,25 @@ class EtcdClient:
 
     # -- streams -------------------------------------------------------------------------------------------------------
 
-    async def stream(self, endpoint: str, path: str, question: msgspec.Struct) -> AsyncGenerator[bytes, None]:
+    async def stream(self, endpoint: str, path: str, request: msgspec.Struct) -> AsyncGenerator[bytes, None]:
         """Yield the lines of a member's stream. Raises ``MemberUnavailable`` when the stream breaks or ends."""
         rest = b""
         response = None
         try:
             async with asyncio.timeout(self._attempt_s):
                 token = await self._token_from(endpoint)
-                response = await self._post(endpoint, path, encode(question), token)
+                response = await self._post(endpoint, path, encode(request), token)
             async with response:
                 if response.status != OK:
-                    raise self._noted(failure_of(endpoint, await response.read()), token)
+                    raise self._handle_token_failure(failure_of(endpoint, await response.read()), token)
                 self._streams[response.content] = None
                 _probe(response)
-                while data := await self._more(endpoint, response.content):
+                while data := await self._read_more(endpoint, response.content):
                     *lines, rest = (rest + data).split(b"\n")
                     for line in lines:
                         yield line
         except (TimeoutError, aiohttp.ClientError, OSError) as error:
-            raise _lost(endpoint, error) from None
+            raise _unavailable(endpoint, error) from None
         finally:
             if response is not None:
                 self._streams.pop(response.content, None)
@@ -325,16 +325,16 @@ class EtcdClient:
         """
         async with aclosing(self.stream(endpoint, "/v3/watch", WatchRequest(create))) as lines:
             async for line in lines:
-                news = decode(line, WatchLine)
-                if news.result is None:
-                    raise refusal_of(endpoint, news.error or EtcdFailure(message="nothing"))
-                if news.result.compact_revision:
+                watched = decode(line, WatchLine)
+                if watched.result is None:
+                    raise refusal_of(endpoint, watched.error or EtcdFailure(message="nothing"))
+                if watched.result.compact_revision:
                     raise RevisionGone("etcd does not keep those changes any more")
-                if news.result.canceled:
-                    raise refusal_of(endpoint, EtcdFailure(code=CANCELLED, message=news.result.cancel_reason))
-                yield news.result
+                if watched.result.canceled:
+                    raise refusal_of(endpoint, EtcdFailure(code=CANCELLED, message=watched.result.cancel_reason))
+                yield watched.result
 
-    async def _more(self, endpoint: str, content: aiohttp.StreamReader) -> bytes:
+    async def _read_more(self, endpoint: str, content: aiohttp.StreamReader) -> bytes:
         while True:
             try:
                 async with asyncio.timeout(QUIET_S):
@@ -344,7 +344,7 @@ class EtcdClient:
 
     async def _check(self, endpoint: str) -> None:
         """Raise ``MemberUnavailable`` unless the member answered recently, or answers now."""
-        if self._clock() - self._heard_at.get(endpoint, 0.0) <= QUIET_S:
+        if self._clock() - self._answered_at.get(endpoint, 0.0) <= QUIET_S:
             return
         try:
             await self._ask_one(endpoint, "/v3/kv/range", encode(RangeRequest(b"\0", keys_only=True)), self._attempt_s)
@@ -375,7 +375,7 @@ class EtcdClient:
 
 # gRPC codes of failures that are temporary, or may not happen on another member: cancelled, unknown, deadline exceeded,
 # resource exhausted, internal, unavailable.
-PASSING: Final = frozenset((1, 2, 4, 8, 13, 14))
+TRANSIENT_CODES: Final = frozenset((1, 2, 4, 8, 13, 14))
 
 ASK_LESS: Final = "write less at once, or raise etcd's --max-request-bytes"
 RIGHT_USER: Final = "give all nodes etcd's present user and password, as in etcd://USER:PASSWORD@HOST"
@@ -457,22 +457,22 @@ def failure_in(data: bytes) -> EtcdFailure:
 
     Raises ``PeerError``.
     """
-    said = decode(data, Failed)
-    return said.error if isinstance(said.error, EtcdFailure) else decode(data, EtcdFailure)
+    reply = decode(data, Failed)
+    return reply.error if isinstance(reply.error, EtcdFailure) else decode(data, EtcdFailure)
 
 
 def refusal_of(endpoint: str, failure: EtcdFailure) -> Exception:
     """The error for the caller, or ``MemberUnavailable`` if another member may answer."""
     text = failure.message.rpartition("etcdserver: ")[2]
-    said = f"{endpoint} says: {text}"
+    reply = f"{endpoint} says: {text}"
     for beginning, (kind, advice) in REFUSALS.items():
         if text.startswith(beginning):
-            return kind(f"{said}: {advice}")
+            return kind(f"{reply}: {advice}")
     if text in TOKEN:
-        return TokenRefused(f"{said}: {RIGHT_USER}")
+        return TokenRefused(f"{reply}: {RIGHT_USER}")
     if text in KINDS:
-        return KINDS[text](said)
-    return MemberUnavailable(said) if (failure.grpc_code or failure.code) in PASSING else PeerError(said)
+        return KINDS[text](reply)
+    return MemberUnavailable(reply) if (failure.grpc_code or failure.code) in TRANSIENT_CODES else PeerError(reply)
 
 
 class _NameResolver(aiohttp.ThreadedResolver):
@@ -484,8 +484,8 @@ class _NameResolver(aiohttp.ThreadedResolver):
         except RuntimeError:
             found = await look_up(host, port, family=family, type=socket.SOCK_STREAM)
         return [
-            ResolveResult(hostname=host, host=place[0], port=port, family=kind, proto=proto, flags=0)
-            for kind, _, proto, _, place in found
+            ResolveResult(hostname=host, host=address[0], port=port, family=kind, proto=proto, flags=0)
+            for kind, _, proto, _, address in found
         ]
 
 
@@ -514,7 +514,7 @@ def untrusted_certificate(url: str, error: aiohttp.ClientConnectorCertificateErr
     return Refused(f"{url} has a certificate that this machine does not trust ({reason}): {advice}")
 
 
-def _lost(endpoint: str, error: Exception) -> MemberUnavailable:
+def _unavailable(endpoint: str, error: Exception) -> MemberUnavailable:
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
         return MemberUnusable(untrusted_certificate(endpoint, error))
     if isinstance(error, ssl.SSLError) or isinstance(error.__cause__, ssl.SSLError):
@@ -538,8 +538,8 @@ def _lost(endpoint: str, error: Exception) -> MemberUnavailable:
 MAX_SHOWN: Final = 200
 
 
-def encode(question: msgspec.Struct) -> bytes:
-    return msgspec.json.encode(question)
+def encode(request: msgspec.Struct) -> bytes:
+    return msgspec.json.encode(request)
 
 
 def end_of(prefix: bytes) -> bytes:

@@ -195,7 +195,7 @@ class IncidentLog:
     def __init__(self, notify: Callable[[Incident], None]) -> None:
         self._notify = notify
         self._counts: Counter[IncidentKind] = Counter()
-        self._told: dict[IncidentKind, dict[str, None]] = {}  # sources, by kind: no flood of one kind hides another
+        self._reported: dict[IncidentKind, dict[str, None]] = {}  # sources, by kind: no flood of one kind hides another
         self._nameless: dict[IncidentKind, str] = {}  # reasons, by kind
         self._lasting: dict[IncidentKind, dict[str, Incident]] = {}  # by kind and source
 
@@ -208,7 +208,7 @@ class IncidentLog:
             self._notify(Incident(kind=str(kind), reason=reason, source=source, count=1))
             return True
         self._counts[kind] += 1
-        return self._tell(kind, source, reason)
+        return self._report_if_new(kind, source, reason)
 
     def begin(self, kind: IncidentKind, *, source: str, reason: str, is_quiet: bool = False) -> None:
         """Report a fault that lasts, and list it in ``problems`` until ``end``. Later calls only renew its reason.
@@ -242,9 +242,9 @@ class IncidentLog:
 
     def settle(self, kind: IncidentKind, machine: str) -> None:
         """Forget the reports of one kind about a machine's nodes, so that a new incident is reported again."""
-        told = self._told.get(kind, {})
-        for source in [source for source in told if source.partition("/")[0] == machine]:
-            del told[source]
+        reported = self._reported.get(kind, {})
+        for source in [source for source in reported if source.partition("/")[0] == machine]:
+            del reported[source]
 
     def report_nameless(self, kind: IncidentKind, *, reason: str) -> None:
         """Count an incident with an unknown source.
@@ -258,17 +258,17 @@ class IncidentLog:
         """Report the incidents that ``report_nameless`` has stored. Call this regularly."""
         while self._nameless:
             kind, reason = self._nameless.popitem()
-            if kind not in self._told:
-                self._tell(kind, UNKNOWN, reason)
+            if kind not in self._reported:
+                self._report_if_new(kind, UNKNOWN, reason)
 
     def counts(self) -> dict[str, int]:
         """The number of incidents of each kind. Safe in any thread."""
         return {str(kind): count for kind, count in dict(self._counts).items()}
 
-    def _tell(self, kind: IncidentKind, source: str, reason: str) -> bool:
-        told = self._told.setdefault(kind, {})
-        is_new = source not in told and len(told) < MAX_SOURCES
+    def _report_if_new(self, kind: IncidentKind, source: str, reason: str) -> bool:
+        reported = self._reported.setdefault(kind, {})
+        is_new = source not in reported and len(reported) < MAX_SOURCES
         if is_new:
-            told[source] = None
+            reported[source] = None
             self._notify(Incident(kind=str(kind), reason=reason, source=source, count=self._counts[kind]))
         return is_new

@@ -129,13 +129,13 @@ class InventoryFile:
     def read(self) -> InventoryRecords:
         return load(self._path, InventoryRecords) or InventoryRecords()
 
-    def add(self, news: InventoryRecords, now_ms: int, slack_ms: int = 0) -> None:
+    def add(self, records: InventoryRecords, now_ms: int, slack_ms: int = 0) -> None:
         """Store these entries with those that are there, unless only contacts are later, by ``slack_ms`` at most."""
         lock = FileLock(self._path.with_suffix(".lock"))
         lock.acquire(LOCK_TIMEOUT_S)
         try:
             before = self.read()
-            if _differ(before, after := combined((before, news), now_ms), slack_ms):
+            if _differ(before, after := combined((before, records), now_ms), slack_ms):
                 save(self._path, after)
         finally:
             lock.release()

@@ -499,7 +499,7 @@ class Keystore:
             return False
         mesh = self._mesh()
         if mesh.authority_public != invitation.authority_public:
-            self._check_gives_way(mesh, invitation.authority_public)
+            self._check_replaceable(mesh, invitation.authority_public)
             return False
         return self.has_authority() or self._issuer(mesh).is_enrolled(now_ms)
 
@@ -528,7 +528,7 @@ class Keystore:
         mesh = MeshFile(self._name, enrolled.authority_public, enrolled.gate_secret)
         node = StoredNode(enrolled.name, enrolled.keys, enrolled.certificate)
         if self.exists() and (mine := self._mesh()).authority_public != enrolled.authority_public:
-            self._check_gives_way(mine, enrolled.authority_public)
+            self._check_replaceable(mine, enrolled.authority_public)
             aside = f"{self._name}{ASIDE}{mesh_id_of(mine.authority_public)[:8]}"
             with explained("rename", self._directory):
                 self._directory.rename(self._home / aside)
@@ -563,7 +563,7 @@ class Keystore:
         restored_on = (read_private(self._directory / "authority" / RESTORED_ON) or b"").decode()
         return NodeIssuer(mesh, self._nodes, authority, self.rulings(), restored_on)
 
-    def _check_gives_way(self, mine: MeshFile, other: bytes) -> None:
+    def _check_replaceable(self, mine: MeshFile, other: bytes) -> None:
         """Raise ``KeystoreError`` if the present mesh has other members, or running nodes."""
         if not self.is_alone():
             raise KeystoreError(

@@ -154,7 +154,9 @@ class Rulings:
     def digest(self) -> int:
         """A digest of the rulings and the policy. It is equal on nodes that have the same ones, and never 0."""
         policy = self.policy
-        return (self._book.digest + policy.token()) & DIGEST_MASK or 1 if policy is not None else self._book.digest
+        return (
+            (self._book.digest + policy.digest_term()) & DIGEST_MASK or 1 if policy is not None else self._book.digest
+        )
 
     @property
     def mesh(self) -> tuple[str, bytes]:
@@ -234,18 +236,18 @@ class Rulings:
         ``refused`` is called with the reason for each one that is invalid. After ``MAX_REFUSED`` of them, the rest is
         ignored: checking a signature takes 0.1 ms, and a member could send thousands of false ones.
         """
-        news = []
+        added = []
         left = MAX_REFUSED
         for data in rulings:
             if not left:
                 break
             try:
                 if self._add(data):
-                    news.append(data)
+                    added.append(data)
             except ProtocolViolation as violation:
                 left -= 1
                 refused(violation)
-        return tuple(news)
+        return tuple(added)
 
     def _add(self, data: bytes) -> bool:
         if data[:1] == POLICY_HEADER:
@@ -265,7 +267,7 @@ class Rulings:
             if self.policy is not None and policy.rank() <= self.policy.rank():
                 return False
             self.policy = policy
-            self.history.note(policy)
+            self.history.record(policy)
             return True
 
     def read_policy(self, data: bytes) -> SignedPolicy:
@@ -298,9 +300,9 @@ class Rulings:
             return ()
         seen = _stamp(self._path.stat())  # taken before reading, since the file may be replaced meanwhile
         stored = load(self._path, RulingsFile)
-        news = self.merge(stored.rulings, _damaged) if stored is not None else ()
+        added = self.merge(stored.rulings, _damaged) if stored is not None else ()
         self._seen = seen
-        return news
+        return added
 
     def store(self) -> None:
         """Write all rulings to the disk, merged with those of other processes. Raises ``KeystoreError``."""
@@ -329,9 +331,9 @@ class Rulings:
             return
         machines = dict(map(machine_certificate, certificates.items()))
         with self._lock:
-            is_news = not self._members.items() >= machines.items()
+            has_changed = not self._members.items() >= machines.items()
             self._members |= machines
-        if is_news or not is_there(self._members_path):
+        if has_changed or not is_there(self._members_path):
             self._members = {**self._read_members(), **self._members}
             for name in list(self._members)[:-MAX_MEMBERS]:
                 del self._members[name]

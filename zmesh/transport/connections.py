@@ -41,8 +41,8 @@ from zmesh.transport.zeromq import CurveKeys, DealerTransport, RouterInbound, Su
 
 # How long a node of this machine may take to answer before frames go over ZeroMQ. Its event loop may be busy, or its
 # ZAP handler may not know this node yet.
-PATIENCE_S: Final = 0.5
-TLS_PATIENCE_S: Final = 0.05  # the same for another machine, whose firewall may drop packets to that port
+UNIX_FALLBACK_S: Final = 0.5
+TLS_FALLBACK_S: Final = 0.05  # the same for another machine, whose firewall may drop packets to that port
 # The pause after a direct connection has broken. If the peer's process died, the kernel closes its sockets one after
 # the other: an immediate reconnection could still succeed at the next one.
 EXIT_S: Final = 0.05
@@ -127,7 +127,7 @@ class PeerTransport:
         if self._opened.get(self._fingerprint) is self:
             del self._opened[self._fingerprint]
         self._stop_timer()
-        self._leave_direct()  # the peer reads frames that were already sent there
+        self._close_direct()  # the peer reads frames that were already sent there
         self._dealer.close(linger_ms)
 
     # -- direct connections --------------------------------------------------------------------------------------------
@@ -139,7 +139,7 @@ class PeerTransport:
         tls = self._address.tls
         path = self._address.path
         callbacks = (self._welcomed, self._dealer.close, self._direct_ended)
-        patience_s = max(PATIENCE_S, self._least_wait_s)
+        fallback_s = max(UNIX_FALLBACK_S, self._least_wait_s)
         if self._may_use_unix:
             with suppress(OSError):  # no listener: the peer is on another machine, or belongs to another user
                 self._direct = UnixConnection(self._loop, self._keys, public_key, *callbacks)
@@ -155,13 +155,13 @@ class PeerTransport:
                     self._timeout_scale,
                     path,
                 )
-                patience_s = TLS_PATIENCE_S
+                fallback_s = TLS_FALLBACK_S
         if self._direct is None:
             return False
-        self._timer = self._loop.call_later(patience_s, self._lose_patience)
+        self._timer = self._loop.call_later(fallback_s, self._fall_back)
         return True
 
-    def _lose_patience(self) -> None:
+    def _fall_back(self) -> None:
         """Use ZeroMQ until a late answer comes. A peer that is known to be slow is not helped by a second handshake."""
         if not (self._timeout_scale > 1 and isinstance(self._direct, TlsConnection) and self._direct.is_accepted):
             self._open_dealer()
@@ -206,18 +206,18 @@ class PeerTransport:
     def _direct_ended(self) -> None:
         """The direct connection broke, or was refused."""
         was_in_use = self._uses_direct
-        self._leave_direct()
+        self._close_direct()
         if was_in_use:
             self._dealer.close()  # if it was still open, frames between the two connections may be lost
             self._stop_timer()
-            self._timer = self._loop.call_later(EXIT_S, self._begin_again)
+            self._timer = self._loop.call_later(EXIT_S, self._reconnect)
         else:
             self._has_failed = True
             self._open_dealer()
             if self.is_open:
                 self._try_again_later()
 
-    def _begin_again(self) -> None:
+    def _reconnect(self) -> None:
         """Reconnect after a direct connection has broken."""
         self._timer = None
         self._disconnected()
@@ -231,7 +231,7 @@ class PeerTransport:
         if self.is_open:
             self._try_again_later()
 
-    def _leave_direct(self) -> None:
+    def _close_direct(self) -> None:
         if self._direct is not None:
             self._direct.close()
         self._direct = None
@@ -416,7 +416,7 @@ class ChosenSubscription:
         self._received = received
         self._heard = plane_state.keys
         self._new_socket = new_socket
-        self._patience_s = max(PATIENCE_S, least_wait_s)
+        self._fallback_s = max(UNIX_FALLBACK_S, least_wait_s)
         self._topics: dict[bytes, None] = {}
         self._unix: UnixConnection | None = None
         self._is_welcome = False  # whether the Unix socket has accepted this node
@@ -460,7 +460,7 @@ class ChosenSubscription:
         except OSError:
             self._try_again_later()
         else:
-            self._timer = self._loop.call_later(self._patience_s, self._use_socket_if_possible)
+            self._timer = self._loop.call_later(self._fallback_s, self._use_socket_if_possible)
 
     def _try_again_later(self) -> None:
         self._timer = self._loop.call_later(self._retry_s, self._try_again)
@@ -476,14 +476,14 @@ class ChosenSubscription:
             self._timer.cancel()
         if self._unix is not None:
             self._is_welcome = True
-            self._unix.hear(self._hear)
+            self._unix.receive_published(self._receive_published)
             for topic in self._topics:
                 self._unix.subscribe(topic)
         if self._socket is not None:
             self._socket.close()
             self._socket = None
 
-    def _hear(self, data: bytes) -> None:
+    def _receive_published(self, data: bytes) -> None:
         self._heard[self._address.curve_public] = None
         self._received(data)
 

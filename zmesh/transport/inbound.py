@@ -21,8 +21,8 @@ from zmesh.errors import ProtocolViolation
 from zmesh.transport.interfaces import FrameReceiver, SharedPlaneState
 from zmesh.transport.zeromq import NOBLOCK, OK, ZAP_DOMAINS, ZAP_ENDPOINT, ZAP_VERSION, has_input
 
-REVIEW_S: Final = 1.0  # a tenth of all connections is reviewed each time
-REVIEWS: Final = 10
+RECHECK_S: Final = 1.0  # a tenth of all connections is reviewed each time
+RECHECK_ROUNDS: Final = 10
 LISTENERS: Final = {
     "unix": ("Unix socket", IncidentKind.REFUSED_UNIX_CONNECTION),
     "tls": ("TLS port", IncidentKind.REFUSED_TLS_CONNECTION),
@@ -99,25 +99,25 @@ class IncomingConnections:
         self.receive_frame = receiver.receive_frame
         self.heard = plane_state.names
         self.expelled = plane_state.expelled
-        self.questions = ZapClient(context, loop)
+        self.zap = ZapClient(context, loop)
         self.by_node: dict[str, list[IncomingConnection]] = {}  # the latest last
         self._all: dict[IncomingConnection, None] = {}  # in the order of their next review
-        self._reviewing: asyncio.TimerHandle | None = None
+        self._recheck_timer: asyncio.TimerHandle | None = None
         self._plane_state = plane_state
         self._skipped = 0
 
     def start(self) -> None:
         """Review the connections regularly, while there are any."""
-        if self._all and self._reviewing is None:
-            self._reviewing = self.loop.call_later(REVIEW_S, self._review)
+        if self._all and self._recheck_timer is None:
+            self._recheck_timer = self.loop.call_later(RECHECK_S, self._recheck)
 
     def close(self) -> None:
         """Close all connections."""
-        if self._reviewing is not None:
-            self._reviewing.cancel()
+        if self._recheck_timer is not None:
+            self._recheck_timer.cancel()
         for connection in list(self._all):
             connection.end()
-        self.questions.close()
+        self.zap.close()
 
     def read_all_from(self, node_id: str) -> None:
         """Read all frames that the node has sent here, before a frame that it has sent over ZeroMQ since."""
@@ -152,9 +152,9 @@ class IncomingConnections:
         listener, kind = LISTENERS[transport_name]
         self.incidents.report(kind, source=source, reason=f"a connection to this node's {listener} was refused: {what}")
 
-    def _review(self) -> None:
+    def _recheck(self) -> None:
         """Close the connections of nodes whose certificate has expired or was revoked."""
-        self._reviewing = None
+        self._recheck_timer = None
         self.start()
         # Close those of all revoked nodes, even silent ones, because their names may soon belong to other keys.
         for node_id in [each for each in self.by_node if each in self.expelled]:
@@ -162,15 +162,15 @@ class IncomingConnections:
                 connection.end()
         # Questions wake the control thread. With a slow pulse they are put together, and each is still asked in time.
         self._skipped += 1
-        if self._skipped < min(REVIEWS, self._plane_state.idle_interval_s // REVIEW_S):
+        if self._skipped < min(RECHECK_ROUNDS, self._plane_state.idle_interval_s // RECHECK_S):
             return
-        turns = self._skipped
+        rounds = self._skipped
         self._skipped = 0
-        for _ in range(-(-len(self._all) * turns // REVIEWS)):
+        for _ in range(-(-len(self._all) * rounds // RECHECK_ROUNDS)):
             connection = next(iter(self._all))
             del self._all[connection]
             self._all[connection] = None
-            connection.review()
+            connection.recheck()
 
 
 class IncomingConnection(ABC):
@@ -213,14 +213,14 @@ class IncomingConnection(ABC):
             self.close()
             self._connections.ended(self)
 
-    def review(self) -> None:
+    def recheck(self) -> None:
         """Close the connection if the node is no longer admitted, or has disconnected while reading was paused."""
         if self._waits_for and has_hung_up(self._descriptor):
             self.end()
         elif self.node_id:
-            self._connections.questions.ask(self._public_key, self._address, self._reviewed)
+            self._connections.zap.ask(self._public_key, self._address, self._rechecked)
 
-    def _reviewed(self, node_id: str) -> None:
+    def _rechecked(self, node_id: str) -> None:
         if node_id != self.node_id and self.is_open:
             self._connections.refuse(
                 self.transport_name, self.node_id, f"node {self.node_id} may not be connected any more"
@@ -252,7 +252,7 @@ class IncomingConnection(ABC):
     def _wait_for(self, marker: int) -> None:
         """Pause until all frames that the peer has sent over ZeroMQ before this marker have been read."""
         if self._marker == marker:
-            self.say_caught_up()
+            self.send_caught_up()
         else:
             self._waits_for = marker
             self.pause()
@@ -262,7 +262,7 @@ class IncomingConnection(ABC):
         self._marker = marker
         if self._waits_for == marker:
             self._waits_for = 0
-            self.say_caught_up()
+            self.send_caught_up()
             if self.is_open:
                 self.resume()
 
@@ -271,7 +271,7 @@ class IncomingConnection(ABC):
         """Read all frames that have arrived."""
 
     @abstractmethod
-    def say_caught_up(self) -> None:
+    def send_caught_up(self) -> None:
         """Tell the peer that its frames over ZeroMQ have been read."""
 
     @abstractmethod

@@ -74,8 +74,8 @@ READ_ALL_BYTES: Final = 8 * 1024 * 1024  # before a frame from ZeroMQ; more than
 WRITE_BYTES: Final = 128 * 1024  # encrypted at one time
 LISTENED_BYTES: Final = 1024  # a dialler only receives single bytes
 _NOTHING: Final = memoryview(b"")
-FRAMES_PER_TURN: Final = 32  # after these, the loop's other callbacks get their turn
-_TURN: Final = range(FRAMES_PER_TURN)
+FRAMES_PER_TICK: Final = 32  # after these, the loop's other callbacks get their turn
+_FRAMES_OF_TICK: Final = range(FRAMES_PER_TICK)
 
 
 class ListenerContext:
@@ -166,12 +166,12 @@ class TlsStream:
                 await self._send_all()
             await self._receive_more()
 
-    async def say(self, packet: bytes) -> None:
+    async def send_packet(self, packet: bytes) -> None:
         """Send data during the handshake. Raises ``OSError``."""
         self._tls.write(packet)
         await self._send_all()
 
-    async def hear(self, size: int) -> bytes:
+    async def receive_packet(self, size: int) -> bytes:
         """Read exactly ``size`` bytes during the handshake. Raises the same errors as ``shake_hands``."""
         packet = b""
         while len(packet) < size:
@@ -220,7 +220,7 @@ class TlsStream:
                 else:
                     view = memoryview(piece)
                     self._waiting.extend(view[at : at + WRITE_BYTES] for at in range(0, len(view), WRITE_BYTES))
-            self._write_on()  # at once: while a program sends in a loop, no callback runs, and the receiver would wait
+            self._write_waiting()  # at once: while a program sends in a loop, no callback runs, and the receiver would wait
         else:
             self._encrypt(data)
             self._send(self._outgoing.read())
@@ -243,7 +243,7 @@ class TlsStream:
             self._awaits_room = True
             self._loop.add_writer(self.descriptor, self._has_room)
 
-    def _write_on(self) -> None:
+    def _write_waiting(self) -> None:
         """Send waiting data while the socket has room."""
         if self._unsent:
             self._send(self._unsent)
@@ -256,7 +256,7 @@ class TlsStream:
 
     def _has_room(self) -> None:
         try:
-            self._write_on()
+            self._write_waiting()
         except OSError:
             self._unsent = _NOTHING
             with suppress(OSError):
@@ -350,7 +350,7 @@ class _IncomingTls(IncomingConnection):
         self._loop = connections.loop
         self._stream = stream
         self._frames = frames_of(stream)
-        self._is_behind = False  # there are unread frames, and ``_read_on`` is scheduled
+        self._is_behind = False  # there are unread frames, and ``_continue_reading`` is scheduled
         self.resume()
 
     def _read(self) -> None:
@@ -365,21 +365,21 @@ class _IncomingTls(IncomingConnection):
             self.end()
             return
         if self._take_frames():
-            self._read_on_soon()
+            self._continue_reading_soon()
 
-    def _read_on(self) -> None:
+    def _continue_reading(self) -> None:
         self._is_behind = False
         if self._take_frames():
-            self._read_on_soon()
+            self._continue_reading_soon()
 
-    def _read_on_soon(self) -> None:
+    def _continue_reading_soon(self) -> None:
         if not self._is_behind:
             self._is_behind = True
-            self._loop.call_soon(self._read_on)
+            self._loop.call_soon(self._continue_reading)
 
     def _take_frames(self) -> bool:
         """Handle some of the frames that were read from the socket. Returns whether there may be more."""
-        for _ in _TURN:
+        for _ in _FRAMES_OF_TICK:
             if self._waits_for or not self.is_open:
                 return False
             try:
@@ -401,7 +401,7 @@ class _IncomingTls(IncomingConnection):
             except ProtocolViolation as violation:
                 self._refuse(violation)
             except BaseException:
-                self._read_on_soon()  # an interrupt in a handler, or a bug: the remaining frames must still be read
+                self._continue_reading_soon()  # an interrupt in a handler, or a bug: the remaining frames must still be read
                 raise
             if not has_more:
                 return False
@@ -421,7 +421,7 @@ class _IncomingTls(IncomingConnection):
             except OSError:
                 self.end()
 
-    def say_caught_up(self) -> None:
+    def send_caught_up(self) -> None:
         try:
             self._stream.write(CAUGHT_UP)
         except OSError:
@@ -432,7 +432,7 @@ class _IncomingTls(IncomingConnection):
 
     def resume(self) -> None:
         self._loop.add_reader(self._stream.descriptor, self._read)
-        self._read_on_soon()
+        self._continue_reading_soon()
 
     def close(self) -> None:
         self._stream.close()
@@ -451,11 +451,11 @@ def listen_beside(host: str, base_port: int, ports: int) -> socket.socket | None
     """
     for port in reversed(range(base_port + PORTS_PER_NODE + 1, min(base_port + ports, 65_536))):
         try:
-            family, _, _, _, place = socket.getaddrinfo(  # bytes, because text would load the codec for names
+            family, _, _, _, address = socket.getaddrinfo(  # bytes, because text would load the codec for names
                 host.encode(), port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
             )[0]
             is_dual = host == "::" and socket.has_dualstack_ipv6()
-            listener = socket.create_server(place, family=family, backlog=BACKLOG, dualstack_ipv6=is_dual)
+            listener = socket.create_server(address, family=family, backlog=BACKLOG, dualstack_ipv6=is_dual)
         except OSError:
             continue
         listener.setblocking(False)
@@ -495,8 +495,8 @@ class TlsListener:
         self._context: ListenerContext | None = None
         self._tasks = Tasks(connections.incidents)
         self._preparing: asyncio.Task[None] | None = None
-        self._greeting: dict[asyncio.Task[None], None] = {}
-        self._greeted_from: Counter[str] = Counter()  # running handshakes, by address
+        self._handshakes: dict[asyncio.Task[None], None] = {}
+        self._handshakes_from: Counter[str] = Counter()  # running handshakes, by address
         self._accepted = 0  # in the second that began at ``_second``
         self._second = 0.0
         self._pause: asyncio.TimerHandle | None = None
@@ -507,7 +507,7 @@ class TlsListener:
 
     def close(self) -> None:
         """Stop accepting connections. Connections that were passed on stay open."""
-        for task in (self._preparing, *self._greeting):
+        for task in (self._preparing, *self._handshakes):
             if task is not None:
                 task.cancel()
         if self._pause is not None:
@@ -534,7 +534,7 @@ class TlsListener:
             return
         if self._preparing is None:
             self._prepare()
-        self._greet_soon(connection, address, is_relayed=True)
+        self._start_handshake(connection, address, is_relayed=True)
 
     async def _make_context(self) -> None:
         try:
@@ -546,9 +546,9 @@ class TlsListener:
             self._connections.incidents.report(IncidentKind.NO_TLS, source="this node", reason=reason)
             self.close()
             return
-        self._accept_on()
+        self._resume_accepting()
 
-    def _accept_on(self) -> None:
+    def _resume_accepting(self) -> None:
         self._pause = None
         self._loop.add_reader(self._listener.fileno(), self._accept)
 
@@ -565,31 +565,31 @@ class TlsListener:
             self._accepted = HANDSHAKES_PER_S
         else:
             self._accepted += 1
-            self._greet_soon(connection, str(address[0]).removeprefix("::ffff:"))
+            self._start_handshake(connection, str(address[0]).removeprefix("::ffff:"))
         if self._accepted >= HANDSHAKES_PER_S:
             self._loop.remove_reader(self._listener.fileno())
-            self._pause = self._loop.call_at(self._second + 1, self._accept_on)
+            self._pause = self._loop.call_at(self._second + 1, self._resume_accepting)
 
-    def _greet_soon(self, connection: socket.socket, address: str, *, is_relayed: bool = False) -> None:
+    def _start_handshake(self, connection: socket.socket, address: str, *, is_relayed: bool = False) -> None:
         machine = machine_at(address)
-        is_greedy = self._greeted_from[machine] >= MAX_HANDSHAKES_FROM and not is_relayed
-        if len(self._greeting) >= MAX_HANDSHAKES or is_greedy:
+        is_greedy = self._handshakes_from[machine] >= MAX_HANDSHAKES_FROM and not is_relayed
+        if len(self._handshakes) >= MAX_HANDSHAKES or is_greedy:
             _drop(connection)
             return
-        self._greeted_from[machine] += 1
-        task = self._tasks.spawn(self._greet(connection, address, is_relayed), "tls handshake")
-        self._greeting[task] = None
-        task.add_done_callback(partial(self._greeted, machine, connection))
+        self._handshakes_from[machine] += 1
+        task = self._tasks.spawn(self._handshake(connection, address, is_relayed), "tls handshake")
+        self._handshakes[task] = None
+        task.add_done_callback(partial(self._handshake_ended, machine, connection))
 
-    def _greeted(self, machine: str, connection: socket.socket, task: asyncio.Task[None]) -> None:
+    def _handshake_ended(self, machine: str, connection: socket.socket, task: asyncio.Task[None]) -> None:
         if task.cancelled():  # perhaps before its first step
             _drop(connection)
-        del self._greeting[task]
-        self._greeted_from[machine] -= 1
-        if not self._greeted_from[machine]:
-            del self._greeted_from[machine]
+        del self._handshakes[task]
+        self._handshakes_from[machine] -= 1
+        if not self._handshakes_from[machine]:
+            del self._handshakes_from[machine]
 
-    async def _greet(self, connection: socket.socket, address: str, is_relayed: bool) -> None:
+    async def _handshake(self, connection: socket.socket, address: str, is_relayed: bool) -> None:
         """Do the handshake, and identify the node. No data of frames is read before the node is admitted."""
         try:
             if self._context is None and self._preparing is not None:
@@ -605,11 +605,11 @@ class TlsListener:
         try:
             async with asyncio.timeout(HANDSHAKE_S * self._timeout_scale):
                 await stream.shake_hands()
-                hello = await stream.hear(hello_bytes(PROTOCOL))
+                hello = await stream.receive_packet(hello_bytes(PROTOCOL))
                 proof = ListenerProof(PROTOCOL, self._keys, hello, context.fingerprint)
-                await stream.say(proof.answer)
-                public_key = proof.dialler(await stream.hear(PROOF_BYTES))
-                node_id = await self._connections.questions.answer(public_key, address)
+                await stream.send_packet(proof.answer)
+                public_key = proof.dialler(await stream.receive_packet(PROOF_BYTES))
+                node_id = await self._connections.zap.answer(public_key, address)
                 if node_id:
                     # Before the welcome, because the node may send a marker over ZeroMQ right after it.
                     _IncomingTls(self._connections, node_id, public_key, address, stream)
@@ -686,7 +686,7 @@ class TlsConnection:
         try:
             async with asyncio.timeout(HANDSHAKE_S * self._timeout_scale):
                 if self._proxy is None:
-                    await self._loop.sock_connect(self._socket, await _place_of(self._socket.family, *address))
+                    await self._loop.sock_connect(self._socket, await _resolve(self._socket.family, *address))
                 else:
                     unused, self._socket = self._socket, await self._proxy.call(*address)
                     _drop(unused)
@@ -695,10 +695,12 @@ class TlsConnection:
                     self._loop, self._socket, dialler_context(), buffer, is_behind_nat=self._is_behind_nat
                 )
                 await stream.shake_hands()
-                await stream.say(proof.hello)
-                answer = await stream.hear(PROOF_BYTES)
-                await stream.say(proof.answer(answer, fingerprint_of_certificate(stream.listener_certificate())))
-                if await stream.hear(len(WELCOME)) != WELCOME:
+                await stream.send_packet(proof.hello)
+                answer = await stream.receive_packet(PROOF_BYTES)
+                await stream.send_packet(
+                    proof.answer(answer, fingerprint_of_certificate(stream.listener_certificate()))
+                )
+                if await stream.receive_packet(len(WELCOME)) != WELCOME:
                     raise ValueError("an unknown word")
         except (OSError, ValueError):  # not reported: the transport then uses ZeroMQ, which reports the node's faults
             self._break()
@@ -725,9 +727,9 @@ class TlsConnection:
         """Stop using the connection. The owner is told in the next turn of the loop, because it may be sending now."""
         if not self._is_broken:
             self._is_broken = True
-            self._loop.call_soon(self._tell_end)
+            self._loop.call_soon(self._notify_ended)
 
-    def _tell_end(self) -> None:
+    def _notify_ended(self) -> None:
         if not self._is_closed:
             self.close()
             self._ended()
@@ -766,7 +768,7 @@ class TlsConnection:
         return self.send((b"", marker.to_bytes(MARKER_BYTES)))
 
 
-async def _place_of(family: int, host: str, port: int) -> Any:
+async def _resolve(family: int, host: str, port: int) -> Any:
     """Resolve the address for ``connect``. Raises ``OSError``."""
     found: Sequence[tuple[Any, ...]]
     try:

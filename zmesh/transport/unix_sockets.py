@@ -63,7 +63,7 @@ PACKET_BYTES: Final = 8 * 1024
 CHUNK_BYTES: Final = 32 * 1024  # for frames that do not fit into the shared memory
 SEND_BUFFER_BYTES: Final = 1024 * 1024  # the system may allow less
 READ_ALL_PACKETS: Final = 4096  # before a frame from ZeroMQ; more than a socket's buffer can hold
-FRAMES_PER_TURN: Final = 32  # after these, the loop's other callbacks get their turn
+FRAMES_PER_TICK: Final = 32  # after these, the loop's other callbacks get their turn
 
 # Frames are MessagePack arrays, so none begins with a zero byte. A packet that does has this header: zero, its kind,
 # the lengths of the frame and its attachment, and a slot or a marker.
@@ -104,8 +104,8 @@ class PacketReader:
         "_memory",
         "_recv",
         "_refuse",
+        "_take_control",
         "_take_frame",
-        "_take_note",
     )
 
     def __init__(
@@ -113,18 +113,18 @@ class PacketReader:
         connection: socket.socket,
         memory: SharedMemoryReader | None,
         take_frame: Callable[[bytes, bytes | memoryview | None], None],
-        take_note: Callable[[int, int, bytes], None],
+        take_control: Callable[[int, int, bytes], None],
         refuse: Callable[[ProtocolViolation], None],
         ended: Callable[[], None],
     ) -> None:
-        """``take_note`` gets the kind, the number and the rest of packets that are not frames.
+        """``take_control`` gets the kind, the number and the rest of packets that are not frames.
 
         Both callbacks may raise ``ProtocolViolation``. These, and violations found here, are passed to ``refuse``.
         """
         self._recv = connection.recv
         self._memory = memory
         self._take_frame = take_frame
-        self._take_note = take_note
+        self._take_control = take_control
         self._refuse = refuse
         self._ended = ended
         self._chunks: list[bytes] = []
@@ -151,7 +151,7 @@ class PacketReader:
 
     def read(self) -> None:
         """Read the next packet, and further ones if there are probably more."""
-        for _ in range(FRAMES_PER_TURN):
+        for _ in range(FRAMES_PER_TICK):
             if not self._read_packet():
                 return
 
@@ -190,7 +190,7 @@ class PacketReader:
             raise ProtocolViolation("malformed_frame", "a packet that is no frame")
         _, kind, data_bytes, attachment_bytes, number = _HEADER.unpack_from(packet)
         if kind not in (IN_CHUNKS, IN_MEMORY):
-            self._take_note(kind, number, packet[_HEADER.size :])
+            self._take_control(kind, number, packet[_HEADER.size :])
             return
         if not 0 < data_bytes <= MAX_PART_BYTES or attachment_bytes > MAX_PART_BYTES:
             raise ProtocolViolation("malformed_frame", f"a frame of {data_bytes} and {attachment_bytes} bytes")
@@ -360,7 +360,7 @@ class UnixListener:
         self._connections.incidents.end(IncidentKind.NO_UNIX_SOCKET, source="this node")
         self._listener = listener
         direct_descriptors.add(listener.fileno())
-        self._listen_on()
+        self._resume_accepting()
 
     def close(self) -> None:
         """Stop accepting connections. Existing ones stay open."""
@@ -371,7 +371,7 @@ class UnixListener:
             _close(self._listener)
             self._listener = None
 
-    def _listen_on(self) -> None:
+    def _resume_accepting(self) -> None:
         if self._listener is not None:
             self._loop.add_reader(self._listener.fileno(), self._accept)
 
@@ -384,7 +384,7 @@ class UnixListener:
             return
         except OSError:  # too many open files: the connection keeps waiting, so the loop would call back endlessly
             self._loop.remove_reader(self._listener.fileno())
-            self._again = self._loop.call_later(ACCEPT_AGAIN_S, self._listen_on)
+            self._again = self._loop.call_later(ACCEPT_AGAIN_S, self._resume_accepting)
             return
         accepted.setblocking(False)
         credentials = PeerProcess.of(accepted)
@@ -429,16 +429,16 @@ class _IncomingUnix(IncomingConnection):
         self._pid = pid
         self._connection = connection
         self._subscribers = subscribers
-        self._reader = PacketReader(connection, None, self._take_frame, self._take_note, self._refuse, self.end)
+        self._reader = PacketReader(connection, None, self._take_frame, self._take_control, self._refuse, self.end)
         self._writer: PacketWriter | None = None  # for published messages, if the peer subscribes
         self._has_subscribed = False
         self._proof: ListenerProof | None = None
-        self._loop.add_reader(connection.fileno(), self._greet)
+        self._loop.add_reader(connection.fileno(), self._read_hello)
         self._timer = self._loop.call_later(HANDSHAKE_S, self.end)
 
     # -- the handshake -------------------------------------------------------------------------------------------------
 
-    def _greet(self) -> None:
+    def _read_hello(self) -> None:
         """Read the first packet, which names the dialler's protocol and keys."""
         hello = self._packet(hello_bytes(MAGIC) + 1)
         if not hello.startswith(MAGIC):
@@ -449,7 +449,7 @@ class _IncomingUnix(IncomingConnection):
         except ValueError as error:
             self._refuse_process(str(error))
             return
-        if self._say(self._proof.answer):
+        if self._send_packet(self._proof.answer):
             self._loop.add_reader(self._connection.fileno(), self._check)
 
     def _check(self) -> None:
@@ -478,13 +478,13 @@ class _IncomingUnix(IncomingConnection):
             for descriptor in descriptors:
                 os.close(descriptor)
         self._loop.remove_reader(self._connection.fileno())
-        self._connections.questions.ask(self._public_key, self._address, self._answered)
+        self._connections.zap.ask(self._public_key, self._address, self._answered)
 
     def _answered(self, node_id: str) -> None:
         """Handle the answer of the ZAP handler."""
         if not self.is_open:
             return
-        if not node_id or not self._say(WELCOME):
+        if not node_id or not self._send_packet(WELCOME):
             self.end()
             return
         self._timer.cancel()
@@ -501,7 +501,7 @@ class _IncomingUnix(IncomingConnection):
         except OSError:
             return b""
 
-    def _say(self, packet: bytes) -> bool:
+    def _send_packet(self, packet: bytes) -> bool:
         try:
             self._connection.send(packet)
         except OSError:
@@ -525,7 +525,7 @@ class _IncomingUnix(IncomingConnection):
         """Read all packets that have arrived."""
         self._reader.read_all()
 
-    def _take_note(self, kind: int, number: int, rest: bytes) -> None:
+    def _take_control(self, kind: int, number: int, rest: bytes) -> None:
         if kind == WAIT:
             self._wait_for(number)
         elif kind in (SUBSCRIBE, UNSUBSCRIBE):
@@ -534,8 +534,8 @@ class _IncomingUnix(IncomingConnection):
         else:
             raise ProtocolViolation("malformed_frame", f"a packet of the unknown kind {kind}")
 
-    def say_caught_up(self) -> None:
-        self._say(CAUGHT_UP)
+    def send_caught_up(self) -> None:
+        self._send_packet(CAUGHT_UP)
 
     def pause(self) -> None:
         self._reader.pause()
@@ -584,7 +584,7 @@ class UnixConnection:
     ) -> None:
         """Connect to the node with that key. Raises ``OSError`` if no process of this user listens there.
 
-        A connection for ``hear`` sends no frames, and needs no shared memory for them.
+        A connection for ``receive_published`` sends no frames, and needs no shared memory for them.
 
         The event loop calls ``welcomed``, then ``caught_up`` for the marker of ``wait_for``, and finally ``ended``. It
         calls none of them after ``close``.
@@ -609,7 +609,7 @@ class UnixConnection:
             connection.close()
             raise
         self._connection: socket.socket = connection
-        self._writer = PacketWriter(loop, connection, self._tell_end)
+        self._writer = PacketWriter(loop, connection, self._notify_ended)
         self.send = self._writer.send
         direct_descriptors.add(connection.fileno())
         loop.add_reader(connection.fileno(), self._answer)
@@ -643,7 +643,7 @@ class UnixConnection:
         except OSError:
             return b""
 
-    def _tell_end(self) -> None:
+    def _notify_ended(self) -> None:
         if self._connection.fileno() >= 0:
             self.close()
             self._ended()
@@ -664,10 +664,10 @@ class UnixConnection:
 
     # -- subscriptions -------------------------------------------------------------------------------------------------
 
-    def hear(self, take: Callable[[bytes], None]) -> None:
+    def receive_published(self, take: Callable[[bytes], None]) -> None:
         """Use the accepted connection only for subscriptions. ``take`` gets the published messages."""
         self._take_published = take
-        self._loop.add_reader(self._connection.fileno(), self._begin_to_hear)
+        self._loop.add_reader(self._connection.fileno(), self._read_first_published)
 
     def subscribe(self, topic: bytes) -> None:
         """Subscribe to a topic."""
@@ -677,7 +677,7 @@ class UnixConnection:
         """End the subscription to a topic."""
         self._writer.send_packet(_HEADER.pack(0, UNSUBSCRIBE, 0, 0, 0) + topic)
 
-    def _begin_to_hear(self) -> None:
+    def _read_first_published(self) -> None:
         """Read the first packet, which has the descriptor of the publisher's shared memory."""
         try:
             packet, descriptors, _, _ = socket.recv_fds(self._connection, _HEADER.size, 1)
@@ -691,7 +691,12 @@ class UnixConnection:
             self._writer.give_up()
             return
         reader = PacketReader(
-            self._connection, memory, self._take_frame, self._take_note, lambda _: self._tell_end(), self._tell_end
+            self._connection,
+            memory,
+            self._take_frame,
+            self._take_control,
+            lambda _: self._notify_ended(),
+            self._notify_ended,
         )
         self._loop.add_reader(self._connection.fileno(), reader.read)
 
@@ -699,7 +704,7 @@ class UnixConnection:
         if self._take_published is not None:
             self._take_published(data)
 
-    def _take_note(self, kind: int, _number: int, _rest: bytes) -> None:
+    def _take_control(self, kind: int, _number: int, _rest: bytes) -> None:
         raise ProtocolViolation("malformed_frame", f"a packet of the unknown kind {kind}")
 
 

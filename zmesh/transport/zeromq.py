@@ -90,13 +90,13 @@ def needs_files() -> Iterator[None]:
 
 def scale_handshake_timeout(context: zmq.Context[zmq.Socket[bytes]], timeout_scale: float) -> None:
     """Give the handshakes of this context's sockets so many times as long. One that is cut off only starts again."""
-    context.setsockopt(zmq.HANDSHAKE_IVL, round(HANDSHAKE_MS * min(timeout_scale, MAX_SLOWNESS)))
+    context.setsockopt(zmq.HANDSHAKE_IVL, round(HANDSHAKE_MS * min(timeout_scale, MAX_TIMEOUT_SCALE)))
 
 
 def limit_handshake(socket: zmq.Socket[bytes], *, is_control: bool = False) -> None:
     """Limit the time of the socket's handshakes. ``scale_handshake_timeout`` may have allowed more."""
-    slowed_ms = int(socket.context.sockopts.get(zmq.HANDSHAKE_IVL, 0))
-    socket.setsockopt(zmq.HANDSHAKE_IVL, max(slowed_ms, CONTROL_HANDSHAKE_MS if is_control else HANDSHAKE_MS))
+    scaled_ms = int(socket.context.sockopts.get(zmq.HANDSHAKE_IVL, 0))
+    socket.setsockopt(zmq.HANDSHAKE_IVL, max(scaled_ms, CONTROL_HANDSHAKE_MS if is_control else HANDSHAKE_MS))
 
 
 def client_socket(
@@ -430,7 +430,7 @@ def _send_nowhere(data: object, flags: int, copy: bool = True) -> None:
 
 USER_ID: Final = b"User-Id"  # as bytes, because pyzmq would encode a str each time
 
-FRAMES_PER_TURN: Final = 32  # after these, the loop's other callbacks get their turn
+FRAMES_PER_TICK: Final = 32  # after these, the loop's other callbacks get their turn
 
 
 class DirectConnections(Protocol):
@@ -472,12 +472,12 @@ class RouterInbound:
         self._receive_frame = receiver.receive_frame
         self._direct_connections = direct_connections
         self._elsewhere: Container[str] = direct_connections.by_node if direct_connections is not None else ()
-        self._reads_on = False  # whether ``_read_on`` is scheduled
+        self._is_read_scheduled = False  # whether ``_continue_reading`` is scheduled
 
     def start(self) -> None:
         """Start reading."""
         self._loop.add_reader(self._router_fd, self._read)
-        self._read_on_soon()
+        self._continue_reading_soon()
 
     def close(self) -> None:
         """Stop reading, and close the socket."""
@@ -496,22 +496,22 @@ class RouterInbound:
             except zmq.Again:
                 return
             self._read_frame()
-            self._read_on_soon()
+            self._continue_reading_soon()
 
-    def _read_on_soon(self) -> None:
+    def _continue_reading_soon(self) -> None:
         # The descriptor is edge-triggered: it does not report frames that have already arrived.
-        if not self._reads_on:
-            self._reads_on = True
-            self._loop.call_soon(self._read_on)
+        if not self._is_read_scheduled:
+            self._is_read_scheduled = True
+            self._loop.call_soon(self._continue_reading)
 
-    def _read_on(self) -> None:
-        self._reads_on = False
-        for _ in range(FRAMES_PER_TURN):
+    def _continue_reading(self) -> None:
+        self._is_read_scheduled = False
+        for _ in range(FRAMES_PER_TICK):
             if self._router.closed or not has_input(self._router):
                 return
             self._recv(NOBLOCK)
             self._read_frame()
-        self._read_on_soon()
+        self._continue_reading_soon()
 
     def _read_frame(self) -> None:
         part = self._recv(NOBLOCK, False)  # no copy, because only a ``Frame`` has the sender's name
@@ -541,7 +541,7 @@ class RouterInbound:
         except ProtocolViolation as violation:
             self._refuse(part, violation)
         except BaseException:
-            self._read_on_soon()  # an interrupt in a handler, or a bug: the remaining frames must still be read
+            self._continue_reading_soon()  # an interrupt in a handler, or a bug: the remaining frames must still be read
             raise
 
     @staticmethod
@@ -685,7 +685,7 @@ class SubSocket:
 
     def _read(self) -> None:
         socket = self._socket
-        for _ in range(FRAMES_PER_TURN):
+        for _ in range(FRAMES_PER_TICK):
             if socket.closed or not has_input(socket):
                 return
             data = socket.recv(NOBLOCK)
@@ -707,7 +707,7 @@ HANDSHAKE_MS = 3000
 # At the introduction and control ports. A handshake has eight steps, and where many nodes start at once on one machine,
 # each waits for a processor.
 CONTROL_HANDSHAKE_MS = 12_000
-MAX_SLOWNESS = 1000  # libzmq takes the milliseconds as 32 bits
+MAX_TIMEOUT_SCALE = 1000  # libzmq takes the milliseconds as 32 bits
 BACKLOG = 1024
 
 _Options = Mapping[zmq.SocketOption, int]
@@ -794,9 +794,9 @@ def _candidates(port: int | None) -> Iterator[int]:
     if port is None:
         yield from range(DEFAULT_PORT, DEFAULT_PORT + BLOCKS_TRIED * BLOCK_STEP, BLOCK_STEP)
     elif port == 0:
-        chance = random.SystemRandom()
+        rng = random.SystemRandom()
         for _ in range(BLOCKS_TRIED):
-            yield chance.choice(FREE_PORTS)
+            yield rng.choice(FREE_PORTS)
     else:
         yield port
 

@@ -54,7 +54,7 @@ def run(main: Coroutine[Any, Any, T]) -> T:
         try:
             return runner.run(termination.watch(main))
         except asyncio.CancelledError:
-            if termination.has_come:
+            if termination.is_signalled:
                 raise SystemExit(128 + signal.SIGTERM) from None
             raise
         except InternalError:
@@ -128,7 +128,7 @@ class LoopThread:
         if loop.is_running() and threading.get_ident() == self.ident:
             return
         if loop.is_running() or asyncio._get_running_loop() is not None:
-            raise UsageError(_elsewhere(loop))
+            raise UsageError(_wrong_thread_message(loop))
 
 
 def _begin_child() -> None:
@@ -138,7 +138,7 @@ def _begin_child() -> None:
 os.register_at_fork(after_in_child=_begin_child)
 
 
-def _elsewhere(loop: asyncio.AbstractEventLoop) -> str:
+def _wrong_thread_message(loop: asyncio.AbstractEventLoop) -> str:
     """Say what to write instead of the present call to zmesh, which is the outermost zmesh frame on the stack."""
     frame = sys._getframe(2)
     while frame.f_back is not None and frame.f_back.f_globals.get("__name__", "").startswith("zmesh."):
@@ -160,7 +160,7 @@ class _Termination:
     """Cancels the program on SIGTERM, and remembers it."""
 
     def __init__(self) -> None:
-        self.has_come = False
+        self.is_signalled = False
 
     async def watch(self, main: Coroutine[Any, Any, T]) -> T:
         """Run ``main``, and cancel it on SIGTERM."""
@@ -171,12 +171,12 @@ class _Termination:
         task = asyncio.current_task()
         if is_ours and task is not None:
             handled_signals.add(signal.SIGTERM)
-            loop.add_signal_handler(signal.SIGTERM, self._come, task)
+            loop.add_signal_handler(signal.SIGTERM, self._on_signal, task)
             signal.signal(signal.SIGTERM, limit_start)  # it runs even if the loop is blocked, which still hears of it
         return await main
 
-    def _come(self, task: asyncio.Task[Any]) -> None:
-        self.has_come = True
+    def _on_signal(self, task: asyncio.Task[Any]) -> None:
+        self.is_signalled = True
         task.cancel()
 
 

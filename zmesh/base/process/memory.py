@@ -12,7 +12,9 @@ from zmesh.base.process.portability import trim_heap
 
 KEPT_BYTES: Final = 8 * 1024 * 1024  # glibc's threshold becomes twice this
 RETURN_S: Final = 60.0
-MOST_SHARE: Final = 0.001  # of the time: in a program with a huge heap, returning takes longer, and is done less often
+MAX_TIME_SHARE: Final = (
+    0.001  # of the time: in a program with a huge heap, returning takes longer, and is done less often
+)
 
 
 @contextmanager
@@ -42,4 +44,4 @@ def return_freed_memory() -> float:
     """
     began = time.monotonic()
     trim_heap()
-    return max(RETURN_S, (time.monotonic() - began) / MOST_SHARE)
+    return max(RETURN_S, (time.monotonic() - began) / MAX_TIME_SHARE)

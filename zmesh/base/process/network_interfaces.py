@@ -17,7 +17,7 @@ from typing import Final
 from zmesh.base.process.portability import interface_change_socket
 
 # By family: the offset and the length of the address within its ``struct sockaddr``.
-PLACES: Final[dict[int, tuple[int, int]]] = {socket.AF_INET: (4, 4), socket.AF_INET6: (8, 16)}
+ADDRESS_SPANS: Final[dict[int, tuple[int, int]]] = {socket.AF_INET: (4, 4), socket.AF_INET6: (8, 16)}
 # flags of an interface, equal on Linux and macOS
 BROADCAST = 0x2
 LOOPBACK = 0x8
@@ -70,8 +70,8 @@ def list_addresses(*, are_connected: bool = False) -> list[tuple[str, str]]:
     """Each IP address with the name of its interface. Those of one interface stand together. Raises ``OSError``."""
     found: dict[str, list[str]] = {}
     for family, entry in _entries():
-        if family in PLACES and (entry.flags & RUNNING or not are_connected):
-            offset, length = PLACES[family]
+        if family in ADDRESS_SPANS and (entry.flags & RUNNING or not are_connected):
+            offset, length = ADDRESS_SPANS[family]
             host = socket.inet_ntop(family, ctypes.string_at(entry.address + offset, length))
             if is_useful(host, name := os.fsdecode(entry.name), entry.flags):
                 found.setdefault(name, []).append(host)
@@ -83,7 +83,7 @@ def first_card() -> bytes:
     cards = [
         ctypes.string_at(entry.address, LINK_ADDRESS_BYTES)
         for family, entry in _entries()
-        if family not in PLACES and entry.flags & BROADCAST
+        if family not in ADDRESS_SPANS and entry.flags & BROADCAST
     ]
     return cards[0] if cards else b""
 
@@ -99,25 +99,25 @@ class InterfaceChanges:
         if self._socket is None:
             return
         loop = asyncio.get_running_loop()
-        has_come = asyncio.Event()
-        loop.add_reader(self._socket.fileno(), has_come.set)
+        changed = asyncio.Event()
+        loop.add_reader(self._socket.fileno(), changed.set)
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):
-                    await has_come.wait()
+                    await changed.wait()
         finally:
             loop.remove_reader(self._socket.fileno())
         self.take()
 
     def take(self) -> bool:
         """Whether there was a notice since the last call."""
-        has_come = False
+        changed = False
         try:
             while self._socket is not None and self._socket.recv(1):  # the rest of each notice is dropped
-                has_come = True
+                changed = True
         except OSError as error:  # all are read, or too many have come
-            return has_come or error.errno == errno.ENOBUFS
-        return has_come
+            return changed or error.errno == errno.ENOBUFS
+        return changed
 
     def close(self) -> None:
         if self._socket is not None:

@@ -61,7 +61,7 @@ class Poll(Protocol):
 
     def unregister(self, descriptor: int, /) -> None: ...
 
-    def poll(self, timeout_s: float, most: int, /) -> list[tuple[int, int]]:
+    def poll(self, timeout_s: float, max_events: int, /) -> list[tuple[int, int]]:
         """The ready descriptors with their events. A negative timeout waits for ever."""
 
     def close(self) -> None: ...
@@ -88,7 +88,7 @@ class _SelectorPoll:
         with suppress(KeyError):  # it was watched for nothing
             self._selector.unregister(descriptor)
 
-    def poll(self, timeout_s: float, most: int) -> list[tuple[int, int]]:
+    def poll(self, timeout_s: float, max_events: int) -> list[tuple[int, int]]:
         ready: dict[int, int] = {}  # all of them: a selector has no rotation, so the last ones would starve
         for key, events in self._selector.select(None if timeout_s < 0 else timeout_s):
             found = (READABLE if events & selectors.EVENT_READ else 0) | (
@@ -241,8 +241,8 @@ def socket_path(path: Path) -> Iterator[str]:
     else:
         import tempfile
 
-        place = _SHORT_DIRECTORY if os.access(_SHORT_DIRECTORY, os.W_OK) else None
-        with tempfile.TemporaryDirectory(prefix="zmesh-", dir=place) as private:
+        parent = _SHORT_DIRECTORY if os.access(_SHORT_DIRECTORY, os.W_OK) else None
+        with tempfile.TemporaryDirectory(prefix="zmesh-", dir=parent) as private:
             os.symlink(path.parent.absolute(), f"{private}/to")
             yield f"{private}/to/{path.name}"
 
@@ -487,9 +487,9 @@ def interface_change_socket() -> socket.socket | None:
     if not hasattr(socket, "AF_NETLINK"):
         return None
     with ExitStack() as stack, suppress(OSError):  # some sandboxes refuse it
-        news = stack.enter_context(socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE))
-        news.setblocking(False)
-        news.bind((0, _ROUTE_CHANGES))
+        notifications = stack.enter_context(socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE))
+        notifications.setblocking(False)
+        notifications.bind((0, _ROUTE_CHANGES))
         stack.pop_all()
-        return news
+        return notifications
     return None

@@ -10,7 +10,7 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind, IncidentLog
 
 RESTARTS: Final = Backoff(0.1, 10.0)
-WELL_S: Final = 60.0  # work that has run for so long begins with the shortest pause again
+HEALTHY_S: Final = 60.0  # work that has run for so long begins with the shortest pause again
 
 
 def is_cancelled() -> bool:
@@ -31,7 +31,7 @@ class Tasks:
 
     def supervise(self, name: str, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
         """Run ``work()`` until it returns or is cancelled. After a failure it starts again, following a pause."""
-        return self.spawn(self._keep(name, work), name)
+        return self.spawn(self._supervise(name, work), name)
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str = "") -> asyncio.Task[None]:
         """Run a coroutine once. This is for one answer or one step; what must go on belongs to ``supervise``."""
@@ -76,7 +76,7 @@ class Tasks:
         if self._incidents.report(IncidentKind.INTERNAL_ERROR, source=name, reason=reason):
             asyncio.get_running_loop().call_exception_handler({"message": f"zmesh: {reason}", "exception": error})
 
-    async def _keep(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
+    async def _supervise(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
         clock = asyncio.get_running_loop().time
         pause_s = 0.0
         while True:
@@ -87,7 +87,7 @@ class Tasks:
                 if is_cancelled():
                     raise
                 self.failed(name, error, ", and starts again")
-            pause_s = RESTARTS.longer(0.0 if clock() - began > WELL_S else pause_s)
+            pause_s = RESTARTS.longer(0.0 if clock() - began > HEALTHY_S else pause_s)
             await asyncio.sleep(pause_s)
 
     def _ended(self, task: asyncio.Task[None]) -> None:

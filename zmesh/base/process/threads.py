@@ -24,16 +24,16 @@ POOL_THREADS: Final = 32  # as many as a pool of Python has at most
 async def in_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """``asyncio.to_thread``, with a thread of its own if the pool is closed. Without any thread, it blocks the loop."""
     context = contextvars.copy_context()
-    turn = threading.Lock()
+    claim = threading.Lock()
 
     def once() -> Any:  # a pool that fails to start a thread has queued the work already
-        return context.run(work, *args, **kwargs) if turn.acquire(blocking=False) else None
+        return context.run(work, *args, **kwargs) if claim.acquire(blocking=False) else None
 
     result: asyncio.Future[T]
     try:
         result = asyncio.get_running_loop().run_in_executor(None, once)
     except RuntimeError:
-        if not turn.acquire(blocking=False):
+        if not claim.acquire(blocking=False):
             raise
         result = asyncio.wrap_future(start_thread(lambda: context.run(work, *args, **kwargs)))
     return await result
@@ -63,23 +63,23 @@ def use_daemon_threads(loop: asyncio.AbstractEventLoop) -> None:
         from concurrent.futures import ThreadPoolExecutor  # asyncio takes no other class
     except RuntimeError:  # the main thread has ended, and ``in_thread`` does without a pool
         return
-    jobs: deque[Callable[[], None]] = deque()
-    places = threading.Semaphore(POOL_THREADS)
+    calls: deque[Callable[[], None]] = deque()
+    slots = threading.Semaphore(POOL_THREADS)
 
     def work() -> None:
         while True:
             with contextlib.suppress(IndexError):  # no job is left
                 while True:
-                    jobs.popleft()()
-            places.release()
-            if not (jobs and places.acquire(blocking=False)):
+                    calls.popleft()()
+            slots.release()
+            if not (calls and slots.acquire(blocking=False)):
                 return
 
     class DaemonPool(ThreadPoolExecutor):
         def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
             result: Future[T] = Future()
-            jobs.append(lambda: _fulfil(result, lambda: fn(*args, **kwargs)))
-            if places.acquire(blocking=False):
+            calls.append(lambda: _fulfil(result, lambda: fn(*args, **kwargs)))
+            if slots.acquire(blocking=False):
                 start_thread(work)
             return result
 

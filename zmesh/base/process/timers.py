@@ -32,7 +32,7 @@ def earliest(*times: float | None) -> float:
 
 
 @dataclass(slots=True)
-class _Alarm:
+class _Schedule:
     spacing_s: float
     due: float = -inf
     not_before: float = -inf
@@ -55,57 +55,57 @@ class Timers:
         self._loop = loop
         self._clock = clock
         self._failed = failed
-        self._checks: dict[TimerCheck, _Alarm] = {}
+        self._checks: dict[TimerCheck, _Schedule] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._rings_at = -inf  # also before the start, after the end and while it rings: then no timer is set
+        self._fires_at = -inf  # also before the start, after the end and while it rings: then no timer is set
         self._began_at = clock()
         self._is_closed = False
 
-    def add(self, look: TimerCheck, spacing_s: float = 0.0) -> None:
-        """Call ``look`` soon, at the times that it names, and after stirs.
+    def add(self, check: TimerCheck, spacing_s: float = 0.0) -> None:
+        """Call ``check`` soon, at the times that it names, and after stirs.
 
         ``spacing_s`` after its last call is the earliest time for a stir, and what it gets by returning ``now``.
         """
-        self._checks[look] = _Alarm(spacing_s)
+        self._checks[check] = _Schedule(spacing_s)
         self.wake()
 
-    def remove(self, look: TimerCheck) -> None:
-        """Call ``look`` no more. Does nothing if it was not added."""
-        self._checks.pop(look, None)
+    def remove(self, check: TimerCheck) -> None:
+        """Call ``check`` no more. Does nothing if it was not added."""
+        self._checks.pop(check, None)
 
     def wake(self) -> None:
         """Call all looks within a tick, or as soon as their spacing allows, because something has happened."""
         if not self.is_awake:
             self.is_awake = True
-            self._ring_by(self._clock() + TICK_S)
+            self._fire_by(self._clock() + TICK_S)
 
     def wake_event(self) -> asyncio.Event:
         """An event that is set after each stir, for a task that has nothing to do until something happens."""
         event = asyncio.Event()
 
-        def tell(_now: float) -> float:
+        def notify(_now: float) -> float:
             event.set()
             return inf
 
-        self.add(tell)
+        self.add(notify)
         return event
 
     async def until(self, condition: Callable[[], bool], spacing_s: float) -> None:
         """Wait for a condition that only comes true with a stir. It is tested at most once within ``spacing_s``."""
-        has_come = asyncio.Event()
+        is_met = asyncio.Event()
 
-        def look(_now: float) -> float:
+        def check(_now: float) -> float:
             if condition():
-                has_come.set()
+                is_met.set()
             return inf
 
         while not condition():
-            has_come.clear()
-            self.add(look, spacing_s)
+            is_met.clear()
+            self.add(check, spacing_s)
             try:
-                await has_come.wait()
+                await is_met.wait()
             finally:
-                self.remove(look)
+                self.remove(check)
 
     def next_idle_check(self, now: float, count: int = 1) -> float:
         """The time for a check that is made at every ``count``-th pulse. All such checks share their wake-ups."""
@@ -118,47 +118,47 @@ class Timers:
         await asyncio.sleep(self.next_idle_check(now, count) - now + TIMER_STEP_S)
 
     def start(self) -> None:
-        self._rings_at = inf
-        self._ring_by(self._clock() + TICK_S)
+        self._fires_at = inf
+        self._fire_by(self._clock() + TICK_S)
 
     def close(self) -> None:
         self._is_closed = True
-        self._rings_at = -inf
+        self._fires_at = -inf
         if self._timer is not None:
             self._timer.cancel()
 
-    def _ring_by(self, at: float) -> None:
-        if at < self._rings_at:
+    def _fire_by(self, at: float) -> None:
+        if at < self._fires_at:
             if self._timer is not None:
                 self._timer.cancel()
-            self._rings_at = at
-            self._timer = self._loop.call_later(at - self._clock(), self._ring)
+            self._fires_at = at
+            self._timer = self._loop.call_later(at - self._clock(), self._fire)
 
-    def _ring(self) -> None:
+    def _fire(self) -> None:
         now = self._clock()
-        late_s = max(0.0, now - self._rings_at)
-        self._rings_at = -inf
+        late_s = max(0.0, now - self._fires_at)
+        self._fires_at = -inf
         self._timer = None
-        for note in self.on_fire:
-            note(now, late_s)
-        was_stirred = self.is_awake
+        for callback in self.on_fire:
+            callback(now, late_s)
+        was_awake = self.is_awake
         self.is_awake = False
         first = inf
-        for look, alarm in list(self._checks.items()):
-            if was_stirred:
-                alarm.due = min(alarm.due, alarm.not_before)
-            if alarm.due <= now and look in self._checks:
-                alarm.not_before = now + alarm.spacing_s
-                due = self._call(look, now)
-                alarm.due = due if due > now else alarm.not_before
-            first = min(first, alarm.due)
+        for check, schedule in list(self._checks.items()):
+            if was_awake:
+                schedule.due = min(schedule.due, schedule.not_before)
+            if schedule.due <= now and check in self._checks:
+                schedule.not_before = now + schedule.spacing_s
+                due = self._call(check, now)
+                schedule.due = due if due > now else schedule.not_before
+            first = min(first, schedule.due)
         if not self._is_closed:
-            self._rings_at = inf
-            self._ring_by(now + TICK_S if self.is_awake else max(now + TICK_S, first + TIMER_STEP_S))
+            self._fires_at = inf
+            self._fire_by(now + TICK_S if self.is_awake else max(now + TICK_S, first + TIMER_STEP_S))
 
-    def _call(self, look: TimerCheck, now: float) -> float:
+    def _call(self, check: TimerCheck, now: float) -> float:
         try:
-            return look(now)
+            return check(now)
         except Exception as error:  # noqa: BLE001 - the other parts still need their looks
-            self._failed(getattr(look, "__qualname__", "look"), error)
+            self._failed(getattr(check, "__qualname__", "look"), error)
             return now

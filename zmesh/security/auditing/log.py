@@ -225,12 +225,12 @@ class AuditFiles:
     def _append(self, entries: Sequence[AuditEntry]) -> LogEnd:
         tail, repairs = self._find_tail()
         if tail.size >= self._segment_bytes:
-            doomed = self._doomed()
+            to_trim = self._segments_to_trim()
             tail = self._begin(tail.end)
-            if doomed:
-                repairs = [*repairs, _trimmed(int(self.segments()[len(doomed)].stem) - 1)]
+            if to_trim:
+                repairs = [*repairs, _trimmed(int(self.segments()[len(to_trim)].stem) - 1)]
         else:
-            doomed = []
+            to_trim = []
         end = tail.end
         lines = []
         for entry in (*repairs, *entries):
@@ -240,7 +240,7 @@ class AuditFiles:
         self._write(tail, lines)
         tail.end = end
         self._tail = tail
-        for path in doomed:
+        for path in to_trim:
             path.unlink()
         return end
 
@@ -248,17 +248,17 @@ class AuditFiles:
         """The files, the oldest first."""
         return sorted(self.directory.glob("*.jsonl")) if self.directory.is_dir() else []
 
-    def _doomed(self) -> list[Path]:
+    def _segments_to_trim(self) -> list[Path]:
         """The oldest files, which must be deleted before a new one is started."""
         segments = self.segments()
         spare = sum(path.stat().st_size for path in segments) + self._segment_bytes - self._limit_bytes
-        doomed = []
+        to_trim = []
         for path in segments[:-1]:
             if spare <= 0:
                 break
             spare -= path.stat().st_size
-            doomed.append(path)
-        return doomed
+            to_trim.append(path)
+        return to_trim
 
     def _find_tail(self) -> tuple[_Tail, list[AuditEntry]]:
         """The end of the log, which another process may have moved, and entries about damage that was repaired."""
@@ -539,15 +539,15 @@ BURST_S: Final = 0.02  # entries that follow each other this closely wait so lon
 class AuditLog:
     """Writes entries on a thread, many with one fsync. Any thread may call ``record``, which never blocks."""
 
-    def __init__(self, files: AuditFiles, on_trouble: Callable[[str], None]) -> None:
-        """``on_trouble`` is called on that thread: with the reason if writing fails, and "" when it works again."""
+    def __init__(self, files: AuditFiles, on_error: Callable[[str], None]) -> None:
+        """``on_error`` is called on that thread: with the reason if writing fails, and "" when it works again."""
         self.files = files
-        self._on_trouble = on_trouble
+        self._on_error = on_error
         self._queue: SimpleQueue[AuditEntry | Callable[[LogEnd], None] | None] = SimpleQueue()
         self._pending: deque[AuditEntry] = deque()
         self._lost = 0
         self._collected_at = 0.0
-        self._trouble = ""
+        self._error = ""
         self._end: LogEnd | None = None
         self._thread: threading.Thread | None = None
 
@@ -584,7 +584,7 @@ class AuditLog:
             while receivers and not self._pending and self._end is not None:
                 receivers.pop(0)(self._end)
         if self._pending or self._lost:
-            logger.error("%d entries of the audit log are lost: %s", len(self._pending) + self._lost, self._trouble)
+            logger.error("%d entries of the audit log are lost: %s", len(self._pending) + self._lost, self._error)
 
     def _collect(self, receivers: list[Callable[[LogEnd], None]]) -> bool:
         """Take all items from the queue, and wait if there is nothing to write. Returns whether to stop."""
@@ -609,26 +609,26 @@ class AuditLog:
     def _write(self, *, is_end_wanted: bool) -> None:
         entries = list(self._pending)
         if self._lost:
-            detail = f"{self._lost} entries were lost, as the log could not be written: {self._trouble}"
+            detail = f"{self._lost} entries were lost, as the log could not be written: {self._error}"
             lost = AuditEntry(at_ms=now_ms(), event=AuditEvent.LOST, count=self._lost, detail=detail)
             entries.append(lost)
         try:
             if entries or is_end_wanted or self._end is None:  # another process may have moved the end
                 self._end = self.files.append(entries)
         except KeystoreError as error:
-            self._tell(str(error))
+            self._report_error(str(error))
             return
         except Exception as error:  # noqa: BLE001  # reported, and tried again: the thread must not end in silence
-            self._tell(f"{error!r}, which is a bug in zmesh: please report it")
+            self._report_error(f"{error!r}, which is a bug in zmesh: please report it")
             return
         self._pending.clear()
         self._lost = 0
-        self._tell("")
+        self._report_error("")
 
-    def _tell(self, trouble: str) -> None:
-        if trouble != self._trouble:
-            self._trouble = trouble
-            self._on_trouble(trouble)
+    def _report_error(self, trouble: str) -> None:
+        if trouble != self._error:
+            self._error = trouble
+            self._on_error(trouble)
 
 
 def record_file_change(path: Path, event: AuditEvent, target: str = "", count: int = 1) -> None:

@@ -54,14 +54,14 @@ class SignedLogReset(Struct, frozen=True):
 
     def entry(self, at_ms: int, detail: str) -> AuditEntry:
         """The entry about it, in the new log and in those of witnesses."""
-        told = self.reset
+        reset = self.reset
         return AuditEntry(
             at_ms=at_ms,
             event=AuditEvent.ACCEPTED,
-            who=f"{told.user} on {told.by}",
-            target=f"the audit log of {told.machine}",
+            who=f"{reset.user} on {reset.by}",
+            target=f"the audit log of {reset.machine}",
             outcome="done",
-            rule=told.reason,
+            rule=reset.reason,
             detail=detail,
             proof=self.proof,
         )

@@ -140,8 +140,8 @@ class Administration:
         digest = parse_fingerprint(who)
         found = [each for each in self.revoked() if who in (each.name, key_label(each)) or digest == each.subject]
         if not found:
-            there = ", ".join(each.name or key_label(each) for each in self.revoked()[:MAX_NAMED]) or "nobody"
-            raise UsageError(f"{who!r} is not revoked (revoked: {there})")
+            present = ", ".join(each.name or key_label(each) for each in self.revoked()[:MAX_NAMED]) or "nobody"
+            raise UsageError(f"{who!r} is not revoked (revoked: {present})")
         if len(found) > 1:  # a stolen machine, for example, and the one that got its name
             each_one = ", ".join(f"`zmesh reinstate {key_label(each)}` ({show_time(each.at_ms)})" for each in found)
             raise UsageError(f"{len(found)} machines called {who} were revoked: say which one may return: {each_one}")
@@ -163,9 +163,9 @@ class Administration:
         listed = self._invitations(self._records(now_ms), now_ms)
         found = next((each for each in listed if each.id == label), None)
         if found is None:
-            there = ", ".join([each.id for each in listed if each.is_open][-MAX_NAMED:]) or "none"
+            present = ", ".join([each.id for each in listed if each.is_open][-MAX_NAMED:]) or "none"
             shown = label[: 2 * LABEL_DIGITS]  # it may be a part of a secret
-            raise UnknownNode(f"no invitation {shown!r} is known here (open ones: {there})")
+            raise UnknownNode(f"no invitation {shown!r} is known here (open ones: {present})")
         return self._withdraw([found], Outcome(()), now_ms)
 
     def _withdraw(self, invitations: Sequence[InvitationStatus], outcome: Outcome, now_ms: int) -> Outcome:
@@ -231,7 +231,7 @@ class Administration:
     def _amend(self, amendment: Amendment, name: str, now_ms: int) -> Ruling:
         """Its number is a time, so that of two holders that were apart, the one that has decided later prevails."""
         content = msgspec.msgpack.encode(amendment)
-        return self._rule(amendment.subject, Standing.MEMBER, name, now_ms, content, least_number=now_ms)
+        return self._rule(amendment.subject, Standing.MEMBER, name, now_ms, content, min_number=now_ms)
 
     # -- sharing the authority -----------------------------------------------------------------------------------------
 
@@ -277,8 +277,8 @@ class Administration:
             raise UsageError(f"{name} is this machine, which has the founding key: that cannot be taken back")
         found = next((each for each in holders(self._rulings) if each.name == name), None)
         if found is None:
-            there = ", ".join(each.name for each in holders(self._rulings)) or "nobody but this machine"
-            raise UsageError(f"{name!r} has no share in the authority (who has one: {there})")
+            present = ", ".join(each.name for each in holders(self._rulings)) or "nobody but this machine"
+            raise UsageError(f"{name!r} has no share in the authority (who has one: {present})")
         members = self._read(certificates)
         names = _key_names(found.subject)
         confirmed = self._confirm(names)
@@ -305,13 +305,15 @@ class Administration:
     def _orphans(self, names: KeyNames, members: Mapping[str, _Member]) -> tuple[str, ...]:
         """The members whose only certificate depends on this holder of a share."""
         certified = self._authority.certified()
-        let_in = [
+        admitted = [
             (name, member)
             for name, member in members.items()
             if member.chain.is_by_share and _is_same(member.chain.public_keys[-1], names) and "/" not in name
         ]
         return tuple(
-            name for name, member in let_in if name not in certified or certified[name].holder != member.machine.holder
+            name
+            for name, member in admitted
+            if name not in certified or certified[name].holder != member.machine.holder
         )
 
     # -- policies ------------------------------------------------------------------------------------------------------
@@ -366,13 +368,13 @@ class Administration:
     # -- rulings -------------------------------------------------------------------------------------------------------
 
     def _rule(
-        self, keys: bytes, standing: Standing, name: str, now_ms: int, certificate: bytes = b"", least_number: int = 1
+        self, keys: bytes, standing: Standing, name: str, now_ms: int, certificate: bytes = b"", min_number: int = 1
     ) -> Ruling:
         return self._sign(
             Ruling(
                 mesh_id=self._authority.mesh_id,
                 subject=keys,
-                number=max(least_number, self._rulings.next_number(keys)),
+                number=max(min_number, self._rulings.next_number(keys)),
                 standing=standing,
                 name=name,
                 by=self._own[0] if self._own else "",
@@ -417,15 +419,15 @@ class Administration:
             raise UsageError(
                 f"{who} is a further node of the machine {machine}, which can start more: revoke {machine}"
             )
-        there = members.get(who)
+        present = members.get(who)
         issued = certified.get(who)
-        if there is not None and issued is not None and issued.holder != there.machine.holder:
+        if present is not None and issued is not None and issued.holder != present.machine.holder:
             raise UsageError(
                 f"two machines have been called {who}: say which by its fingerprint. The one heard "
-                f"of last has {there.verified.fingerprint}"
+                f"of last has {present.verified.fingerprint}"
             )
-        if there is not None:
-            return who, there.machine.holder
+        if present is not None:
+            return who, present.machine.holder
         if issued is not None:
             return who, issued.holder
         listed = self._records(now_ms).machines  # another holder may have admitted it
@@ -478,6 +480,6 @@ def _is_same(one: KeyNames, other: KeyNames) -> bool:
 
 
 def _list_names(names: Iterable[str]) -> str:
-    there = sorted(name for name in names if "/" not in name)
-    more = f" and {len(there) - MAX_NAMED} more" if len(there) > MAX_NAMED else ""
-    return f"there are: {', '.join(there[:MAX_NAMED]) or 'none'}{more}"
+    present = sorted(name for name in names if "/" not in name)
+    more = f" and {len(present) - MAX_NAMED} more" if len(present) > MAX_NAMED else ""
+    return f"there are: {', '.join(present[:MAX_NAMED]) or 'none'}{more}"

@@ -355,7 +355,7 @@ class AuthorityRecords(StoredRecord, dict=True):
         return {}
 
     @cached_property
-    def news(self) -> list[InventoryRecords]:
+    def changes(self) -> list[InventoryRecords]:
         """What has happened since the file was read, for the inventory. Earlier versions refuse a ledger with more."""
         return []
 
@@ -426,15 +426,15 @@ class AuthorityStore:
             entries = content.entries()  # the ledger is about to forget a freed name, or an invitation's last user
             yield content
             save(self._path, content)
-            if content.news:
-                self._add_to_inventory(combined((entries, *content.news), now_ms), now_ms)
-            note_at_once(self._path.parent.parent, before.news(content, now_ms))
+            if content.changes:
+                self._add_to_inventory(combined((entries, *content.changes), now_ms), now_ms)
+            note_at_once(self._path.parent.parent, before.changes(content, now_ms))
         finally:
             lock.release()
 
-    def _add_to_inventory(self, news: InventoryRecords, now_ms: int) -> None:
+    def _add_to_inventory(self, changes: InventoryRecords, now_ms: int) -> None:
         try:
-            self.inventory.add(news, now_ms)
+            self.inventory.add(changes, now_ms)
         except KeystoreError as error:  # ``revoke`` then withdraws every invitation with unknown users
             logger.error("a certificate or an invitation is missing in the inventory: %s", error)
 
@@ -457,9 +457,9 @@ class _Issued(Struct, frozen=True):
         used_by = {name: invitation.used_by for name, invitation in records.invitations.items()}
         return cls(frozenset(records.certified()), used_by)
 
-    def news(self, records: AuthorityRecords, now_ms: int) -> Iterator[AuditEntry]:
+    def changes(self, records: AuthorityRecords, now_ms: int) -> Iterator[AuditEntry]:
         """The audit entries for all changes since then."""
-        let_in = {}  # by holder: the invitation that it has used
+        admitted_by = {}  # by holder: the invitation that it has used
         for invitation_id, invitation in records.invitations.items():
             label = f"invitation {label_of(invitation_id)}"
             if invitation_id not in self.used_by:
@@ -471,11 +471,11 @@ class _Issued(Struct, frozen=True):
                 detail += f"; other keys may have the name {freed}" if freed else ""
                 yield _act(AuditEvent.INVITATION_MADE, now_ms, acting_user(), label, detail=detail)
             elif invitation.used_by != self.used_by[invitation_id]:
-                let_in[invitation.used_by] = label
+                admitted_by[invitation.used_by] = label
         for name, fingerprint in records.new_fingerprints.items():
             issued = records.certificates[name]
             key = show_fingerprint(fingerprint)
-            if label := let_in.get(issued.holder, ""):
+            if label := admitted_by.get(issued.holder, ""):
                 yield _act(AuditEvent.INVITATION_USED, now_ms, name, label, key=key, rule=label)
             detail = f"serial {issued.serial}"
             yield _act(AuditEvent.CERTIFICATE_ISSUED, now_ms, name, "", key=key, rule=label, detail=detail)
@@ -638,7 +638,7 @@ class Authority(HoldsSecrets):
         the name of a machine that has lost its keys: the next one that joins may have it. The new machines get
         ``roles``; a policy says what each role may do. Raises ``UsageError``.
         """
-        _check_terms(valid_ms, addresses)
+        _check_validity_and_addresses(valid_ms, addresses)
         check_roles(roles)
         if not 1 <= machines <= MAX_MACHINES:
             raise UsageError(f"an invitation is for 1 to {MAX_MACHINES} machines, not {machines}")
@@ -667,7 +667,7 @@ class Authority(HoldsSecrets):
                 invitation.secret, invitation.expires_ms, roles=tuple(roles), further=machines - 1
             )
             entry = replace(issued.entry(invitation.invitation_id), machines=machines, made_ms=now_ms)
-            records.news.append(InventoryRecords(invitations=(entry,)))
+            records.changes.append(InventoryRecords(invitations=(entry,)))
         return join_string
 
     def enrol(
@@ -707,7 +707,7 @@ class Authority(HoldsSecrets):
                 is_first=True,
             )
             user = MachineEntry(name, holder, invitations=(label,))
-            records.news.append(InventoryRecords((user,), (invitation.entry(request.invitation_id),)))
+            records.changes.append(InventoryRecords((user,), (invitation.entry(request.invitation_id),)))
             return seal_answer(certificate, self._mesh.gate_secret, request.curve_public)
 
     def strong_founder(self, node_id: str, now_ms: int) -> tuple[bytes, str]:
@@ -756,7 +756,7 @@ class Authority(HoldsSecrets):
         )
         signed = encode_chain([sign(certificate, self._signing_seed), *above])
         entry = MachineEntry(name, keys.holder, not_before_ms, not_after_ms, signed, admitted_ms)
-        records.news.append(InventoryRecords((entry,)))
+        records.changes.append(InventoryRecords((entry,)))
         return signed
 
 
@@ -772,7 +772,7 @@ def _check_name(name: str) -> None:
         raise KeystoreError(f"the mesh authority cannot certify the name {name!r}: use letters, digits, '.', '_', '-'")
 
 
-def _check_terms(valid_ms: int, addresses: Sequence[str]) -> None:
+def _check_validity_and_addresses(valid_ms: int, addresses: Sequence[str]) -> None:
     if not 0 < valid_ms <= MAX_VALID_MS:
         raise UsageError(f"an invitation must be valid for some time, and for {MAX_VALID_MS // DAY_MS} days at most")
     if not 1 <= len(addresses) <= MAX_ADDRESSES:

@@ -254,8 +254,8 @@ class Inventory:
         records = self._records(now_ms)
         entries: list[MachineEntry | InvitationEntry] = [*records.machines, *records.invitations]
         end = first
-        room = PAGE_BYTES
-        while end < len(entries) and (room := room - len(msgspec.msgpack.encode(entries[end]))) >= 0:
+        free_bytes = PAGE_BYTES
+        while end < len(entries) and (free_bytes := free_bytes - len(msgspec.msgpack.encode(entries[end]))) >= 0:
             end += 1
         machines = tuple(each for each in entries[first:end] if isinstance(each, MachineEntry))
         invitations = tuple(each for each in entries[first:end] if isinstance(each, InvitationEntry))

@@ -44,18 +44,18 @@ class DiallerProof(HoldsSecrets):
         self._listener_key = listener_key
         new_public, self._new_secret = _new_keys()
         self.hello = protocol + new_public  # the first packet
-        self._said = self.hello + z85_decode(listener_key)
+        self._transcript = self.hello + z85_decode(listener_key)
 
     def answer(self, packet: bytes, binding: bytes) -> bytes:
         """The packet that proves this node's identity. Raises ``ValueError`` if the listener is another node."""
         listener_new = packet[:KEY_BYTES]
-        said = self._said + listener_new + binding
+        transcript = self._transcript + listener_new + binding
         if not hmac.compare_digest(
-            packet[KEY_BYTES:], _proof(shared_key(self._new_secret, self._listener_key), _LISTENER, said)
+            packet[KEY_BYTES:], _proof(shared_key(self._new_secret, self._listener_key), _LISTENER, transcript)
         ):
             raise ValueError("the process that listens there does not have the key of the node")
         public = z85_decode(self._keys[0])
-        return public + _proof(shared_key(self._keys[1], z85_encode(listener_new)), _DIALLER, said + public)
+        return public + _proof(shared_key(self._keys[1], z85_encode(listener_new)), _DIALLER, transcript + public)
 
 
 class ListenerProof(HoldsSecrets):
@@ -66,15 +66,16 @@ class ListenerProof(HoldsSecrets):
         if len(hello) != hello_bytes(protocol) or not hello.startswith(protocol):
             raise ValueError("it does not speak this protocol, or another version of it")
         new_public, self._new_secret = _new_keys()
-        self._said = hello + z85_decode(keys[0]) + new_public + binding
+        self._transcript = hello + z85_decode(keys[0]) + new_public + binding
         key = shared_key(keys[1], z85_encode(hello[len(protocol) :]))
-        self.answer = new_public + _proof(key, _LISTENER, self._said)
+        self.answer = new_public + _proof(key, _LISTENER, self._transcript)
 
     def dialler(self, packet: bytes) -> bytes:
         """The public key that the dialler has proved to be its own (not in Z85). Raises ``ValueError``."""
         public = packet[:KEY_BYTES]
         if len(packet) != PROOF_BYTES or not hmac.compare_digest(
-            packet[KEY_BYTES:], _proof(shared_key(self._new_secret, z85_encode(public)), _DIALLER, self._said + public)
+            packet[KEY_BYTES:],
+            _proof(shared_key(self._new_secret, z85_encode(public)), _DIALLER, self._transcript + public),
         ):
             raise ValueError("it does not have the key that it claims to have")
         return public
@@ -86,6 +87,6 @@ def _new_keys() -> tuple[bytes, bytes]:
     return public, z85_encode(secret)
 
 
-def _proof(key: bytes, side: bytes, said: bytes) -> bytes:
+def _proof(key: bytes, side: bytes, transcript: bytes) -> bytes:
     # The covered bytes have a fixed length for each protocol and side, so they are unambiguous.
-    return hashlib.blake2b(said, digest_size=KEY_BYTES, key=key, person=side).digest()
+    return hashlib.blake2b(transcript, digest_size=KEY_BYTES, key=key, person=side).digest()

@@ -25,10 +25,10 @@ def compare_policies(old: Policy | None, new: Policy | None) -> list[str]:
     return [
         *_rights(old, new, "may no longer"),
         *_members(old, new, "no longer belongs to"),
-        *_duties(new, old, "must now"),
+        *_requirements(new, old, "must now"),
         *_rights(new, old, "may now"),
         *_members(new, old, "now belongs to"),
-        *_duties(old, new, "need no longer"),
+        *_requirements(old, new, "need no longer"),
     ]
 
 
@@ -61,7 +61,7 @@ def _listed(party: Party) -> Iterator[str]:
     yield from (f"an agent that can {name}" for name in party.capabilities)
 
 
-def _duties(one: Policy, other: Policy, verb: str) -> Iterator[str]:
+def _requirements(one: Policy, other: Policy, verb: str) -> Iterator[str]:
     """The settings of one policy that the other lacks."""
     yield from (f"values of {name} {verb} be sealed" for name in _uncovered(one.sealed, other.sealed))
     yield from (f"messages to {name} {verb} be sealed" for name in _uncovered(one.sealed_groups, other.sealed_groups))

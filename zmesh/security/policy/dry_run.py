@@ -63,12 +63,12 @@ def join_texts(in_force: bytes, observed: bytes) -> bytes:
 
 def _pieces(in_force: bytes, observed: bytes) -> list[Piece]:
     lines = in_force.splitlines(keepends=True)
-    places = {line: at for at, line in reversed(list(enumerate(lines)))}
+    index_of = {line: at for at, line in reversed(list(enumerate(lines)))}
     pieces: list[Piece] = []
     for line in observed.splitlines(keepends=True):
         last = pieces[-1] if pieces else b""
         if isinstance(last, tuple) and lines[last[1] : last[1] + 1] == [line]:
             pieces[-1] = last[0], last[1] + 1
         else:
-            pieces.append((places[line], places[line] + 1) if line in places else line)
+            pieces.append((index_of[line], index_of[line] + 1) if line in index_of else line)
     return pieces

@@ -134,7 +134,7 @@ class AccessControl:
         self._refusals: Counter[tuple[str, str, str]] = Counter()  # by the fields of a ``Refusal``
         self.logged_elsewhere: Counter[tuple[str, str, str]] = Counter()  # those that nodes passed on as they left
         # what was allowed to agents whose records have not arrived, and is still to be shown to the observed policy
-        self._unjudged: dict[tuple[str, int | None, str], Callable[[], object]] = {}
+        self._unevaluated: dict[tuple[str, int | None, str], Callable[[], object]] = {}
         self._while_reading: Container[str] | None = None
         # by node, and the agent of another node in whose name it has sent
         self.impostors: Counter[tuple[str, int]] = Counter()
@@ -153,7 +153,7 @@ class AccessControl:
         self._while_reading = None
         self._refusals.clear()
         self.logged_elsewhere.clear()
-        self._unjudged.clear()
+        self._unevaluated.clear()
         self.rights_changed()
 
     @property
@@ -183,7 +183,7 @@ class AccessControl:
     def rights_changed(self) -> None:
         """Decide again about everything that is open, because a policy or the roles of a node have changed."""
         self.mesh_changed()
-        self._tell_suspension()
+        self._notify_suspension()
         for call in list(self.on_policy):
             call()
 
@@ -192,8 +192,8 @@ class AccessControl:
         self.admitted.clear()
         self._publishers.clear()
         self._actors.clear()
-        for key in [key for key in self._unjudged if self._knows(*key[:2])]:
-            self._unjudged.pop(key)()
+        for key in [key for key in self._unevaluated if self._knows(*key[:2])]:
+            self._unevaluated.pop(key)()
 
     def set_audit_state(self, *, is_written: bool) -> None:
         """Note whether the audit log can be written now."""
@@ -201,14 +201,14 @@ class AccessControl:
         self.mesh_changed()
         if self._was_suspended and is_written:
             self.rights_changed()  # subscriptions were refused meanwhile
-        self._tell_suspension()
+        self._notify_suspension()
 
     @property
     def is_suspended(self) -> bool:
         """Whether nothing is allowed now, because the policy requires an audit log, and it cannot be written."""
         return not self._has_audit and self.enforced is not None and self.enforced.needs_audit
 
-    def _tell_suspension(self) -> None:
+    def _notify_suspension(self) -> None:
         if self.is_suspended != self._was_suspended:
             self._was_suspended = self.is_suspended
             for call in self.on_suspension:
@@ -297,16 +297,16 @@ class AccessControl:
         """Whether agents of this node may get what that node publishes to a group, or broadcasts, without a seal."""
         if self.policy is None or group is None or node_id == self._own:
             return True
-        return self._judge_unsealed(node_id, group)
+        return self._evaluate_unsealed(node_id, group)
 
-    def _judge_unsealed(self, node_id: str, group: str) -> bool:
+    def _evaluate_unsealed(self, node_id: str, group: str) -> bool:
         """Under an observed policy no error tells the reason, so the list of refusals does."""
         what = f"{Act.PUBLISH} {group}" + (" unsealed" if self.observed is not None else "")
-        return self._judge(node_id, what, lambda policy: not policy.needs_sealed_messages(group))
+        return self._evaluate(node_id, what, lambda policy: not policy.needs_sealed_messages(group))
 
     def check_publish_unsealed(self, group: str | None) -> None:
         """Raises ``Refused`` if the policy requires messages to a group to be sealed."""
-        if self.policy is not None and group is not None and not self._judge_unsealed(self._own, group):
+        if self.policy is not None and group is not None and not self._evaluate_unsealed(self._own, group):
             raise Refused(explain_unsealed_message(group))
 
     # -- everything else -----------------------------------------------------------------------------------------------
@@ -333,7 +333,7 @@ class AccessControl:
         """
         if self.policy is None:
             return True
-        return self._judge(self._own, _words(act, target), self._rule(self._own, agent_id, act, target))
+        return self._evaluate(self._own, _words(act, target), self._rule(self._own, agent_id, act, target))
 
     def check(self, act: Act, target: str = ANYTHING, agent_id: int | None = None) -> None:
         """Raises ``Refused`` unless ``may_here`` is true, so that the user knows at once."""
@@ -347,7 +347,7 @@ class AccessControl:
     def check_below(self, act: Act, prefix: str) -> None:
         """Raises ``Refused`` if there is no name with this prefix to which this node may do this."""
         own, pattern = self._own, pattern_below(prefix)
-        if not self._judge(
+        if not self._evaluate(
             own, _words(act, pattern), lambda by: by.allows_below(self._actor(by, own, None), act, prefix)
         ):
             raise Refused(explain_refusal(own, act, pattern, self.enforced, shown=f"{prefix}..."))
@@ -373,7 +373,7 @@ class AccessControl:
         """Like ``may_hold``, and a refusal is counted for the writer."""
         if value is not None and is_sealed(value):
             return True
-        return self._judge(node_id, f"{Act.WRITE} {key} unsealed", lambda by: not by.needs_seal(key))
+        return self._evaluate(node_id, f"{Act.WRITE} {key} unsealed", lambda by: not by.needs_seal(key))
 
     def may_hold(self, key: str, value: bytes | None) -> bool:
         """Whether a key of shared state may have this value. The policy may require it to be sealed."""
@@ -392,7 +392,7 @@ class AccessControl:
     ) -> None:
         """Raises ``Refused`` if the roles do not allow this. It is counted here, for ``who`` or else for this node."""
         rule = partial(self._lets_roles, roles=roles, act=act, target=target, reached=reached)
-        if not self._judge(who or self._own, _words(act, target), rule):
+        if not self._evaluate(who or self._own, _words(act, target), rule):
             raise Refused(self.explain(f"the role {' or '.join(roles)}", act, target))
 
     def _lets_roles(
@@ -439,7 +439,7 @@ class AccessControl:
             actor = self._actor(policy, self._own, agent_id)
             return policy.allows_some(actor, Act.SEND) or policy.find(actor, Act.ASK, capability)
 
-        if self.policy is not None and not self._judge(self._own, f"{Act.ASK} {capability}", rule):
+        if self.policy is not None and not self._evaluate(self._own, f"{Act.ASK} {capability}", rule):
             raise Refused(self.explain(self._own, Act.ASK, capability))
 
     def is_granted(self, node_id: str, act: Act, target: str = ANYTHING) -> bool:
@@ -460,7 +460,7 @@ class AccessControl:
     def count_replica_refusal(self) -> None:
         """Count it if the observed policy would take the shared state from this node, which holds some for others."""
         if self.may_replicate_state(self._own):
-            self._judge(self._own, KEEP_STATE, lambda by: by.keeps_state(self._actor(by, self._own, None)))
+            self._evaluate(self._own, KEEP_STATE, lambda by: by.keeps_state(self._actor(by, self._own, None)))
 
     def actor_of(self, node_id: str) -> Actor:
         """The node with all of its agents, as the subject of a decision."""
@@ -497,16 +497,16 @@ class AccessControl:
     # -- refusals ------------------------------------------------------------------------------------------------------
 
     def _decide(self, node_id: str, agent_id: int | None, what: str, rule: Rule, count: int = 1) -> bool | None:
-        """Like ``_judge``, for an agent of another node. None if it is not allowed by what is known of it so far."""
+        """Like ``_evaluate``, for an agent of another node. None if it is not allowed by what is known of it so far."""
         if self._knows(node_id, agent_id):
-            return self._judge(node_id, what, rule, count)
+            return self._evaluate(node_id, what, rule, count)
         if self.enforced is not None and not rule(self.enforced):
             return None
-        if self.observed is not None and len(self._unjudged) < MAX_REFUSALS:
-            self._unjudged[node_id, agent_id, what] = partial(self._judge, node_id, what, rule, count)
+        if self.observed is not None and len(self._unevaluated) < MAX_REFUSALS:
+            self._unevaluated[node_id, agent_id, what] = partial(self._evaluate, node_id, what, rule, count)
         return True
 
-    def _judge(self, who: str, what: str, rule: Rule, count: int = 1) -> bool:
+    def _evaluate(self, who: str, what: str, rule: Rule, count: int = 1) -> bool:
         """Whether the policy in force allows something. It is counted unless both policies allow it."""
         is_allowed = self.enforced is None or bool(rule(self.enforced))
         would_be = is_allowed if self.observed is None else bool(rule(self.observed))

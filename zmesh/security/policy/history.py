@@ -36,7 +36,7 @@ class PolicyHistory:
         self._unstored: dict[int, bytes] = {}
         self._in_force = b""
 
-    def note(self, policy: SignedPolicy) -> None:
+    def record(self, policy: SignedPolicy) -> None:
         """Remember an order that replaces the present one, until ``store``. It uses no disk."""
         before = self._in_force
         self._in_force = texts_of(policy.order)[0]

@@ -181,25 +181,25 @@ class _LineFinder:
         elif token == "=":
             self._is_value = True
             for end in range(1, len(self._key) + 1):
-                self._note((*self._table, *self._key[:end]))
+                self._record_line((*self._table, *self._key[:end]))
         self._line += token.count("\n")
 
     def _end_statement(self) -> None:
         if self._key and not self._is_value:  # it was a header
             self._table = tuple(self._key)
-            self._note(self._table)
+            self._record_line(self._table)
         self._key = []
         self._is_value = False
         self._items = 0
 
     def _take_value(self, kind: str, token: str) -> None:
         if kind in ("text", "long", "word"):
-            self._note((*self._table, *self._key, str(self._items)))
+            self._record_line((*self._table, *self._key, str(self._items)))
             self._items += 1
         else:
             self._depth += (token in ("[", "{")) - (token in ("]", "}"))
 
-    def _note(self, path: Path) -> None:
+    def _record_line(self, path: Path) -> None:
         self.lines.setdefault(path, self._line)
 
 
@@ -228,7 +228,7 @@ AUDIT_FAILS: Final = "when-audit-fails"
 SEALED: Final = "must-be-sealed"
 SEALED_GROUPS: Final = "must-publish-sealed"
 _REFUSE: Final = "refuse"
-_GO_ON: Final = "go on"
+_CONTINUE: Final = "go on"
 
 
 class _Reader:
@@ -264,11 +264,9 @@ class _Reader:
                     if is_repeated
                     else "write, for example, [robots] above it"
                 )
-                self._complain((name,), f"{name!r} stands in no [party]: {advice}")
+                self._report((name,), f"{name!r} stands in no [party]: {advice}")
         if not self._grants and not self.problems:
-            self._complain(
-                (), f"it allows nothing, so that everything would be refused: write [{EVERYONE}] with may.ask"
-            )
+            self._report((), f"it allows nothing, so that everything would be refused: write [{EVERYONE}] with may.ask")
         self._check_names()
         policy = Policy(
             list(self._parties.values()),
@@ -285,9 +283,9 @@ class _Reader:
         return policy
 
     def _read_audit(self, path: Path, value: Any) -> None:
-        if value not in (_REFUSE, _GO_ON):
-            self._complain(
-                path, f'write {AUDIT_FAILS} = "{_REFUSE}" to let nothing in while the audit log fails, or "{_GO_ON}"'
+        if value not in (_REFUSE, _CONTINUE):
+            self._report(
+                path, f'write {AUDIT_FAILS} = "{_REFUSE}" to let nothing in while the audit log fails, or "{_CONTINUE}"'
             )
         self._needs_audit = value == _REFUSE
 
@@ -307,7 +305,7 @@ class _Reader:
                 found.append(name)
         return found
 
-    def _complain(self, path: Path, text: str) -> None:
+    def _report(self, path: Path, text: str) -> None:
         self.problems.append(PolicyProblem(self._line(path), text))
 
     def _line(self, path: Path) -> int:
@@ -320,16 +318,16 @@ class _Reader:
         key = ".".join(path[1:] or path)
         values = [value] if isinstance(value, str) else value
         if not isinstance(values, list) or not all(isinstance(each, str) for each in values):
-            self._complain(path, f'{key} is a list of {what} in quotation marks: {key} = ["...", "..."]')
+            self._report(path, f'{key} is a list of {what} in quotation marks: {key} = ["...", "..."]')
             return []
         if not values:
-            self._complain(
+            self._report(
                 path, f"{key} is empty, which would name nobody and nothing: fill the list, or remove the line"
             )
         found = []
         for number, text in enumerate(values):
             if not text or text != text.strip() or not text.isprintable():
-                self._complain(
+                self._report(
                     (*path, str(number)), f"{text!r} in {key} is not a name: no blanks around it, and not empty"
                 )
             else:
@@ -338,7 +336,7 @@ class _Reader:
 
     def _read_party(self, name: str, table: Mapping[str, Any]) -> None:
         if not re.fullmatch(r"[\w-]+", name) or name in ("may", "not", _EVERYTHING):
-            self._complain((name,), f"{name!r} cannot name a party: use letters, digits, '-' and '_'")
+            self._report((name,), f"{name!r} cannot name a party: use letters, digits, '-' and '_'")
             return
         members: dict[str, tuple[str, ...]] = {}
         for key, value in table.items():
@@ -352,12 +350,12 @@ class _Reader:
             elif key in self._settings:
                 self._settings[key](path, value)
             else:
-                self._complain(path, _unknown(key, [*_MEMBERS, "may.ask", "may.publish-to", "examples"], _hint(key)))
+                self._report(path, _unknown(key, [*_MEMBERS, "may.ask", "may.publish-to", "examples"], _hint(key)))
         if name == EVERYONE and members:
-            self._complain((name,), f"[{EVERYONE}] is the whole mesh already: give the others a name of their own")
+            self._report((name,), f"[{EVERYONE}] is the whole mesh already: give the others a name of their own")
         elif name != EVERYONE and not members:
             who = 'nodes = ["..."], roles = ["..."] or capabilities = ["..."]'
-            self._complain((name,), f"[{name}] does not say who belongs to it: add {who}")
+            self._report((name,), f"[{name}] does not say who belongs to it: add {who}")
         self._parties[name] = Party(name, **members, line=self._line((name,)))
 
     def _members(self, path: Path, value: Any) -> Iterator[str]:
@@ -383,7 +381,7 @@ class _Reader:
     def _read_grants(self, party: str, table: Any) -> None:
         path = (party, "may")
         if not isinstance(table, dict):
-            self._complain(path, 'say what: may.ask = ["..."], for example, or may.do = "everything"')
+            self._report(path, 'say what: may.ask = ["..."], for example, or may.do = "everything"')
             return
         for written, value in table.items():
             key = _SPELLINGS.get(written, written)
@@ -391,7 +389,7 @@ class _Reader:
             if key == "do":
                 self._grant_everything(party, at, value)
             elif key not in KEYS:
-                self._complain(at, _unknown(written, [*KEYS, "do"], "", "may."))
+                self._report(at, _unknown(written, [*KEYS, "do"], "", "may."))
             elif key == "administer":
                 self._grant_administration(party, at, value)
             else:
@@ -407,9 +405,7 @@ class _Reader:
 
     def _grant_everything(self, party: str, path: Path, value: Any) -> None:
         if value != _EVERYTHING:
-            self._complain(
-                path, 'only may.do = "everything" can be written here; for less, say what: may.ask = ["..."]'
-            )
+            self._report(path, 'only may.do = "everything" can be written here; for less, say what: may.ask = ["..."]')
             return
         line = self._line(path)
         for act in Act:
@@ -417,7 +413,7 @@ class _Reader:
 
     def _grant_administration(self, party: str, path: Path, value: Any) -> None:
         if value is not True:
-            self._complain(path, "write may.administer = true, or remove the line")
+            self._report(path, "write may.administer = true, or remove the line")
             return
         self._grants.append(Grant(party, Act.ADMINISTER, ANYTHING, self._line(path)))
 
@@ -452,7 +448,7 @@ class _Reader:
             for number, name in self._while_few_problems(enumerate(party.capabilities)):
                 if offered.covering(words_of(Act.OFFER, name)) is None:
                     text = f"{_nobody_offers(name, names)}, so that nobody would belong to [{party.name}]"
-                    self._complain((party.name, "capabilities", str(number)), text)
+                    self._report((party.name, "capabilities", str(number)), text)
 
     def _check_roles(self) -> None:
         for party in self._parties.values():
@@ -461,7 +457,7 @@ class _Reader:
                     text = f"no machine can have the role {role!r}: " + (
                         _SEVERAL if "," in role else "it has letters, digits, '.', '_' and '-'"
                     )
-                    self._complain((party.name, "roles", str(number)), text)
+                    self._report((party.name, "roles", str(number)), text)
 
     def _check_keepers(self, policy: Policy) -> None:
         """Check that some machine may read and write everything, and so can hold shared state and locks."""

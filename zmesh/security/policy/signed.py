@@ -44,7 +44,7 @@ class SignedPolicy(Struct, frozen=True):
         """The order with the greatest rank counts, even if two were signed on two sides of a partition."""
         return self.order.number, self.data
 
-    def token(self) -> int:
+    def digest_term(self) -> int:
         """Its part of the digest of everything that the authority has signed."""
         return int.from_bytes(hashlib.blake2b(self.data, digest_size=8).digest(), "big")
 

@@ -199,7 +199,7 @@ class RulingBook:
     def _put(self, signed: SignedRuling) -> None:
         self._about.setdefault(signed.ruling.subject, {})[_signer(signed)] = signed
         self._counts[signed.signer is not None] += 1
-        self.digest = (self.digest + _token(signed)) & DIGEST_MASK
+        self.digest = (self.digest + _digest_term(signed)) & DIGEST_MASK
 
     def _drop(self, signed: SignedRuling) -> None:
         about = self._about[signed.ruling.subject]
@@ -207,7 +207,7 @@ class RulingBook:
         if not about:
             del self._about[signed.ruling.subject]
         self._counts[signed.signer is not None] -= 1
-        self.digest = (self.digest - _token(signed)) & DIGEST_MASK
+        self.digest = (self.digest - _digest_term(signed)) & DIGEST_MASK
 
 
 def _signer(signed: SignedRuling) -> bytes:
@@ -218,5 +218,5 @@ def _order(signed: SignedRuling) -> tuple[int, bool, bytes]:
     return (*signed.ruling.rank(), signed.data)
 
 
-def _token(signed: SignedRuling) -> int:
+def _digest_term(signed: SignedRuling) -> int:
     return int.from_bytes(hashlib.blake2b(signed.data, digest_size=8).digest(), "big")

@@ -34,7 +34,7 @@ PINGS: Final = 4  # at least, without an answer, after which a line is given up
 MAX_PING_S: Final = 0.5
 GRACE_SHARE: Final = 1 / 16  # of the patience: for an answer on a line in doubt, once a new connection has worked
 DOUBT_AFTER: Final = 3  # times that grace, of silence
-LAST_LOOK_S: Final = 0.02  # after the grace: this thread may have stood still, and not read the answer
+FINAL_READ_S: Final = 0.02  # after the grace: this thread may have stood still, and not read the answer
 SLEPT_S: Final = 5.0  # by the wall clock between two pings: the machine has slept, or the process was stopped
 MAX_ANSWERS: Final = 1024  # calls that a guest has at one relay
 
@@ -47,7 +47,7 @@ async def ask_relay(keys: CurveKeys, relay: ControlAddress, request: RelayReques
     data = encode_request(request)
     with released_on_failure(connection):
         try:
-            async with asyncio.timeout(REQUEST_S if request.wish is RelayPurpose.CALL else CONNECT_S):
+            async with asyncio.timeout(REQUEST_S if request.purpose is RelayPurpose.CALL else CONNECT_S):
                 send_now(connection, proof.hello + data)
                 send_now(connection, proof.answer(await receive_exactly(connection, PROOF_BYTES), data))
                 reply = Reply((await receive_exactly(connection, 1))[0])
@@ -64,10 +64,10 @@ class TunnelOwner(Protocol):
     def find_relay(self, relay: str, offset: int) -> ControlAddress:
         """The address of a member's relay. Raises ``OSError``."""
 
-    async def take_call(self, connection: socket.socket, port: int, line: Tunnel) -> None:
+    async def take_call(self, connection: socket.socket, port: int, tunnel: Tunnel) -> None:
         """Lead a call to one of this node's own ports, and release it in the end."""
 
-    def tunnel_changed(self, line: Tunnel) -> None:
+    def tunnel_changed(self, tunnel: Tunnel) -> None:
         """``is_up``, ``is_busy`` or ``failure`` has changed."""
 
 
@@ -83,9 +83,9 @@ class Tunnel:
         owner: TunnelOwner,
         pipes: Pipes,
         tasks: Tasks,
-        patience_s: float,
+        timeout_s: float,
     ) -> None:
-        """``offset`` counts from the relay's first port. A relay that is silent for ``patience_s`` is dialled anew."""
+        """``offset`` counts from the relay's first port. A relay that is silent for ``timeout_s`` is dialled anew."""
         self.relay = relay
         self.offset = offset
         self.is_up = self.is_busy = False
@@ -95,25 +95,25 @@ class Tunnel:
         self._owner = owner
         self._pipes = pipes
         self._tasks = tasks
-        self._ping_s = min(patience_s / PINGS, MAX_PING_S)
-        self._pings = round(patience_s / self._ping_s)
-        self._grace_s = max(self._ping_s, patience_s * GRACE_SHARE)
-        self._unanswered = self._answering = self._heard = 0
+        self._ping_s = min(timeout_s / PINGS, MAX_PING_S)
+        self._pings = round(timeout_s / self._ping_s)
+        self._grace_s = max(self._ping_s, timeout_s * GRACE_SHARE)
+        self._unanswered = self._answering = self._signals = 0
 
-    async def keep(self) -> None:
+    async def run(self) -> None:
         """Runs until it is cancelled."""
         while True:
             failure = ""
-            heard = self._heard
+            signals = self._signals
             try:
                 relay = self._owner.find_relay(self.relay, self.offset)
-                line = await ask_relay(self._keys, relay, RelayRequest(RelayPurpose.STAY, self._incarnation))
+                tunnel = await ask_relay(self._keys, relay, RelayRequest(RelayPurpose.TUNNEL, self._incarnation))
             except OSError as error:
                 failure = _explained(error)
             else:
-                await self.use(line, relay)
+                await self.use(tunnel, relay)
             self._change(is_up=False, failure=failure)
-            if self._heard - heard < PINGS:  # a line that has worked for a while is replaced at once
+            if self._signals - signals < PINGS:  # a line that has worked for a while is replaced at once
                 await asyncio.sleep(REDIAL_S)
 
     def _change(self, *, is_up: bool, is_busy: bool = False, failure: str = "") -> None:
@@ -123,46 +123,46 @@ class Tunnel:
             self.failure = failure
             self._owner.tunnel_changed(self)
 
-    async def use(self, line: socket.socket, relay: ControlAddress) -> None:
+    async def use(self, tunnel: socket.socket, relay: ControlAddress) -> None:
         """Ping, and answer rings, until this connection ends. Releases it."""
         self._unanswered = 0
         self._change(is_up=True)
-        pinging = self._tasks.spawn(self._ping(line, relay), "pings to a relay")
+        pinging = self._tasks.spawn(self._ping(tunnel, relay), "pings to a relay")
         try:
             with suppress(OSError, ValueError):
                 while True:
-                    signal = decode_signal(await receive_exactly(line, SIGNAL_BYTES))
+                    signal = decode_signal(await receive_exactly(tunnel, SIGNAL_BYTES))
                     self._unanswered = 0
-                    self._heard += 1
-                    if signal.word is not SignalKind.RING:
-                        self._change(is_up=True, is_busy=signal.word is SignalKind.BUSY)
+                    self._signals += 1
+                    if signal.kind is not SignalKind.INCOMING_CALL:
+                        self._change(is_up=True, is_busy=signal.kind is SignalKind.BUSY)
                     elif self._answering + self._pipes.of_owner[self] < MAX_ANSWERS:
                         self._answering += 1
                         self._tasks.spawn(self._answer(relay, signal.port, signal.number), "answer to a call")
         finally:
             pinging.cancel()
-            release(line)
+            release(tunnel)
             self._pipes.close_of(self)
 
-    async def _ping(self, line: socket.socket, relay: ControlAddress) -> None:
+    async def _ping(self, tunnel: socket.socket, relay: ControlAddress) -> None:
         """Pings are counted, and not the time, so that a pause of this process is not taken for one of the relay."""
         in_doubt = asyncio.Event()
-        checking = self._tasks.spawn(self._check(line, relay, in_doubt), "check of a line")
+        checking = self._tasks.spawn(self._check(tunnel, relay, in_doubt), "check of a line")
         try:
-            with suppress(OSError), closing(InterfaceChanges()) as news:
+            with suppress(OSError), closing(InterfaceChanges()) as changes:
                 while self._unanswered < self._pings:
-                    send_now(line, PING)
+                    send_now(tunnel, PING)
                     self._unanswered += 1
                     sent_at = time.time()
                     await asyncio.sleep(self._ping_s)
                     is_silent = self._unanswered * self._ping_s >= DOUBT_AFTER * self._grace_s
-                    if news.take() or is_silent or time.time() - sent_at > SLEPT_S:
+                    if changes.take() or is_silent or time.time() - sent_at > SLEPT_S:
                         in_doubt.set()
         finally:
             checking.cancel()
-        _end(line)
+        _end(tunnel)
 
-    async def _check(self, line: socket.socket, relay: ControlAddress, in_doubt: asyncio.Event) -> None:
+    async def _check(self, tunnel: socket.socket, relay: ControlAddress, in_doubt: asyncio.Event) -> None:
         """End a line that stays silent although the relay's machine answers a new connection.
 
         Patience is for a slow or broken way. It does not help if the way is fine, and a router has forgotten the line,
@@ -170,16 +170,16 @@ class Tunnel:
         """
         while True:
             await in_doubt.wait()  # it is set just before a ping is sent
-            heard = self._heard
-            while self._heard == heard:
+            signals = self._signals
+            while self._signals == signals:
                 if await _answers(relay):
                     break
                 await asyncio.sleep(REDIAL_S)
             await asyncio.sleep(self._grace_s)
-            await asyncio.sleep(LAST_LOOK_S)
+            await asyncio.sleep(FINAL_READ_S)
             in_doubt.clear()
-            if self._heard == heard:
-                _end(line)
+            if self._signals == signals:
+                _end(tunnel)
 
     async def _answer(self, relay: ControlAddress, port: int, number: int) -> None:
         try:
@@ -190,9 +190,9 @@ class Tunnel:
             self._answering -= 1
 
 
-def _end(line: socket.socket) -> None:
+def _end(tunnel: socket.socket) -> None:
     with suppress(OSError):
-        line.shutdown(socket.SHUT_RDWR)
+        tunnel.shutdown(socket.SHUT_RDWR)
 
 
 async def _answers(relay: ControlAddress) -> bool:

@@ -19,7 +19,7 @@ PING: Final = b"\x01"  # all that a guest sends on its line
 class RelayPurpose(enum.IntEnum):
     """What a connection to a relay is for."""
 
-    STAY = 1  # be the line of a guest
+    TUNNEL = 1  # be the line of a guest
     CALL = 2  # be joined with a guest
     ANSWER = 3  # be joined with a caller
 
@@ -38,13 +38,13 @@ class SignalKind(enum.IntEnum):
 
     IDLE = 1  # answers a ping: no call is joined with this guest
     BUSY = 2  # answers a ping: some are
-    RING = 3
+    INCOMING_CALL = 3
 
 
 class RelayRequest(NamedTuple):
     """What a member sends with its first packet. The proofs of both sides cover it."""
 
-    wish: RelayPurpose
+    purpose: RelayPurpose
     number: int  # the incarnation of the guest; for an answer, the number of the ring
     port: int = 0  # of a call: counted from the guest's first port, which is 0
     name: bytes = bytes(NAME_BYTES)  # of a call: see ``name_hash``
@@ -53,7 +53,7 @@ class RelayRequest(NamedTuple):
 class RelaySignal(NamedTuple):
     """A message from a relay to a guest."""
 
-    word: SignalKind
+    kind: SignalKind
     port: int = 0
     number: int = 0
 
@@ -63,13 +63,13 @@ def name_hash(node_id: str) -> bytes:
 
 
 def encode_request(request: RelayRequest) -> bytes:
-    return _REQUEST.pack(request.wish, request.port, request.number, request.name)
+    return _REQUEST.pack(request.purpose, request.port, request.number, request.name)
 
 
 def decode_request(data: bytes) -> RelayRequest:
     """Raises ``ValueError``."""
-    wish, port, number, name = _REQUEST.unpack(data)
-    return RelayRequest(RelayPurpose(wish), number, port, name)
+    purpose, port, number, name = _REQUEST.unpack(data)
+    return RelayRequest(RelayPurpose(purpose), number, port, name)
 
 
 def encode_signal(signal: RelaySignal) -> bytes:
@@ -78,5 +78,5 @@ def encode_signal(signal: RelaySignal) -> bytes:
 
 def decode_signal(data: bytes) -> RelaySignal:
     """Raises ``ValueError``."""
-    word, port, number = _SIGNAL.unpack(data)
-    return RelaySignal(SignalKind(word), port, number)
+    kind, port, number = _SIGNAL.unpack(data)
+    return RelaySignal(SignalKind(kind), port, number)

@@ -16,9 +16,9 @@ from zmesh.transport.zeromq import BEHIND_NAT_KEEPALIVE, UNACKED_MS
 CHUNK_BYTES: Final = 256 * 1024  # at one read, and so the most that one direction of a pipe holds
 MAX_HELD_BYTES: Final = 32 * 1024 * 1024  # by all pipes, for ends that do not read; beyond it, reads are small
 SMALL_CHUNK_BYTES: Final = 4096
-REVIEW_S: Final = 5.0
-IDLE_REVIEWS: Final = 120  # ten minutes without a byte end a pipe; its users connect again when they need to
-CLOSING_REVIEWS: Final = 2  # the same after one end has closed
+SWEEP_S: Final = 5.0
+IDLE_SWEEPS: Final = 120  # ten minutes without a byte end a pipe; its users connect again when they need to
+CLOSING_SWEEPS: Final = 2  # the same after one end has closed
 ACCEPT_PAUSE_S: Final = 0.2  # after a failure, as when there are no free descriptors
 
 
@@ -56,21 +56,21 @@ def released_on_failure(connection: socket.socket) -> Iterator[socket.socket]:
 
 async def dial(host: str, port: int) -> socket.socket:
     """Connect to an IP address. Raises ``OSError``."""
-    family, _, _, _, place = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)[0]
+    family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)[0]
     with released_on_failure(own(socket.socket(family))) as connection:
-        await asyncio.get_running_loop().sock_connect(connection, place)
+        await asyncio.get_running_loop().sock_connect(connection, address)
     return connection
 
 
 async def receive_exactly(connection: socket.socket, size: int) -> bytes:
     """Read exactly so many bytes. Raises ``OSError``."""
     loop = asyncio.get_running_loop()
-    heard = b""
-    while len(heard) < size:
-        if not (more := await loop.sock_recv(connection, size - len(heard))):
+    received = b""
+    while len(received) < size:
+        if not (more := await loop.sock_recv(connection, size - len(received))):
             raise ConnectionResetError("the other side has hung up")
-        heard += more
-    return heard
+        received += more
+    return received
 
 
 def send_now(connection: socket.socket, data: bytes) -> None:
@@ -104,7 +104,7 @@ class Pipes:
         self.held_bytes = 0
         self.of_owner: Counter[Hashable] = Counter()
         self._pipes: dict[Pipe, tuple[Hashable, ...]] = {}
-        self._reviewing: asyncio.TimerHandle | None = None
+        self._sweep_timer: asyncio.TimerHandle | None = None
         self._one_ended = asyncio.Event()
 
     def __len__(self) -> int:
@@ -114,8 +114,8 @@ class Pipes:
         """Forward between two connections until they end, and then release them."""
         self._pipes[Pipe(self, one, other)] = owners
         self.of_owner.update(owners)
-        if self._reviewing is None:
-            self._reviewing = self.loop.call_later(REVIEW_S, self.review)
+        if self._sweep_timer is None:
+            self._sweep_timer = self.loop.call_later(SWEEP_S, self.sweep)
 
     async def ended(self, owner: Hashable) -> None:
         """Wait until this owner has no pipe."""
@@ -139,27 +139,27 @@ class Pipes:
         pipe.close()
         self._one_ended.set()
 
-    def review(self) -> None:
+    def sweep(self) -> None:
         """End the pipes that have been idle for too long."""
         for pipe in list(self._pipes):
-            pipe.idle_reviews += 1
-            if pipe.idle_reviews > (CLOSING_REVIEWS if pipe.is_closing else IDLE_REVIEWS):
+            pipe.idle_sweeps += 1
+            if pipe.idle_sweeps > (CLOSING_SWEEPS if pipe.is_closing else IDLE_SWEEPS):
                 self.end(pipe)
-        if self._reviewing is not None:
-            self._reviewing.cancel()
-        self._reviewing = self.loop.call_later(REVIEW_S, self.review) if self._pipes else None
+        if self._sweep_timer is not None:
+            self._sweep_timer.cancel()
+        self._sweep_timer = self.loop.call_later(SWEEP_S, self.sweep) if self._pipes else None
 
 
 class Pipe:
     """Two joined connections. One is only read while the other has taken all that was read before."""
 
-    __slots__ = ("_ends", "_pipes", "_unsent", "idle_reviews", "is_closing")
+    __slots__ = ("_ends", "_pipes", "_unsent", "idle_sweeps", "is_closing")
 
     def __init__(self, pipes: Pipes, one: socket.socket, other: socket.socket) -> None:
         self._pipes = pipes
         self._ends = (one, other)
         self._unsent: dict[socket.socket, bytes] = {}  # by the end that has no room for it
-        self.idle_reviews = 0
+        self.idle_sweeps = 0
         self.is_closing = False  # one end has sent all that it has
         pipes.loop.add_reader(one.fileno(), self._forward, one, other)
         pipes.loop.add_reader(other.fileno(), self._forward, other, one)
@@ -174,7 +174,7 @@ class Pipe:
         except OSError:
             pipes.end(self)
             return
-        self.idle_reviews = 0
+        self.idle_sweeps = 0
         if not size:
             self._pass_on_end(source, sink)
         elif self._send(sink, buffer[:size]):

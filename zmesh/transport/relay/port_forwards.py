@@ -27,8 +27,8 @@ UNUSED_S: Final = 30.0  # between two reviews: a socket of ZeroMQ is connected, 
 Called = tuple[socket.socket, tuple[Hashable, ...]]  # a connection to a guest, and the owners of a pipe to it
 
 
-class _StandIn(Struct, eq=False):
-    place: tuple[str, int]
+class _PortForward(Struct, eq=False):
+    target: tuple[str, int]
     listener: socket.socket
     port: int
     is_used: bool = True  # since the last review
@@ -44,53 +44,53 @@ class PortForwards:
         self._call = call
         self._pipes = pipes
         self._tasks = tasks
-        self._open: dict[tuple[str, int], _StandIn] = {}
+        self._open: dict[tuple[str, int], _PortForward] = {}
         self._lock = threading.Lock()
-        self._reviewing: asyncio.TimerHandle | None = None
+        self._sweep_timer: asyncio.TimerHandle | None = None
 
     def port_for(self, host: str, port: int) -> int:
         """The local port that leads to this port of a guest. Safe on any thread. Raises ``OSError``."""
         with self._lock:
-            if (stand_in := self._open.get((host, port))) is None:
+            if (forward := self._open.get((host, port))) is None:
                 listener = own(socket.create_server((LOOPBACK, 0)))
-                stand_in = self._open[host, port] = _StandIn((host, port), listener, listener.getsockname()[1])
+                forward = self._open[host, port] = _PortForward((host, port), listener, listener.getsockname()[1])
                 with suppress(RuntimeError):  # the node has left
-                    self._pipes.loop.call_soon_threadsafe(self._start, stand_in)
-            stand_in.is_used = True
-            return stand_in.port
+                    self._pipes.loop.call_soon_threadsafe(self._start, forward)
+            forward.is_used = True
+            return forward.port
 
-    def _start(self, stand_in: _StandIn) -> None:
-        accepting = accept_all(stand_in.listener, partial(self._accept, stand_in))
-        stand_in.accepting = self._tasks.spawn(accepting, "stand-in")
-        self._reviewing = self._reviewing or self._pipes.loop.call_later(UNUSED_S, self.review)
+    def _start(self, forward: _PortForward) -> None:
+        accepting = accept_all(forward.listener, partial(self._accept, forward))
+        forward.accepting = self._tasks.spawn(accepting, "stand-in")
+        self._sweep_timer = self._sweep_timer or self._pipes.loop.call_later(UNUSED_S, self.sweep)
 
-    def review(self) -> None:
+    def sweep(self) -> None:
         """Close those that were not used since the last review."""
         with self._lock:
-            for place, stand_in in list(self._open.items()):
-                has_calls = stand_in.calling > 0 or stand_in in self._pipes.of_owner
-                if stand_in.accepting is not None and not (stand_in.is_used or has_calls):
-                    del self._open[place]
-                    stand_in.accepting.cancel()
-                stand_in.is_used = has_calls  # its socket may be about to connect again
-        self._reviewing = self._pipes.loop.call_later(UNUSED_S, self.review) if self._open else None
+            for target, forward in list(self._open.items()):
+                has_calls = forward.calling > 0 or forward in self._pipes.of_owner
+                if forward.accepting is not None and not (forward.is_used or has_calls):
+                    del self._open[target]
+                    forward.accepting.cancel()
+                forward.is_used = has_calls  # its socket may be about to connect again
+        self._sweep_timer = self._pipes.loop.call_later(UNUSED_S, self.sweep) if self._open else None
 
-    def _accept(self, stand_in: _StandIn, connection: socket.socket, _address: str) -> None:
-        stand_in.is_used = True
-        if stand_in.calling + self._pipes.of_owner[stand_in] >= MAX_CALLS:
+    def _accept(self, forward: _PortForward, connection: socket.socket, _address: str) -> None:
+        forward.is_used = True
+        if forward.calling + self._pipes.of_owner[forward] >= MAX_CALLS:
             release(connection)
         else:
-            stand_in.calling += 1
-            self._tasks.spawn(self._join(stand_in, connection), "call through a relay")
+            forward.calling += 1
+            self._tasks.spawn(self._join(forward, connection), "call through a relay")
 
-    async def _join(self, stand_in: _StandIn, connection: socket.socket) -> None:
+    async def _join(self, forward: _PortForward, connection: socket.socket) -> None:
         try:
             with suppress(OSError), released_on_failure(connection):
                 try:
-                    called, owners = await self._call(*stand_in.place)
+                    called, owners = await self._call(*forward.target)
                 except OSError:
                     await asyncio.sleep(FAILED_S)
                     raise
-                self._pipes.join(connection, called, self, stand_in, *owners)
+                self._pipes.join(connection, called, self, forward, *owners)
         finally:
-            stand_in.calling -= 1
+            forward.calling -= 1

@@ -40,15 +40,15 @@ from zmesh.transport.zeromq import CurveKeys
 class RelayLimits(Struct, frozen=True):
     """What others can make a relay spend."""
 
-    guests: int = 512
-    lines_of_name: int = 2  # a restarted guest, and its former process whose machine has not said so
+    relayed_nodes: int = 512
+    tunnels_per_name: int = 2  # a restarted guest, and its former process whose machine has not said so
     pipes: int = 8192
     pipes_of_member: int = 1024  # as the caller or as the guest, including those that are ringing
     handshakes: int = 512  # at the same time
     handshakes_from: int = 128  # the same, from one address: all nodes of an office may have one
     handshakes_per_s: int = 1000  # each takes about 0.3 ms
     handshake_s: float = 5.0
-    ring_s: float = 5.0
+    answer_s: float = 5.0
     silence_s: float = 30.0  # of a guest, which pings each second
 
 
@@ -60,9 +60,9 @@ class RelayRefused(ConnectionRefusedError):
         self.reply = reply
 
 
-class _Guest(Struct, frozen=True, eq=False):
+class _RelayedNode(Struct, frozen=True, eq=False):
     node_id: str
-    line: socket.socket
+    tunnel: socket.socket
     task: asyncio.Task[None] | None
 
 
@@ -85,11 +85,11 @@ class RelayServer:
         self._tasks = tasks
         self._incidents = incidents
         self._limits = limits
-        self._guests: dict[tuple[bytes, int], _Guest] = {}  # by hash of the name, and incarnation
-        self._rings: dict[int, tuple[_Guest, asyncio.Future[socket.socket]]] = {}
-        self._ringing: Counter[str] = Counter()  # by the names of callers and guests
+        self._relayed_nodes: dict[tuple[bytes, int], _RelayedNode] = {}  # by hash of the name, and incarnation
+        self._pending_calls: dict[int, tuple[_RelayedNode, asyncio.Future[socket.socket]]] = {}
+        self._pending_by_name: Counter[str] = Counter()  # by the names of callers and guests
         self._numbers = itertools.count(1)
-        self._greeted_from: Counter[str] = Counter()
+        self._handshakes_from: Counter[str] = Counter()
         self._second = 0.0
         self._accepted = 0
 
@@ -98,40 +98,42 @@ class RelayServer:
 
     def expel(self, node_id: str) -> None:
         """End all forwarding from and to a node."""
-        for place in [place for place, guest in self._guests.items() if guest.node_id == node_id]:
-            self._dismiss(place)
+        for node_key in [node_key for node_key, relayed in self._relayed_nodes.items() if relayed.node_id == node_id]:
+            self._close_tunnel(node_key)
         self._pipes.close_of(node_id)
 
-    async def ring(self, caller: str, name: bytes, incarnation: int, port: int) -> tuple[socket.socket, _Guest]:
+    async def call_node(
+        self, caller: str, name: bytes, incarnation: int, port: int
+    ) -> tuple[socket.socket, _RelayedNode]:
         """Have a guest open a connection that leads to one of its ports. Raises ``OSError``."""
-        guest = self._guests.get((name, incarnation))
-        if guest is None:
+        relayed = self._relayed_nodes.get((name, incarnation))
+        if relayed is None:
             raise RelayRefused(Reply.ABSENT)
-        names = Counter({caller, guest.node_id})
+        names = Counter({caller, relayed.node_id})
         limits = self._limits
-        if len(self._pipes) + len(self._rings) >= limits.pipes:
+        if len(self._pipes) + len(self._pending_calls) >= limits.pipes:
             raise self._full(f"{limits.pipes} connections")
         for each in names:
-            if self._pipes.of_owner[each] + self._ringing[each] >= limits.pipes_of_member:
+            if self._pipes.of_owner[each] + self._pending_by_name[each] >= limits.pipes_of_member:
                 raise self._full(f"{limits.pipes_of_member} connections of {each}")
         number = next(self._numbers)
         answer = self._pipes.loop.create_future()
-        self._rings[number] = guest, answer
-        self._ringing += names
+        self._pending_calls[number] = relayed, answer
+        self._pending_by_name += names
         try:
-            send_now(guest.line, encode_signal(RelaySignal(SignalKind.RING, port, number)))
-            async with asyncio.timeout(limits.ring_s):
+            send_now(relayed.tunnel, encode_signal(RelaySignal(SignalKind.INCOMING_CALL, port, number)))
+            async with asyncio.timeout(limits.answer_s):
                 connection = await answer
-            if self._guests.get((name, incarnation)) is not guest:  # dismissed since it has answered
+            if self._relayed_nodes.get((name, incarnation)) is not relayed:  # dismissed since it has answered
                 raise RelayRefused(Reply.ABSENT)
-            return connection, guest
+            return connection, relayed
         except BaseException:
             if answer.done() and not answer.cancelled() and answer.exception() is None:
                 release(answer.result())
             raise
         finally:
-            del self._rings[number]
-            self._ringing -= names
+            del self._pending_calls[number]
+            self._pending_by_name -= names
 
     def _full(self, what: str) -> RelayRefused:
         reason = f"this node relays for no more than {what}, and refuses further ones: let another member relay too"
@@ -144,10 +146,13 @@ class RelayServer:
         machine = machine_at(address)
         limits = self._limits
         now = self._pipes.loop.time()
-        if self._greeted_from.total() >= limits.handshakes or self._greeted_from[machine] >= limits.handshakes_from:
+        if (
+            self._handshakes_from.total() >= limits.handshakes
+            or self._handshakes_from[machine] >= limits.handshakes_from
+        ):
             release(connection)
         else:
-            self._greeted_from[machine] += 1
+            self._handshakes_from[machine] += 1
             self._tasks.spawn(self._serve_one(connection, address), "relayed connection")
         if now >= self._second + 1:
             self._second = now
@@ -176,7 +181,7 @@ class RelayServer:
             self._report_refusal(address, str(error))
             raise ConnectionAbortedError from error
         finally:
-            self._greeted_from -= Counter([machine_at(address)])
+            self._handshakes_from -= Counter([machine_at(address)])
 
     def _report_refusal(self, address: str, what: str) -> None:
         reason = f"a connection from {address} to this node's relay was refused: {what}"
@@ -189,59 +194,59 @@ class RelayServer:
 
     async def _grant(self, connection: socket.socket, key: bytes, request: RelayRequest) -> None:
         node_id = self._admitted(key)
-        if request.wish is RelayPurpose.STAY:
-            await self._keep_line(connection, key, request.number)
-        elif request.wish is RelayPurpose.CALL:
-            answer, guest = await self.ring(node_id, request.name, request.number, request.port)
+        if request.purpose is RelayPurpose.TUNNEL:
+            await self._serve_tunnel(connection, key, request.number)
+        elif request.purpose is RelayPurpose.CALL:
+            answer, relayed = await self.call_node(node_id, request.name, request.number, request.port)
             with released_on_failure(answer):
                 self._admitted(key)  # it may have been revoked meanwhile
                 send_now(connection, bytes([Reply.GRANTED]))
-            self._pipes.join(connection, answer, guest, *{guest.node_id, node_id})
+            self._pipes.join(connection, answer, relayed, *{relayed.node_id, node_id})
         else:
-            rung, waiting = self._rings.get(request.number, (None, None))
-            if rung is None or waiting is None or waiting.done() or rung.node_id != node_id:
+            callee, waiting = self._pending_calls.get(request.number, (None, None))
+            if callee is None or waiting is None or waiting.done() or callee.node_id != node_id:
                 raise RelayRefused(Reply.ABSENT)
             send_now(connection, bytes([Reply.GRANTED]))
             waiting.set_result(connection)
 
     # -- guests --------------------------------------------------------------------------------------------------------
 
-    async def _keep_line(self, line: socket.socket, key: bytes, incarnation: int) -> None:
+    async def _serve_tunnel(self, tunnel: socket.socket, key: bytes, incarnation: int) -> None:
         """Answer a guest's pings. It only ends by an exception."""
         node_id = self._admitted(key)
-        place = (name_hash(node_id), incarnation)
-        self._make_room(place)
-        guest = self._guests[place] = _Guest(node_id, line, asyncio.current_task())
+        node_key = (name_hash(node_id), incarnation)
+        self._make_room(node_key)
+        relayed = self._relayed_nodes[node_key] = _RelayedNode(node_id, tunnel, asyncio.current_task())
         try:
-            send_now(line, bytes([Reply.GRANTED]))
+            send_now(tunnel, bytes([Reply.GRANTED]))
             while self._name_of(key) == node_id:
                 async with asyncio.timeout(self._limits.silence_s):
-                    if await receive_exactly(line, len(PING)) != PING:
+                    if await receive_exactly(tunnel, len(PING)) != PING:
                         break
                 send_now(
-                    line,
-                    encode_signal(RelaySignal(SignalKind.BUSY if guest in self._pipes.of_owner else SignalKind.IDLE)),
+                    tunnel,
+                    encode_signal(RelaySignal(SignalKind.BUSY if relayed in self._pipes.of_owner else SignalKind.IDLE)),
                 )
             raise ConnectionAbortedError
         finally:
-            if self._guests.get(place) is guest:
-                self._dismiss(place)
+            if self._relayed_nodes.get(node_key) is relayed:
+                self._close_tunnel(node_key)
 
-    def _make_room(self, place: tuple[bytes, int]) -> None:
-        if place in self._guests:
-            self._dismiss(place)
-        of_name = [each for each in self._guests if each[0] == place[0]]
-        if len(of_name) >= self._limits.lines_of_name:
-            self._dismiss(of_name[0])
-        if len(self._guests) >= self._limits.guests:
-            raise self._full(f"{self._limits.guests} nodes")
+    def _make_room(self, node_key: tuple[bytes, int]) -> None:
+        if node_key in self._relayed_nodes:
+            self._close_tunnel(node_key)
+        of_name = [each for each in self._relayed_nodes if each[0] == node_key[0]]
+        if len(of_name) >= self._limits.tunnels_per_name:
+            self._close_tunnel(of_name[0])
+        if len(self._relayed_nodes) >= self._limits.relayed_nodes:
+            raise self._full(f"{self._limits.relayed_nodes} nodes")
 
-    def _dismiss(self, place: tuple[bytes, int]) -> None:
+    def _close_tunnel(self, node_key: tuple[bytes, int]) -> None:
         """End a guest's line, and its calls, so that the callers look for another way at once."""
-        guest = self._guests.pop(place)
-        self._pipes.close_of(guest)
-        for rung, waiting in self._rings.values():
-            if rung is guest and not waiting.done():
+        relayed = self._relayed_nodes.pop(node_key)
+        self._pipes.close_of(relayed)
+        for callee, waiting in self._pending_calls.values():
+            if callee is relayed and not waiting.done():
                 waiting.set_exception(RelayRefused(Reply.ABSENT))
-        if guest.task is not None and guest.task is not asyncio.current_task():
-            guest.task.cancel()
+        if relayed.task is not None and relayed.task is not asyncio.current_task():
+            relayed.task.cancel()

@@ -82,13 +82,13 @@ class RelayThread:
     """The parts of a node that concern relays. Its methods are for the control thread, unless they say otherwise."""
 
     def __init__(
-        self, node_id: str, keys: CurveKeys, incidents: IncidentLog, patience_s: float, limits: RelayLimits
+        self, node_id: str, keys: CurveKeys, incidents: IncidentLog, timeout_s: float, limits: RelayLimits
     ) -> None:
-        """``incidents`` is used on the relay's thread. ``patience_s``: see ``Tunnel``."""
+        """``incidents`` is used on the relay's thread. ``timeout_s``: see ``Tunnel``."""
         self.incidents = incidents
         self._node_id = node_id
         self._keys = keys
-        self._patience_s = patience_s
+        self._timeout_s = timeout_s
         self._limits = limits
         self._ports = OwnPorts("", 0)
         self._name_of: Callable[[bytes], str] = lambda key: ""
@@ -101,9 +101,9 @@ class RelayThread:
         self._tasks = Tasks(incidents)
         self._pipes: Pipes
         self._server: RelayServer
-        self._lines: dict[str, tuple[Tunnel, asyncio.Task[None]]] = {}
+        self._tunnels: dict[str, tuple[Tunnel, asyncio.Task[None]]] = {}
         self._offset = 0  # of the relay's port, once it is open
-        self._stand_ins: PortForwards
+        self._port_forwards: PortForwards
 
     def attach(
         self,
@@ -131,10 +131,10 @@ class RelayThread:
 
     def open_tunnel(self, relay: str, offset: int, incarnation: int) -> None:
         """Keep a line to a relay. It replaces the present one."""
-        self._soon(partial(self._hold, relay, offset, incarnation))
+        self._soon(partial(self._open_tunnel, relay, offset, incarnation))
 
     def close_tunnel(self, relay: str) -> None:
-        self._soon(partial(self._hang_up, relay))
+        self._soon(partial(self._close_tunnel, relay))
 
     def expel(self, node_id: str) -> None:
         """End all forwarding from and to a revoked node."""
@@ -150,7 +150,7 @@ class RelayThread:
 
     def endpoint_for(self, host: str, port: int) -> str:
         """Implements ``Proxy``."""
-        return endpoint_of(LOOPBACK, self._stand_ins.port_for(host, port))
+        return endpoint_of(LOOPBACK, self._port_forwards.port_for(host, port))
 
     async def call(self, host: str, port: int) -> socket.socket:
         """Implements ``Proxy``."""
@@ -180,7 +180,7 @@ class RelayThread:
             self._stopped, self._pipes = loop.create_future(), Pipes(loop)
             limits = replace(self._limits, pipes=min(self._limits.pipes, file_limit() // FILES_FOR_PIPE))
             self._server = RelayServer(self._keys, self._name_of, self._pipes, self._tasks, self.incidents, limits)
-            self._stand_ins = PortForwards(self._call, self._pipes, self._tasks)
+            self._port_forwards = PortForwards(self._call, self._pipes, self._tasks)
             self._thread = threading.Thread(target=self._run, args=(loop,), name="zmesh-relay", daemon=True)
             self._thread.start()
             self._loop = loop
@@ -204,21 +204,21 @@ class RelayThread:
         """This node's last frames, such as its goodbye, may still be in a pipe."""
         with suppress(TimeoutError):
             async with asyncio.timeout(LAST_FRAMES_S):
-                await self._pipes.ended(self._stand_ins)
+                await self._pipes.ended(self._port_forwards)
         await self._tasks.close()
         self._pipes.close()
 
-    def _hold(self, relay: str, offset: int, incarnation: int) -> None:
-        self._hang_up(relay)
-        line = Tunnel(relay, offset, incarnation, self._keys, self, self._pipes, self._tasks, self._patience_s)
-        self._lines[relay] = line, self._tasks.supervise("line to a relay", line.keep)
+    def _open_tunnel(self, relay: str, offset: int, incarnation: int) -> None:
+        self._close_tunnel(relay)
+        tunnel = Tunnel(relay, offset, incarnation, self._keys, self, self._pipes, self._tasks, self._timeout_s)
+        self._tunnels[relay] = tunnel, self._tasks.supervise("line to a relay", tunnel.run)
 
-    def _hang_up(self, relay: str) -> None:
-        if relay in self._lines:
-            self._lines.pop(relay)[1].cancel()
+    def _close_tunnel(self, relay: str) -> None:
+        if relay in self._tunnels:
+            self._tunnels.pop(relay)[1].cancel()
 
-    def tunnel_changed(self, line: Tunnel) -> None:
-        self._changed(line.relay, TunnelState(line.is_up, line.is_busy, line.failure))
+    def tunnel_changed(self, tunnel: Tunnel) -> None:
+        self._changed(tunnel.relay, TunnelState(tunnel.is_up, tunnel.is_busy, tunnel.failure))
 
     def find_relay(self, relay: str, offset: int) -> ControlAddress:
         route = self._route_to(relay)
@@ -226,12 +226,12 @@ class RelayThread:
             raise ConnectionAbortedError("this node cannot dial it")
         return replace(route, port=route.port - 1 + offset)
 
-    async def take_call(self, connection: socket.socket, port: int, line: Tunnel) -> None:
+    async def take_call(self, connection: socket.socket, port: int, tunnel: Tunnel) -> None:
         """A relay can only lead a call to the node's own ports."""
         with released_on_failure(connection):
             if port < PORTS_PER_NODE:
                 host = {"0.0.0.0": LOOPBACK, "::": LOOPBACK}.get(self._ports.host, self._ports.host)
-                self._pipes.join(connection, await dial(host, self._ports.first + port), line)
+                self._pipes.join(connection, await dial(host, self._ports.first + port), tunnel)
             elif port == self._ports.tls_offset and self.take_tls is not None:
                 self.take_tls(connection, str(connection.getpeername()[0]))
             else:
@@ -243,8 +243,8 @@ class RelayThread:
             raise ConnectionRefusedError
         name = name_hash(target.node_id)
         if target.via.relay == self._node_id:
-            connection, guest = await self._server.ring(self._node_id, name, target.incarnation, port)
-            return connection, (guest, target.node_id)
+            connection, relayed = await self._server.call_node(self._node_id, name, target.incarnation, port)
+            return connection, (relayed, target.node_id)
         relay = self.find_relay(target.via.relay, target.via.offset)
         return await ask_relay(self._keys, relay, RelayRequest(RelayPurpose.CALL, target.incarnation, port, name)), ()
 
