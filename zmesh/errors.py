@@ -33,7 +33,7 @@
     │   └── ProtocolViolation       bytes that the wire specification forbids
     └── InternalError               zmesh is at fault: please report it
 
-The three branches tell whose fault it is. Catch ``NetworkError`` for all of them.
+The three branches say who is at fault. Catch ``NetworkError`` for all of them.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class ConfigurationError(UsageError):
 
 
 class AddressInUse(ConfigurationError):
-    """Another program holds the port this node was told to listen on."""
+    """Another program holds the port that this node is configured to listen on."""
 
 
 class KeystoreError(ConfigurationError):

@@ -1,1 +1,22 @@
-"""base."""
+"""The foundation of zmesh: data types, settings, and helpers that every component uses.
+
+Nothing here knows about meshes, peers or agents beyond their plain data types, and nothing here imports another package
+of zmesh except ``zmesh.errors``. Put code here only if several components need it.
+
+    model.py        the public data types: agents, nodes, messages, shared values
+    config.py       ``NetworkConfig``, timings and presets, address parsing, settings from variables and files
+    records.py      what a node announces about itself to the other members
+    incidents.py    faults and refusals that an operator should know of, and the log that deduplicates them
+    statistics.py   counters and histograms, and their snapshots
+    limits.py       size limits of the wire protocol
+    wildcards.py    names with ``*`` and ``>``, and an index that matches them
+    backoff.py      exponential backoff with jitter
+    decoders.py     MessagePack decoders that are built on first use
+    etcd_client.py  a client of etcd, for strong keys and for discovery
+    public.py       gives public classes and functions the name of their public module
+    lazy.py         deferred imports, which keep the start of a program short
+    moved.py        former module paths, so that pickles of earlier releases still load
+    version.py      the version of zmesh
+    process/        this process and its operating system: event loop, tasks, timers, threads, forks
+    sqlite/         SQLite files with group commit, encryption, and reserved space for a full disk
+"""

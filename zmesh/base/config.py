@@ -64,7 +64,7 @@ class NetworkConfig:
 
     A setting that the program does not give is read from the ``ZMESH_*`` variables, which ``zmesh-node`` uses too, and
     then from the file named by ``ZMESH_CONFIG`` (docs/commands.md). If neither has it, the default below applies. Paths
-    and numbers may be given as text, and a list as one text with commas.
+    and numbers may be given as strings, and a list as one comma-separated string.
     """
 
     mesh: str | None = _unless_set(None)  # the mesh's name in the home directory; None: last joined, or the only one
@@ -102,7 +102,7 @@ class NetworkConfig:
     # Whether this node gets a vote in the strong store. False: never, as suits a laptop. True: it stays, and need not
     # prove that. None: if it seems to stay.
     voter: bool | None = _unless_set(None)
-    # The most voters of the strong store, an odd number; the largest of all nodes applies. None: five on as many
+    # The maximum number of voters, an odd number; the largest of all nodes applies. None: five on as many
     # machines, or three on one.
     voter_count: int | None = _unless_set(None)
     relay: bool = _unless_set(True)  # forward, unread, for members that cannot be dialled, such as those behind a NAT
@@ -227,7 +227,7 @@ class HeartbeatTimings(Struct, frozen=True):
 
     interval_s: float
     suspect_after_s: float  # after this, the node is asked for an answer, and its port is probed
-    accuse_after_s: float  # after this, the nodes that decide about removals are told
+    accuse_after_s: float  # after this, the nodes that decide about removals are notified
 
     def __post_init__(self) -> None:
         if not 0 < self.interval_s < self.suspect_after_s < self.accuse_after_s:
@@ -236,30 +236,30 @@ class HeartbeatTimings(Struct, frozen=True):
 
 @exported_from("zmesh")
 class Timings(Struct, frozen=True):
-    """How patient a node is, in seconds. The defaults are those of the preset ``lan``.
+    """The timeouts of a node, in seconds. The defaults are those of the preset ``lan``.
 
     The first three apply to meshes of up to 32 nodes. Larger meshes, and processes that are stopped while their machine
     still answers, have separate times in the preset. With your own ``Timings``, these are always the ``lan`` values,
     even with preset="wan", or your first three where these are longer.
 
-    A ``heartbeat_interval_s`` above 1 s slows the whole control plane by that factor: its waits for handshakes, answers
-    and further changes. That is for many nodes on few processors (docs/operate.md).
+    A ``heartbeat_interval_s`` above 1 s scales all timeouts of the control plane by that factor: those for handshakes,
+    answers and further changes. That is for many nodes on few CPUs (docs/operate.md).
     """
 
-    heartbeat_interval_s: float = 0.25  # a 100-byte frame per peer: 4 a second is nothing on a LAN
+    heartbeat_interval_s: float = 0.25  # a 100-byte frame per peer: 4 per second are negligible on a LAN
     suspect_after_s: float = 1.0  # of silence, four heartbeats: the node is asked for an answer, and its port is probed
     dead_after_s: float = 2.0  # of silence, unless its machine answers the probe; a killed process is noticed at once
     forget_after_s: float = 600.0  # how long dead nodes stay listed as DISCONNECTED
     resume_window_s: float = 30.0  # how long a silent peer's session is kept; then its messages are reported lost
     redial_interval_s: float = 2.0  # between connection attempts to an address that does not answer
-    redial_interval_max_s: float = 30.0  # the pause between attempts doubles up to this
-    # The least time that a node waits for an answer from a peer or server before it goes on without it. With 0, each
+    redial_interval_max_s: float = 30.0  # the maximum of the exponential backoff between attempts
+    # The minimum time that a node waits for an answer from a peer or server before it continues without. With 0, each
     # wait has its own limit, mostly of 1 to 5 s.
     least_wait_s: float = 0.0
 
 
 def timeout_scale_of(timings: Timings) -> float:
-    """The factor for the waits of the control plane, which are made for a heartbeat each second or more often."""
+    """The factor by which control-plane timeouts are scaled when the heartbeat interval exceeds 1 s."""
     return max(1.0, timings.heartbeat_interval_s)
 
 
@@ -293,17 +293,17 @@ class MembershipSettings(Struct, frozen=True):
     wide: HeartbeatTimings = HeartbeatTimings(1.0, 1.7, 2.4)  # in larger meshes, where each watches about eight
     near_size: int = 32
     quorum: int = 3  # observers that must agree in a wide mesh, so that two bad nodes cannot evict anybody
-    agreement: float = 0.75  # the share of the observers answering a steward that must agree
+    agreement: float = 0.75  # the fraction of the observers answering a view leader that must agree
     frozen_after_s: float = 8.0  # replaces accuse_after_s for a silent node whose machine still answers
     probe_wait_s: float = 0.6  # how long a machine may take to answer a probe of its port
-    ask_wait_s: float = 0.8  # how long a steward waits for the other observers, and for the accused node
-    hold_s: float = 2.5  # the longest time that a steward waits for undecided suspects
+    ask_wait_s: float = 0.8  # how long a view leader waits for the other observers, and for the accused node
+    hold_s: float = 2.5  # the longest time that a view leader waits for undecided suspects
     lossy_hold_s: float = 5.0  # the same for lossy links: they are not urgent, and waiting puts several into one view
-    takeover_s: float = 1.0  # how long each steward leaves a decision to the one before it
+    takeover_s: float = 1.0  # how long each view leader leaves a decision to the one before it
     batch_s: float = 0.05  # how long joins, leaves and changes wait, so that one view has several of them ...
     batch_max_s: float = 3.0  # ... and the longest wait while views follow each other quickly in a large mesh
     join_quiet_s: float = 0.5  # many joins wait until no further one has arrived for so long
-    timeout_scale: float = 1.0  # the factor for the protocol's other waits: see ``timeout_scale_of``
+    timeout_scale: float = 1.0  # the factor for the protocol's other timeouts: see ``timeout_scale_of``
     proposal_retry_s: float = 2.0
     hello_interval_s: float = 1.0  # while no member has admitted this node
     reunion_interval_s: float = 4.0  # between attempts to reach a removed member; half of it in large meshes
@@ -360,8 +360,12 @@ _SCALED_FIELDS = (
 
 
 def _adapted(settings: MembershipSettings, timings: Timings) -> MembershipSettings:
-    """A large mesh is at least as patient as its user wants a small one to be."""
-    wide = HeartbeatTimings(*map(max, structs.astuple(settings.wide), structs.astuple(_heartbeats(timings))))
+    """Adapt a preset to custom timings: no timeout of a large mesh is shorter than the user's for a small one."""
+    wide = HeartbeatTimings(
+        interval_s=max(settings.wide.interval_s, timings.heartbeat_interval_s),
+        suspect_after_s=max(settings.wide.suspect_after_s, timings.suspect_after_s),
+        accuse_after_s=max(settings.wide.accuse_after_s, timings.dead_after_s),
+    )
     scaled = {name: getattr(settings, name) * timeout_scale_of(timings) for name in _SCALED_FIELDS.split()}
     return structs.replace(settings, wide=wide, **scaled)
 
@@ -466,7 +470,7 @@ def parse_peer_address(address: str) -> tuple[str, int]:
 
 
 def parse_peer_addresses(addresses: object, source: str) -> tuple[str, ...]:
-    """Parse the addresses of other nodes, given as a list or as one text.
+    """Parse the addresses of other nodes, given as a list or as one string.
 
     Raises ``ConfigurationError`` with the source.
     """
@@ -538,7 +542,8 @@ def _parse_consul_address(address: str) -> ConsulAddress:
     if match is None:
         raise ConfigurationError(f"the address of a Consul is written as {_CONSUL_FORM}")
     host, port = _server(match["host"], _CONSUL_PORT, "a Consul", _CONSUL_FORM)
-    return ConsulAddress(f"http{match['scheme'][6:]}://{host}:{port}", unquote(match["token"] or ""))
+    scheme = "https" if match["scheme"] == "consuls" else "http"
+    return ConsulAddress(f"{scheme}://{host}:{port}", unquote(match["token"] or ""))
 
 
 def _parse_dns_address(address: str) -> DnsAddress:
@@ -590,7 +595,9 @@ def _advertised_form(text: str) -> str:
 
 def _advertised(text: str) -> str:
     host, port = parse_advertised(text)
-    return host if port is None else f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    if port is None:
+        return host
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def _check_host(host: str, what: str) -> None:
@@ -682,8 +689,8 @@ class Setting(Struct, frozen=True):
     metavar: str = ""
     choices: tuple[str, ...] = ()
     in_file: bool = True
-    separator: str = ","  # between the items of a list that is given as one text: a regular expression
-    # Converts a text, or each item of a list. Raises ``ConfigurationError``.
+    separator: str = ","  # between the items of a list that is given as one string: a regular expression
+    # Converts a string, or each item of a list. Raises ``ConfigurationError``.
     parse: Callable[[str], str] = str
 
     @property
@@ -697,16 +704,17 @@ class Setting(Struct, frozen=True):
         return "ZMESH_" + self.key.upper()
 
     def read(self, value: object, source: str) -> Value:
-        """Convert a value, which may be text or have its type already.
+        """Convert a value, which may be a string or have its type already.
 
         Raises ``ConfigurationError`` with the source.
         """
+        items = _items(value, self.separator) if self.kind is ValueKind.LIST else None
         match self.kind:
             case ValueKind.TEXT if isinstance(value, str):
                 return self._parsed(value, source)
             case ValueKind.DIRECTORY if isinstance(value, str | os.PathLike):
                 return _directory(os.fspath(value), source)
-            case ValueKind.LIST if (items := _items(value, self.separator)) is not None:
+            case ValueKind.LIST if items is not None:
                 return tuple(self._parsed(item, source) for item in items)
             case ValueKind.TEXT | ValueKind.DIRECTORY | ValueKind.LIST:
                 # Do not show the value: it may be a join string, which is a secret.
@@ -748,7 +756,7 @@ def user_path(text: str) -> Path:
 
 
 def _items(value: object, separator: str) -> list[str] | None:
-    """The items of a list, or of one text with separators; None for any other value."""
+    """The items of a list, or of one string with separators; None for any other value."""
     texts = [value] if isinstance(value, str) else value
     if not isinstance(texts, Iterable) or isinstance(texts, bytes | Mapping):
         return None
@@ -759,7 +767,7 @@ def _items(value: object, separator: str) -> list[str] | None:
 
 
 def positive(value: Any) -> float:
-    """Convert a number or text to a finite number above zero. Raises ``ValueError`` or ``TypeError``."""
+    """Convert a number or string to a finite number above zero. Raises ``ValueError`` or ``TypeError``."""
     number = float(value)
     if isinstance(value, bool) or not 0 < number < math.inf:
         raise ValueError(value)
@@ -767,7 +775,7 @@ def positive(value: Any) -> float:
 
 
 def count(value: Any) -> int:
-    """Convert a number or text to a whole number above zero. Raises ``ValueError`` or ``TypeError``."""
+    """Convert a number or string to a whole number above zero. Raises ``ValueError`` or ``TypeError``."""
     if (number := _size(value)) == 0:
         raise ValueError(value)
     return number
@@ -830,7 +838,7 @@ def _origin(text: str) -> str:
 
 
 def _validated_by(parse: Callable[[str], object]) -> Callable[[str], str]:
-    """A parser that validates a text with ``parse``, and returns the text without surrounding blanks."""
+    """A parser that validates a string with ``parse``, and returns the string without surrounding whitespace."""
 
     def validate(text: str) -> str:
         parse(text.strip())

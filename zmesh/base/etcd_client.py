@@ -1,6 +1,7 @@
-"""A client of etcd 3 over its JSON gateway, for strong keys (``zmesh/state/strong/etcd_store.py``) and for discovery.
+"""A client of etcd 3 over its JSON gateway, for strong keys (``state/strong/etcd_store.py``) and for discovery.
 
-The file has the requests to the members of a cluster, the meaning of their errors, and etcd's messages.
+``EtcdClient`` sends each request to one member of the cluster, and fails over to the next. The rest of the file maps
+etcd's errors to those of zmesh, and defines etcd's messages.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ RETRY: Final = Backoff(0.02, 0.5)  # before the next round, if no member has ans
 QUIET_S: Final = 3.0  # without data on a stream, before its member is checked
 MAX_REQUESTS: Final = 256  # at the same time, each on its own connection; further ones wait
 ELECTION_S: Final = 3.0  # without a leader, before requests fail: most elections are shorter
-FORGET_S: Final = 30.0  # without requests, after which the time without a leader is measured anew
+FORGET_S: Final = 30.0  # without requests, after which the time without a leader is measured from zero
 RENEWED_AT_ONCE: Final = 16  # leases in one request: they fit into the 512 bytes that etcd reads first
 # A watch sends nothing. Without these probes, a firewall may forget its connection, and it would wait for ever.
 PROBES: Final = {"idle_s": 10, "interval_s": 5, "probes": 3}
@@ -61,7 +62,8 @@ HEADERS: Final = {"Grpc-Metadata-hasleader": "true"}
 def _probe(response: aiohttp.ClientResponse) -> None:
     """Let the system find out when the connection of a silent stream is gone."""
     transport = response.connection.transport if response.connection is not None else None
-    if transport is not None and (connection := transport.get_extra_info("socket")) is not None:
+    connection = transport.get_extra_info("socket") if transport is not None else None
+    if connection is not None:
         keep_alive(connection, **PROBES)
 
 
@@ -70,9 +72,12 @@ def _describe(reasons: Reasons) -> str:
 
 
 class EtcdClient:
-    """Sends requests to the members of a cluster in turn, until one answers or the time is over.
+    """Sends requests to the members of an etcd cluster, and fails over until one answers or the time is over.
 
-    The header ``hasleader`` makes a member without a leader fail at once, because another member may have one.
+    The client stays with one member until a request fails there, and then moves to the next. After a round in which no
+    member has answered, it backs off and doubles the timeout of each attempt. A request may therefore take effect more
+    than once. The header ``hasleader`` makes a member without a leader fail at once, because another member may have
+    one.
     """
 
     def __init__(
@@ -123,7 +128,7 @@ class EtcdClient:
         return decode(await self.ask_for_bytes(path, encode(request), timeout_s), kind)
 
     async def ask_for_bytes(self, path: str, request: bytes, timeout_s: float) -> bytes:
-        """Like ``ask``, with JSON for the question and the answer."""
+        """Like ``ask``, with JSON for the request and the response."""
         self._check_open()
         reasons: Reasons = {}
         try:
@@ -169,7 +174,8 @@ class EtcdClient:
         self._leaderless_at = now
         if now - self._leaderless_since > max(ELECTION_S, self._least_wait_s):
             raise MinorityPartition(
-                f"etcd has had no leader for a long time: start its missing members ({_describe(reasons)}){self._if_silent}"
+                f"etcd has had no leader for a long time: start its missing members ({_describe(reasons)})"
+                f"{self._if_silent}"
             )
 
     async def _ask_one(self, endpoint: str, path: str, request: bytes, timeout_s: float) -> bytes:
@@ -532,8 +538,8 @@ def _unavailable(endpoint: str, error: Exception) -> MemberUnavailable:
 # -- etcd's messages ---------------------------------------------------------------------------------------------------
 #
 # Names and fields are those of etcd (api/etcdserverpb/rpc.proto), as far as they are used here. Bytes are sent as
-# base64 and numbers as text; msgspec converts both. etcd reads a missing number as 0, but a comparison with a missing
-# operand compares with nothing. Therefore operands are None or sent, even if they are 0.
+# base64 and numbers as strings; msgspec converts both. etcd reads a missing number as 0, but a comparison with a
+# missing operand compares with nothing. Therefore operands are None or sent, even if they are 0.
 
 MAX_SHOWN: Final = 200
 
@@ -732,7 +738,7 @@ class EtcdFailure(_Response):
 
 
 class Failed(_Response):
-    """An error answer. ``error`` is a text, or the whole failure in the answer to a stream of requests."""
+    """An error answer. ``error`` is a string, or the whole failure in the answer to a stream of requests."""
 
     error: EtcdFailure | str = ""
 

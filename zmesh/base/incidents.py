@@ -1,7 +1,8 @@
-"""Incidents: refusals, dropped frames and faults that an operator should hear of.
+"""Incidents: refusals, dropped frames and faults that an operator should know of.
 
-Every part reports to an ``IncidentLog``. On the event loop that is ``NodeContext.incidents``. The sockets have logs of
-their own, whose incidents reach the loop as notices. All of them end in ``Node._report``.
+Every component reports to an ``IncidentLog``. On the event loop, that is the ``incidents`` of the node's context. The
+control thread and the relay thread have their own logs, whose incidents are passed to the loop. There the node logs
+them, and publishes them to the program.
 """
 
 from __future__ import annotations
@@ -29,9 +30,9 @@ class IncidentKind(enum.StrEnum):
     NOBODY_ANSWERED = "nobody_answered"  # no node answered at the given addresses while this node joined
     NOBODY_FOUND = "nobody_found"  # no node answers at the remembered addresses of members
     SEED_UNANSWERED = "seed_unanswered"  # a given address does not answer, and is tried again
-    DISCOVERY_FAILED = "discovery_failed"  # a way to find other nodes does not work
-    NOT_ADVERTISED = "not_advertised"  # a mapped port that this node was told to announce leads to another program
-    UNUSABLE_ADDRESS = "unusable_address"  # this node was told to announce an address that others cannot dial
+    DISCOVERY_FAILED = "discovery_failed"  # a discovery method does not work
+    NOT_ADVERTISED = "not_advertised"  # a mapped port that this node is configured to announce leads to another program
+    UNUSABLE_ADDRESS = "unusable_address"  # this node is configured to announce an address that others cannot dial
     ADDRESSES_UNREADABLE = "addresses_unreadable"  # the file with the addresses of members cannot be read
     ADDRESSES_NOT_STORED = "addresses_not_stored"  # the file with the addresses of members cannot be written
     OTHER_MESH = "other_mesh"  # another mesh is nearby, or a peer sent a ruling or a policy of another mesh
@@ -39,7 +40,7 @@ class IncidentKind(enum.StrEnum):
 
     # Connections
     ONE_SIDED = "one_sided"  # a peer reaches this node, but this node cannot reach the peer
-    NOT_DIALLED = "not_dialled"  # this node reaches a peer, but the peer has no way back, not even through a relay
+    NOT_DIALLED = "not_dialled"  # this node reaches a peer, but the peer has no path back, not even through a relay
     RELAY_FULL = "relay_full"  # this node cannot relay for more nodes or connections
     LINK_STALLED = "link_stalled"  # a peer sends heartbeats, but acknowledges no message
     GROUPS_STALLED = "groups_stalled"  # a peer sends heartbeats, but what it publishes to groups does not arrive
@@ -67,7 +68,7 @@ class IncidentKind(enum.StrEnum):
     RENUMBERED = "renumbered"  # the mesh remembered a later start of this node, which took a greater incarnation
     RENUMBERING_FAILED = "renumbering_failed"  # this node needs a greater incarnation, and cannot store it
     RECORD_TOO_LARGE = "record_too_large"  # this node's agents do not fit into its record
-    VIEW_TOO_LARGE = "view_too_large"  # news about members does not fit into a control frame
+    VIEW_TOO_LARGE = "view_too_large"  # a membership update does not fit into a control frame
     WRONG_CLOCK = "wrong_clock"  # the clocks of two machines differ by minutes
     ENROLMENT_FAILED = "enrolment_failed"  # a machine with a join string could not be admitted
     CERTIFICATE_EXPIRES = "certificate_expires"  # this machine's certificate ends soon, or has ended
@@ -75,7 +76,7 @@ class IncidentKind(enum.StrEnum):
     RENEWAL_FAILED = "renewal_failed"  # this node's certificate could not be renewed
     RENEWAL_REFUSED = "renewal_refused"  # this node did not renew the certificate of another machine
     UNUSABLE_CERTIFICATE = "unusable_certificate"  # the gateway cannot use its changed certificate file
-    REVOKED = "revoked"  # a node was taken out of the mesh
+    REVOKED = "revoked"  # a node was revoked
     REINSTATED = "reinstated"  # a revoked node may join again
     INVENTORY_NOT_STORED = "inventory_not_stored"  # contacts with other machines could not be written to the disk
     RULINGS_NOT_STORED = "rulings_not_stored"  # revocations could not be written to the disk
@@ -163,8 +164,8 @@ class IncidentKind(enum.StrEnum):
     FORGED_POLICY = "forged_policy"  # a policy has a false signature
     FORGED_RECORD = "forged_record"  # a node's record belongs to another node, or to another start
     FORGED_RULING = "forged_ruling"  # a ruling has no valid signature of the authority
-    MALFORMED_FRAME = "malformed_frame"  # a frame cannot be decoded, or is out of place
-    MALFORMED_NOTE = "malformed_note"  # a note from node to node cannot be decoded
+    MALFORMED_FRAME = "malformed_frame"  # a frame cannot be decoded, or is unexpected
+    MALFORMED_NOTE = "malformed_note"  # a control message between nodes cannot be decoded
     MALFORMED_POST = "malformed_post"  # a durable message cannot be decoded
     MALFORMED_TREE = "malformed_tree"  # a message of the broadcast trees is invalid
     MALFORMED_POLICY = "malformed_policy"  # a signed policy cannot be decoded
@@ -190,7 +191,12 @@ class Incident(Struct, frozen=True, kw_only=True):
 
 
 class IncidentLog:
-    """Counts every incident, and reports the first of each kind and source. Used on one thread."""
+    """Counts every incident, and reports the first of each kind and source. Used on one thread.
+
+    A fault often repeats, and a stranger can cause any number of refusals, so reporting each one would flood the log.
+    ``report`` is for single events. ``begin`` and ``end`` are for a fault that lasts, which ``problems`` lists
+    meanwhile.
+    """
 
     def __init__(self, notify: Callable[[Incident], None]) -> None:
         self._notify = notify
@@ -202,7 +208,7 @@ class IncidentLog:
     def report(self, kind: IncidentKind, *, source: str, reason: str, always: bool = False) -> bool:
         """Count an incident, and report it if it is new. Returns whether it was reported.
 
-        A caller that knows itself what is news passes ``always``: its incident stands alone, and is not counted.
+        A caller that deduplicates by itself passes ``always``: its incident is reported each time, and not counted.
         """
         if always:
             self._notify(Incident(kind=str(kind), reason=reason, source=source, count=1))
@@ -219,9 +225,11 @@ class IncidentLog:
         if source in lasting and (is_quiet or lasting[source].count):
             lasting[source] = replace(lasting[source], reason=reason)
         elif source in lasting or len(lasting) < MAX_SOURCES:
-            self._counts.update(() if is_quiet else (kind,))
-            count = 0 if is_quiet else self._counts[kind]
-            (wall_ms, _) = message_sources.get()
+            count = 0
+            if not is_quiet:
+                self._counts[kind] += 1
+                count = self._counts[kind]
+            wall_ms, _ = message_sources.get()
             lasting[source] = Incident(
                 kind=str(kind), reason=reason, source=source, count=count, at_ms=wall_ms(), is_lasting=True
             )
@@ -247,10 +255,7 @@ class IncidentLog:
             del reported[source]
 
     def report_nameless(self, kind: IncidentKind, *, reason: str) -> None:
-        """Count an incident with an unknown source.
-
-        ``flush_nameless`` reports it, unless its kind was reported before.
-        """
+        """Count an incident with an unknown source. ``flush_nameless`` reports it, if it is the first of its kind."""
         self._counts[kind] += 1
         self._nameless.setdefault(kind, reason)
 

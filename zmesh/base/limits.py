@@ -34,17 +34,17 @@ WIRE_VERSION: Final = 1
 # frames grow in a burst of larger messages.
 FRAME_BYTES: Final = 64 * KIB
 
-# Answers are sent after this many, so that requester and responder work in parallel instead of taking turns. With 1,000
-# requests in flight, 128 answers a frame gave 85 % of the requests a second, 64 gave 60 %, full frames of 64 KiB 85 %.
+# Answers are sent after this many, so that requester and responder work in parallel instead of alternating. With 1,000
+# requests in flight, 128 answers per frame gave 85 % of this throughput, 64 gave 60 %, full frames of 64 KiB 85 %.
 ANSWERS_IN_FRAME: Final = 256
 
 # A payload up to this size is copied into its frame. A larger one is sent as its own part, which saves two copies.
 INLINE_BYTES: Final = 16 * KIB
 
-# A longer payload is split into chunks of this size, so that other messages get a turn.
+# A longer payload is split into chunks of this size, so that other messages can be sent in between.
 ATTACHMENT_BYTES: Final = MIB
 
-# The last or only chunk takes a small rest with it. Arrays and blocks often have whole MiB, and then get a header.
+# The last or only chunk takes a small remainder with it. Arrays and blocks often have whole MiB, and then get a header.
 LAST_CHUNK_BYTES: Final = ATTACHMENT_BYTES + INLINE_BYTES
 
 # ZMQ_MAXMSGSIZE: a chunk, or a frame that its last payload overfilled, and some slack.

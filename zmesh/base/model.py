@@ -194,7 +194,7 @@ class NodeInfo(msgspec.Struct, kw_only=True, frozen=True):
     connection: str = ""
     has_left: bool = False  # whether it left the mesh itself, if ``status`` is DISCONNECTED
     relays: tuple[str, ...] = ()  # the members that forward to it, because some nodes cannot dial it
-    relay: str = ""  # the one of them through which this node reaches it, which may be this node; "" for a direct way
+    relay: str = ""  # the one of them through which this node reaches it, which may be this node; "" for a direct path
 
 
 @exported_from("zmesh")
@@ -212,7 +212,7 @@ class MeshStatus(msgspec.Struct, kw_only=True, frozen=True):
     missing: tuple[MissingNode, ...] = ()  # the unreachable nodes, sorted by name
     since_ms: int = 0  # when the mesh was last cut or became whole again, in ms since the epoch; 0: it was never cut
     # Whether enough of the nodes that store the strong keys can be reached. None if there are no strong keys, if an
-    # etcd stores them, or if this node cannot tell.
+    # etcd stores them, or if this node does not know.
     has_majority: bool | None = None
 
     @property

@@ -63,7 +63,7 @@ class Counters(msgspec.Struct):
     dropped_stale: int = 0  # from a past incarnation
     dropped_malformed: int = 0  # they violated the protocol
     dropped_wrong_version: int = 0  # of a protocol version that this node does not support
-    dropped_posted: int = 0  # Posts to a node that stores no durable messages; the sender still has them
+    dropped_posted: int = 0  # durable batches for a node that stores none; the sender still has them
     dropped_unauthenticated: int = 0  # without an authenticated sender
     connections_cut: int = 0  # because the peer violated the protocol
     lost_refused: int = 0  # messages that the mesh's policy does not allow
@@ -163,9 +163,8 @@ class Statistics(Counters, frozen=True):  # type: ignore[misc]  # a dataclass co
     # The time from a request to its answer. If several answers arrive together, one is measured and counted for all.
     # Streams, and requests with ``on_progress`` or ``idle_timeout_s``, are left out.
     request_times: Durations = Durations()
-    loop_delays: Durations = (
-        Durations()
-    )  # how late the event loop ran a timer, measured up to 50 times a second, at rest once
+    # how late the event loop ran a timer, measured up to 50 times per second, and once per second when idle
+    loop_delays: Durations = Durations()
     nodes_missing: int = 0  # nodes that cannot be reached from this one: see ``network.coordinator.status()``
     is_in_minority: bool = False  # too few of the nodes with the strong keys can be reached: strong calls are refused
     refused_by_policy: int = 0  # messages and other acts that the policy in force has refused here
@@ -178,7 +177,7 @@ class Statistics(Counters, frozen=True):  # type: ignore[misc]  # a dataclass co
     jobs_failed: int = 0  # jobs that have failed on this node, after all their retries
 
 
-# A superseded message is dropped at its receiver's wish, and is no sign of a fault.
+# A superseded message is dropped at its receiver's request, and is no sign of a fault.
 FAULTY_LOSSES: Final = tuple(
     name for name in Statistics.__struct_fields__ if name.startswith("lost_") and name != "lost_superseded"
 )
@@ -195,7 +194,7 @@ class NodeActivity(Struct, frozen=True, kw_only=True):
     # handled.
     agents: dict[int, tuple[int, int]] = {}  # the 100 agents with the most
     # What ``AgentNetwork.problems`` returns there; None if the node runs an earlier version. If a policy does not let
-    # this node ``administer``, only their kinds and times are told.
+    # this node ``administer``, only their kinds and times are reported.
     problems: list[Incident] | None = None
     failures: dict[int, int] = {}  # by agent id: handlers that raised, and requests that timed out in it; 100 at most
     # The last different errors of those agents, newest first: the agent's id, the time in ms since the epoch, and the

@@ -1,4 +1,9 @@
-"""Was in broadcast."""
+"""Names of groups, and the wildcard patterns that match them.
+
+A name consists of tokens separated by dots. Patterns work as in NATS subjects: ``*`` matches exactly one token, ``>``
+is the last token of its pattern and matches one or more. A token that merely contains one of these characters is an
+ordinary token here. Users cannot create one (``zmesh.messaging.validation``), as they would mean it as a pattern.
+"""
 
 from __future__ import annotations
 
@@ -6,12 +11,6 @@ from collections.abc import Hashable
 from typing import Final, Generic, TypeVar
 
 from msgspec import Struct, field
-
-# -- names and patterns of groups --------------------------------------------------------------------------------------
-#
-# A name consists of tokens separated by dots. Patterns work as in NATS subjects: ``*`` matches exactly one token, ``>``
-# is the last token of its pattern and matches one or more. A token that merely contains one of these characters is an
-# ordinary token here. Users cannot create one (``zmesh.messaging.validation``), as they would mean it as a pattern.
 
 ONE: Final = "*"
 REST: Final = ">"

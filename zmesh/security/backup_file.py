@@ -36,7 +36,7 @@ T = TypeVar("T")
 FORMAT: Final = 1
 PIECE_BYTES: Final = 1024 * 1024
 MAX_FRAME_BYTES: Final = PIECE_BYTES + 64  # with the nonce and the tag
-MAX_DEPTH: Final = 16  # parts of a path; it ends a circle of links too
+MAX_DEPTH: Final = 16  # parts of a path; it also ends a cycle of symbolic links
 HASH_BYTES: Final = 32
 _LENGTH: Final = struct.Struct("!I")
 _FIRST_LINE: Final = re.compile(rb"zmesh backup (\d{1,6})\n")
@@ -54,6 +54,8 @@ class BackupHeader(Struct, frozen=True, kw_only=True):
 
 
 class BackupEntry(Struct, frozen=True):
+    """The description of one file in a backup."""
+
     path: str  # below the mesh's directory
     size: int
     changed_ms: int
@@ -73,7 +75,7 @@ def _json(value: Struct) -> bytes:
 
 
 class BackupWriter:
-    """Raises ``OSError``."""
+    """Writes a backup: the header at once, then ``add`` for each file, then ``end``. Raises ``OSError``."""
 
     def __init__(self, file: BinaryIO, header: BackupHeader, key: StorageKey | None) -> None:
         self._file = file
@@ -104,7 +106,10 @@ class BackupWriter:
 
 
 class BackupReader:
-    """Raises ``JournalError`` for what is no backup or not a whole one, and ``OSError``."""
+    """Checks a backup, and reads its files.
+
+    Raises ``JournalError`` for a file that is no backup or is incomplete, and ``OSError``.
+    """
 
     def __init__(self, file: BinaryIO, name: Path) -> None:
         """Reads the whole file for its checksum, so that damage is never mistaken for a wrong key."""
@@ -130,7 +135,10 @@ class BackupReader:
         left = self._file.seek(0, os.SEEK_END) - 2 * HASH_BYTES
         digest = hashlib.blake2b(digest_size=HASH_BYTES)
         self._file.seek(0)
-        while left > 0 and (piece := self._file.read(min(left, PIECE_BYTES))):
+        while left > 0:
+            piece = self._file.read(min(left, PIECE_BYTES))
+            if not piece:
+                break
             digest.update(piece)
             left -= len(piece)
         if self._file.read(HASH_BYTES) != digest.digest():
@@ -162,7 +170,8 @@ class BackupReader:
 
     def _read_frame(self) -> bytes:
         head = self._file.read(_LENGTH.size)
-        if len(head) < _LENGTH.size or (size := _LENGTH.unpack(head)[0]) > MAX_FRAME_BYTES:
+        size = _LENGTH.unpack(head)[0] if len(head) == _LENGTH.size else None
+        if size is None or size > MAX_FRAME_BYTES:
             raise self.damaged("a part of it has an impossible length")
         return self._file.read(size)
 

@@ -99,7 +99,8 @@ def combined(parts: Iterable[InventoryRecords], now_ms: int) -> InventoryRecords
     invitations: dict[str, InvitationEntry] = {}
     for part in parts:
         for machine in part.machines:
-            known = machines.get(key := (machine.name, machine.holder))
+            key = (machine.name, machine.holder)
+            known = machines.get(key)
             machines[key] = machine if known is None else known.joined(machine)
         for invitation in part.invitations:
             invitations[invitation.label] = invitations.get(invitation.label, invitation).joined(invitation)
@@ -135,7 +136,8 @@ class InventoryFile:
         lock.acquire(LOCK_TIMEOUT_S)
         try:
             before = self.read()
-            if _differ(before, after := combined((before, records), now_ms), slack_ms):
+            after = combined((before, records), now_ms)
+            if _differ(before, after, slack_ms):
                 save(self._path, after)
         finally:
             lock.release()

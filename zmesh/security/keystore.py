@@ -10,7 +10,7 @@
         ledger.msgpack         certificates and invitations that this machine has issued
     HOME/MESH/tokens.msgpack   hashes of the tokens for this machine's gateways (tokens.py)
     HOME/MESH/reserve          space for starting on a full disk (base/sqlite/reserve.py)
-    HOME/MESH/audit/           the audit log of this machine and its nodes (audit.py)
+    HOME/MESH/audit/           the audit log of this machine and its nodes (auditing/log.py)
     HOME/MESH/nodes/NAME/
         identity.msgpack       the node's keys and certificate
         lock                   locked while the node runs
@@ -109,7 +109,7 @@ from zmesh.security.rulings_file import Rulings
 
 logger = logging.getLogger("zmesh")
 
-# how long before its expiry a certificate should be renewed: its machine is told, and may enrol again
+# how long before its expiry a certificate should be renewed: its machine is warned, and may enrol again
 RENEW_AHEAD_MS = 30 * DAY_MS
 CLIENT_LIFE_MS = 2 * DAY_MS  # commands run for seconds; the rest allows for clocks that are wrong
 SERIAL_BYTES = 7  # of certificates that a machine signs; random, and long enough to be unique
@@ -132,6 +132,10 @@ JOURNAL = "messages.sqlite"
 @exported_from("zmesh.security")
 class Keystore:
     """The keys of one mesh in one home directory. Its methods block on the disk.
+
+    A keystore makes a machine a member. ``found`` creates a new mesh, and ``save_enrolled`` stores the admission to an
+    existing one. A starting node then calls ``claim``, which gives it a name, keys and a certificate that no other
+    process uses. Several processes may use the same directory at once.
 
     ``mesh`` is the name of the directory, which may differ from that of the mesh. Every method raises ``KeystoreError``
     if files are missing or damaged, belong to another user, or are open to other users.
@@ -436,8 +440,11 @@ class Keystore:
         found = []
         for node in self.running():
             data = read_private(self._nodes.path(node.node_id) / GATEWAY)
+            if data is None:
+                continue
             with suppress(ValueError, KeyError, TypeError):  # a damaged file is ignored
-                if data is not None and (content := json.loads(data))["pid"] == node.pid:
+                content = json.loads(data)
+                if content["pid"] == node.pid:
                     found.append(str(content["url"]))
         return found
 
@@ -527,7 +534,8 @@ class Keystore:
         """
         mesh = MeshFile(self._name, enrolled.authority_public, enrolled.gate_secret)
         node = StoredNode(enrolled.name, enrolled.keys, enrolled.certificate)
-        if self.exists() and (mine := self._mesh()).authority_public != enrolled.authority_public:
+        mine = self._mesh() if self.exists() else None
+        if mine is not None and mine.authority_public != enrolled.authority_public:
             self._check_replaceable(mine, enrolled.authority_public)
             aside = f"{self._name}{ASIDE}{mesh_id_of(mine.authority_public)[:8]}"
             with explained("rename", self._directory):
@@ -826,7 +834,8 @@ class NodeStore:
             return None
         try:
             content = json.loads(data)
-            addresses, relays = tuple(map(str, content["addresses"])), tuple(map(str, content.get("relays", ())))
+            addresses = tuple(map(str, content["addresses"]))
+            relays = tuple(map(str, content.get("relays", ())))
             return RunningNode(name, int(content["pid"]), addresses, relays, str(content.get("no_way", "")))
         except (ValueError, KeyError, TypeError):
             raise KeystoreError(f"the file {path} is damaged: remove it") from None
@@ -905,7 +914,9 @@ class NodeIssuer:
         """This machine's share in the authority, if it has one."""
         for name in self.own_names():
             node = self._nodes.load(name)
-            if node is not None and (certificate := self.given(node)):
+            if node is None:
+                continue
+            if certificate := self.given(node):
                 return Share(name, node.keys.signing_seed, certificate)
         return None
 
@@ -1028,10 +1039,11 @@ class NodeIssuer:
         if "/" in name:
             issuer = self._certified(name.partition("/")[0], now_ms)
             return self._delegate(issuer, name, keys, now_ms, MAX_DELEGATED_LIFE_MS)
-        if stored is not None and (given := self.given(stored)):
-            return given
-        if stored is not None and (self._authority is None or not self._needs_renewal(stored, now_ms)):
-            return stored.certificate
+        if stored is not None:
+            if given := self.given(stored):
+                return given
+            if self._authority is None or not self._needs_renewal(stored, now_ms):
+                return stored.certificate
         if self._authority is not None:
             return self._authority.issue(name, keys.curve_public, keys.signing_public, now_ms)
         names = self._enrolled_names(now_ms)

@@ -141,7 +141,7 @@ class Rulings:
         self._book = RulingBook()
         self.policy: SignedPolicy | None = None
         self.history = PolicyHistory(path.with_name("policies") if path is not None else None)
-        self._members: dict[str, bytes] = {}  # by machine: the certificate that was noted last
+        self._members: dict[str, bytes] = {}  # by machine: the certificate that was recorded last
         self._seen: tuple[int, int, int] | None = None  # inode, size and time of the file that was read last
         self.refresh()
 
@@ -154,9 +154,10 @@ class Rulings:
     def digest(self) -> int:
         """A digest of the rulings and the policy. It is equal on nodes that have the same ones, and never 0."""
         policy = self.policy
-        return (
-            (self._book.digest + policy.digest_term()) & DIGEST_MASK or 1 if policy is not None else self._book.digest
-        )
+        if policy is None:
+            return self._book.digest
+        digest = (self._book.digest + policy.digest_term()) & DIGEST_MASK
+        return digest or 1
 
     @property
     def mesh(self) -> tuple[str, bytes]:
@@ -322,7 +323,7 @@ class Rulings:
     # -- known members -------------------------------------------------------------------------------------------------
 
     def note_members(self, certificates: Mapping[str, bytes]) -> None:
-        """Note that this machine is in contact with these members now, and so knows the rulings of the mesh.
+        """Record that this machine is in contact with these members now, and so knows the rulings of the mesh.
 
         The certificates of their machines are stored, so that a stolen machine can be revoked by name while it is off.
         Raises ``KeystoreError``.

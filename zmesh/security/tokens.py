@@ -30,7 +30,7 @@ SECRET_BYTES: Final = 24
 MAX_TOKENS: Final = 10_000
 MAX_VALID_S: Final = 10 * 366 * 86_400.0
 LOCK_TIMEOUT_S: Final = 10.0
-FRESH_S: Final = 0.002  # a look at the file holds for so long, and so a change waits for so long before it returns
+FRESH_S: Final = 0.002  # the file is checked at most this often, so a change waits this long before it returns
 NAME_FORM: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 
@@ -133,7 +133,8 @@ class Tokens:
         with self._changing(now_ms) as tokens:
             names = {token.name for token in tokens}
             if name is None:
-                name = next(each for number in range(1, MAX_TOKENS + 2) if (each := f"token-{number}") not in names)
+                candidates = (f"token-{number}" for number in range(1, MAX_TOKENS + 2))
+                name = next(each for each in candidates if each not in names)
             elif not NAME_FORM.fullmatch(name):
                 raise UsageError(f"a token's name has up to 63 letters, digits, '.', '_' and '-', not {name!r:.80}")
             elif name in names:

@@ -1,1 +1,18 @@
-"""What carries frames between nodes: ZeroMQ, TLS, Unix sockets and shared memory, behind one ``Transports``."""
+"""Carries frames between nodes, encrypted and authenticated.
+
+A frame is a string of bytes to this package. It does not number, acknowledge or resend frames: ``zmesh.messaging`` does
+that. What it guarantees is that the receiver knows which node has sent a frame, and that the frames of one connection
+arrive in order. For each peer it uses the fastest transport that works: a Unix socket within a machine, TLS between
+machines, and ZeroMQ with CURVE otherwise. A peer that cannot be dialled is reached through a relay.
+
+The components import only ``interfaces.py``, so that the simulator can replace the rest.
+
+    interfaces.py     the protocols that the components use: ``Transports`` and the four objects that it creates
+    connections.py    implements them: chooses the transport to each peer, and switches without reordering frames
+    zeromq.py         ZeroMQ sockets with CURVE, their monitors, and the four ports of a node
+    tls.py            TLS 1.3 between machines
+    unix_sockets.py   Unix sockets between nodes of one machine and user
+    shared_memory.py  shared memory for large frames over a Unix socket
+    inbound.py        admission of incoming TLS and Unix connections, and the order of their frames
+    relay/            connections to nodes that cannot be dialled
+"""

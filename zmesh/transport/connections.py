@@ -1,4 +1,4 @@
-"""The data plane's carrier: Unix sockets within a machine and user, TLS between machines, and ZeroMQ.
+"""Chooses the transport to each peer: a Unix socket within a machine and user, TLS between machines, or ZeroMQ.
 
 ``PeerTransport`` is the connection to one peer. It first tries a *direct connection*, which the event loop reads
 itself: a Unix socket, or else TLS. If neither works, it uses ZeroMQ, and retries the direct connection from time to
@@ -51,7 +51,12 @@ RETRY: Final = Backoff(1.0, 60.0)  # before the next attempt at a direct connect
 
 
 class PeerTransport:
-    """Implements ``Transport``: the connection to one peer."""
+    """Implements ``Transport``: the connection to one peer, over the fastest transport that works.
+
+    ``open`` tries a direct connection, and falls back to ZeroMQ if that fails or is slow to answer. While ZeroMQ is in
+    use, the direct connection is retried with exponential backoff. The attribute ``send`` is always the bound method of
+    the connection in use, which saves a call for each frame.
+    """
 
     def __init__(
         self,
@@ -201,7 +206,9 @@ class PeerTransport:
             self._connected()
 
     def _use_direct(self, direct: UnixConnection | TlsConnection) -> None:
-        self.send, self._uses_direct, self._direct_since = direct.send, True, self._loop.time()
+        self.send = direct.send
+        self._uses_direct = True
+        self._direct_since = self._loop.time()
 
     def _direct_ended(self) -> None:
         """The direct connection broke, or was refused."""
@@ -344,13 +351,14 @@ class NodeTransports:
         if self._uses_unix:
             listeners.append(UnixListener(connections, self._subscribers, self._keys))
         if self._tls_socket is not None:
-            listeners.append(tls := TlsListener(connections, self._keys, self._tls_socket, self._timeout_scale))
+            tls = TlsListener(connections, self._keys, self._tls_socket, self._timeout_scale)
+            listeners.append(tls)
             if self._relays is not None:
                 self._relays.take_tls = tls.adopt
         return NodeInbound(router, *listeners, connections)
 
     def new_publish_socket(self, receiver: SubscriberReceiver) -> NodePublishSocket:
-        """Create the outlet over the XPUB and the Unix socket."""
+        """Create the publish socket over the XPUB and the Unix socket."""
         return NodePublishSocket(XpubSocket(self._loop, self._xpub, receiver), self._subscribers, receiver)
 
     def new_subscription(self, address: PeerAddress, received: Callable[[bytes], None]) -> Subscription:

@@ -8,6 +8,7 @@ asked again regularly. When a node switches from ZeroMQ, its frames are read in 
 from __future__ import annotations
 
 import asyncio
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
@@ -21,7 +22,7 @@ from zmesh.errors import ProtocolViolation
 from zmesh.transport.interfaces import FrameReceiver, SharedPlaneState
 from zmesh.transport.zeromq import NOBLOCK, OK, ZAP_DOMAINS, ZAP_ENDPOINT, ZAP_VERSION, has_input
 
-RECHECK_S: Final = 1.0  # a tenth of all connections is reviewed each time
+RECHECK_S: Final = 1.0  # the admission of a tenth of all connections is checked again each time
 RECHECK_ROUNDS: Final = 10
 LISTENERS: Final = {
     "unix": ("Unix socket", IncidentKind.REFUSED_UNIX_CONNECTION),
@@ -83,7 +84,11 @@ def _settle(answer: asyncio.Future[str], node_id: str) -> None:
 
 
 class IncomingConnections:
-    """The incoming connections of a node, except those of ZeroMQ."""
+    """The incoming connections of a node, except those of ZeroMQ.
+
+    ZeroMQ admits its own connections through the ZAP handler. This class applies the same decisions to TLS and Unix
+    sockets, and closes the connections of nodes whose certificate has expired or was revoked since.
+    """
 
     def __init__(
         self,
@@ -101,13 +106,13 @@ class IncomingConnections:
         self.expelled = plane_state.expelled
         self.zap = ZapClient(context, loop)
         self.by_node: dict[str, list[IncomingConnection]] = {}  # the latest last
-        self._all: dict[IncomingConnection, None] = {}  # in the order of their next review
+        self._all: dict[IncomingConnection, None] = {}  # in the order of their next recheck
         self._recheck_timer: asyncio.TimerHandle | None = None
         self._plane_state = plane_state
         self._skipped = 0
 
     def start(self) -> None:
-        """Review the connections regularly, while there are any."""
+        """Recheck the admission of the connections regularly, while there are any."""
         if self._all and self._recheck_timer is None:
             self._recheck_timer = self.loop.call_later(RECHECK_S, self._recheck)
 
@@ -160,13 +165,13 @@ class IncomingConnections:
         for node_id in [each for each in self.by_node if each in self.expelled]:
             for connection in self.by_node[node_id][:]:
                 connection.end()
-        # Questions wake the control thread. With a slow pulse they are put together, and each is still asked in time.
+        # ZAP requests wake the control thread. With a long idle interval they are batched, and still sent in time.
         self._skipped += 1
         if self._skipped < min(RECHECK_ROUNDS, self._plane_state.idle_interval_s // RECHECK_S):
             return
         rounds = self._skipped
         self._skipped = 0
-        for _ in range(-(-len(self._all) * rounds // RECHECK_ROUNDS)):
+        for _ in range(math.ceil(len(self._all) * rounds / RECHECK_ROUNDS)):
             connection = next(iter(self._all))
             del self._all[connection]
             self._all[connection] = None
@@ -258,7 +263,7 @@ class IncomingConnection(ABC):
             self.pause()
 
     def caught_up(self, marker: int) -> None:
-        """Note that all frames sent over ZeroMQ before this marker have been read, and continue if this was awaited."""
+        """Record that all ZeroMQ frames before this marker have been read, and continue if that was awaited."""
         self._marker = marker
         if self._waits_for == marker:
             self._waits_for = 0
@@ -272,7 +277,7 @@ class IncomingConnection(ABC):
 
     @abstractmethod
     def send_caught_up(self) -> None:
-        """Tell the peer that its frames over ZeroMQ have been read."""
+        """Notify the peer that its frames over ZeroMQ have been read."""
 
     @abstractmethod
     def pause(self) -> None:

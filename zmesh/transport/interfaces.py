@@ -1,4 +1,7 @@
-"""Types and interfaces that the parts of a node share: the carrier, control notices, addresses."""
+"""The interfaces by which the components reach other nodes, and the addresses of peers.
+
+Real sockets implement them in ``connections.py``, and the simulator in ``zmesh.testing``.
+"""
 
 from __future__ import annotations
 
@@ -59,10 +62,7 @@ def endpoint_of(host: str, port: int) -> str:
 
 
 # The interfaces that carry the frames of the data plane: sockets, or a simulated network.
-#
-# A ``Transports`` creates four things, and the protocol code of the data plane uses nothing else to reach other nodes.
-# A ``Transport`` sends to one peer, an ``Inbound`` receives what peers send, an ``PublishSocket`` publishes to
-# subscribers, and a ``Subscription`` receives what one peer publishes. All are used on the event loop's thread, and
+# All are used on the event loop's thread, and
 # call back there.
 
 
@@ -155,7 +155,12 @@ class Subscription(Protocol):
 
 
 class Transports(Protocol):
-    """Creates these four, and has the clocks."""
+    """Creates a node's connections, and provides its clocks.
+
+    This is all that the data plane uses to reach other nodes. A ``Transport`` sends to one peer, an ``Inbound``
+    receives what peers send, a ``PublishSocket`` publishes to subscribers, and a ``Subscription`` receives what one
+    peer publishes. The clocks are here so that a simulation replaces time and network together.
+    """
 
     def clock(self) -> float:
         """The monotonic clock, in seconds."""
@@ -196,14 +201,14 @@ Loads = tuple[tuple[int, int], ...]  # agent ids, and the load of each
 
 
 class SharedPlaneState:
-    """The peers that sent anything on the data plane since the control thread last looked."""
+    """The peers that sent anything on the data plane since the control thread last checked."""
 
     def __init__(self) -> None:
         # Only the event loop writes these three.
         self.names: dict[str, None] = {}  # nodes that sent to this one
         self.keys: dict[bytes, None] = {}  # keys (Z85) of nodes that published: ZeroMQ does not name a publisher
         self.idle_interval_s = 1.0  # of the node: see ``zmesh.base.process.timers``
-        self.loop_ticks = 0  # the event loop increments it at each pulse at least, unless a handler blocks the loop
+        self.loop_ticks = 0  # the event loop increments it at least once per idle interval, unless a handler blocks it
         # The loads of agents. Each value is replaced as a whole.
         self.own_loads: Loads = ()
         self.loads: dict[str, Loads] = {}  # by node; only the control thread writes it

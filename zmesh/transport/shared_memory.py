@@ -1,7 +1,7 @@
 """Shared memory for large frames between two processes of one machine.
 
 The sender creates the memory, and passes its descriptor over their socket once. It writes each frame into a free slot,
-and tells the receiver the slot's number. The receiver copies the frame or lends a view of it, and then marks the slot
+and sends the receiver the slot's number. The receiver copies the frame or lends a view of it, and then marks the slot
 as free.
 
 Neither side trusts the other. The memory is sealed, so that it cannot shrink while a reader uses it, which would kill
@@ -30,7 +30,7 @@ KIB: Final = 1024
 SLOTS: Final = ((24 * KIB, 256), (96 * KIB, 64), (MAX_PART_BYTES + 64 * KIB, 8))
 LARGEST_SLOT_BYTES: Final = SLOTS[-1][0]
 _FLAGS_BYTES: Final = 4096  # at the start: one byte for each slot, 1 while it is in use
-# The offset of a slot's contents. Some processors copy at a twentieth of their speed if the target begins 1 to 31 bytes
+# The offset of a slot's contents. Some CPUs copy at a twentieth of their speed if the target begins 1 to 31 bytes
 # after the source, relative to their 4 KiB pages (measured on AMD EPYC with 64 KiB: 35 us instead of 1.7). Python's
 # large objects begin at a multiple of 16, mostly at 48. So this offset is different, and the large part of a frame
 # comes first.
@@ -56,7 +56,7 @@ class SharedMemoryWriter:
             os.close(self.descriptor)
             raise
         self._used: deque[int] = deque()  # slots in the order in which they were written
-        # By size. The last one is taken first, because it is most likely still in the processor's caches.
+        # By size. The last one is taken first, because it is most likely still in the CPU's caches.
         self._free = [[slot for slot, its_size in enumerate(_SIZES) if its_size == size] for size, _ in SLOTS]
 
     def close_descriptor(self) -> None:

@@ -1,7 +1,7 @@
 """Frames between machines over TCP with TLS 1.3, which the event loop reads and writes itself.
 
 Over ZeroMQ, a frame passes through an I/O thread on each side, and CURVE's cipher runs in software. Here the thread
-that creates or handles a frame also sends or reads it, and processors have instructions for the cipher.
+that creates or handles a frame also sends or reads it, and CPUs have instructions for the cipher.
 
 A node listens with ``TlsListener``, and others connect to it with ``TlsConnection``. TLS only provides secrecy and
 integrity: each process creates its own certificate, which does not prove any identity. Therefore a connection is only
@@ -74,7 +74,7 @@ READ_ALL_BYTES: Final = 8 * 1024 * 1024  # before a frame from ZeroMQ; more than
 WRITE_BYTES: Final = 128 * 1024  # encrypted at one time
 LISTENED_BYTES: Final = 1024  # a dialler only receives single bytes
 _NOTHING: Final = memoryview(b"")
-FRAMES_PER_TICK: Final = 32  # after these, the loop's other callbacks get their turn
+FRAMES_PER_TICK: Final = 32  # after these, the loop runs its other callbacks
 _FRAMES_OF_TICK: Final = range(FRAMES_PER_TICK)
 
 
@@ -206,7 +206,8 @@ class TlsStream:
 
         Raises ``BlockingIOError`` if there is none, and another ``OSError`` if the connection has ended.
         """
-        return self.received.write(self._buffer[: self._recv_into(self._buffer) or _hung_up()])
+        size = self._recv_into(self._buffer) or _hung_up()
+        return self.received.write(self._buffer[:size])
 
     def write(self, data: bytes, more: Sequence[bytes | memoryview] = ()) -> None:
         """Send ``data`` and then ``more``, or keep them until the socket has room.
@@ -220,7 +221,8 @@ class TlsStream:
                 else:
                     view = memoryview(piece)
                     self._waiting.extend(view[at : at + WRITE_BYTES] for at in range(0, len(view), WRITE_BYTES))
-            self._write_waiting()  # at once: while a program sends in a loop, no callback runs, and the receiver would wait
+            # at once: while a program sends in a loop, no callback runs, and the receiver would wait
+            self._write_waiting()
         else:
             self._encrypt(data)
             self._send(self._outgoing.read())
@@ -401,7 +403,8 @@ class _IncomingTls(IncomingConnection):
             except ProtocolViolation as violation:
                 self._refuse(violation)
             except BaseException:
-                self._continue_reading_soon()  # an interrupt in a handler, or a bug: the remaining frames must still be read
+                # an interrupt in a handler, or a bug: the remaining frames must still be read
+                self._continue_reading_soon()
                 raise
             if not has_more:
                 return False
@@ -688,7 +691,8 @@ class TlsConnection:
                 if self._proxy is None:
                     await self._loop.sock_connect(self._socket, await _resolve(self._socket.family, *address))
                 else:
-                    unused, self._socket = self._socket, await self._proxy.call(*address)
+                    unused = self._socket
+                    self._socket = await self._proxy.call(*address)
                     _drop(unused)
                 buffer = memoryview(bytearray(LISTENED_BYTES))
                 self._stream = stream = TlsStream(
@@ -724,7 +728,7 @@ class TlsConnection:
             self._break()
 
     def _break(self) -> None:
-        """Stop using the connection. The owner is told in the next turn of the loop, because it may be sending now."""
+        """Stop using the connection. The owner may be sending now, so it is notified in the loop's next iteration."""
         if not self._is_broken:
             self._is_broken = True
             self._loop.call_soon(self._notify_ended)

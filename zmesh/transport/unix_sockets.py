@@ -63,7 +63,7 @@ PACKET_BYTES: Final = 8 * 1024
 CHUNK_BYTES: Final = 32 * 1024  # for frames that do not fit into the shared memory
 SEND_BUFFER_BYTES: Final = 1024 * 1024  # the system may allow less
 READ_ALL_PACKETS: Final = 4096  # before a frame from ZeroMQ; more than a socket's buffer can hold
-FRAMES_PER_TICK: Final = 32  # after these, the loop's other callbacks get their turn
+FRAMES_PER_TICK: Final = 32  # after these, the loop runs its other callbacks
 
 # Frames are MessagePack arrays, so none begins with a zero byte. A packet that does has this header: zero, its kind,
 # the lengths of the frame and its attachment, and a slot or a marker.
@@ -162,7 +162,7 @@ class PacketReader:
                 return
 
     def _read_packet(self, *, to_the_end: bool = False) -> bool:
-        """Returns whether to look for another packet at once."""
+        """Returns whether to try to read another packet at once."""
         try:
             data = self._recv(CHUNK_BYTES if self._left else PACKET_BYTES)
         except BlockingIOError:
@@ -232,7 +232,7 @@ class PacketWriter:
     """Sends frames of any size over a connection, in order."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, connection: socket.socket, broken: Callable[[], None]) -> None:
-        """``broken`` is called once, in a later turn of the loop."""
+        """``broken`` is called once, in a later iteration of the loop."""
         self._loop = loop
         self._connection = connection
         self._socket_send = connection.send
@@ -314,7 +314,7 @@ class PacketWriter:
         self._loop.remove_writer(self._connection.fileno())
 
     def give_up(self) -> None:
-        """Stop using the connection. The owner is told in the next turn of the loop, because it may be sending now."""
+        """Stop using the connection. The owner may be sending now, so it is notified in the loop's next iteration."""
         if not self._is_broken:
             self._is_broken = True
             self._loop.call_soon(self._broken)

@@ -1,4 +1,9 @@
-"""ZeroMQ sockets: their options and events, the data plane's sockets, and the ports of a node."""
+"""ZeroMQ sockets with CURVE: the transport that works between any two nodes.
+
+The file has four parts: socket options; monitors, which report the events of connections; the sockets of the data plane
+(``DealerTransport`` sends, ``RouterInbound`` receives, ``XpubSocket`` publishes, ``SubSocket`` subscribes); and
+``bind_port_block``, which opens the four listening ports of a node.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +47,7 @@ SNDMORE_NOBLOCK: Final = int(zmq.SNDMORE) | int(zmq.NOBLOCK)
 
 ZAP_ENDPOINT: Final = "inproc://zeromq.zap.01"  # where ZeroMQ asks whether a key may connect (ZeroMQ RFC 27)
 ZAP_VERSION: Final = b"1.0"
-# the statuses of its answer
+# The statuses of a ZAP reply.
 OK = b"200"
 RETRY = b"300"
 REFUSED = b"400"
@@ -89,7 +94,7 @@ def needs_files() -> Iterator[None]:
 
 
 def scale_handshake_timeout(context: zmq.Context[zmq.Socket[bytes]], timeout_scale: float) -> None:
-    """Give the handshakes of this context's sockets so many times as long. One that is cut off only starts again."""
+    """Scale the handshake timeout of this context's sockets. A handshake that times out would only start again."""
     context.setsockopt(zmq.HANDSHAKE_IVL, round(HANDSHAKE_MS * min(timeout_scale, MAX_TIMEOUT_SCALE)))
 
 
@@ -300,7 +305,7 @@ def peer_address(descriptor: int, port: int) -> str:
             return ""
 
 
-# -- the carrier -------------------------------------------------------------------------------------------------------
+# -- the sockets of the data plane -------------------------------------------------------------------------------------
 
 COPIED_BYTES: Final = 64 * 1024
 MARKER_BYTES: Final = 8
@@ -384,7 +389,7 @@ class DealerTransport:
         return True
 
     def send_marker(self, marker: int) -> bool:
-        """Tell the peer that later frames use another connection (``PeerTransport``).
+        """Notify the peer that later frames use another connection (``PeerTransport``).
 
         Returns False as ``send`` does.
         """
@@ -430,7 +435,7 @@ def _send_nowhere(data: object, flags: int, copy: bool = True) -> None:
 
 USER_ID: Final = b"User-Id"  # as bytes, because pyzmq would encode a str each time
 
-FRAMES_PER_TICK: Final = 32  # after these, the loop's other callbacks get their turn
+FRAMES_PER_TICK: Final = 32  # after these, the loop runs its other callbacks
 
 
 class DirectConnections(Protocol):
@@ -541,7 +546,8 @@ class RouterInbound:
         except ProtocolViolation as violation:
             self._refuse(part, violation)
         except BaseException:
-            self._continue_reading_soon()  # an interrupt in a handler, or a bug: the remaining frames must still be read
+            # an interrupt in a handler, or a bug: the remaining frames must still be read
+            self._continue_reading_soon()
             raise
 
     @staticmethod
@@ -650,7 +656,8 @@ class SubSocket:
             self._socket = client_socket(context, zmq.SUB, keys, address.curve_public, MAX_PART_BYTES)
             self._monitor = monitored(context, self._socket)
         self._socket.setsockopt(zmq.SNDHWM, 0)  # no limit: libzmq drops further subscriptions on a new connection
-        self._fd, self._monitor_fd = (int(each.getsockopt(zmq.FD)) for each in (self._socket, self._monitor.reader))
+        self._fd = int(self._socket.getsockopt(zmq.FD))
+        self._monitor_fd = int(self._monitor.reader.getsockopt(zmq.FD))
         self._connector = Connector(self._socket, address.endpoint, address.path)
         loop.add_reader(self._fd, self._read)
         loop.add_reader(self._monitor_fd, self._read_monitor)
@@ -705,7 +712,7 @@ FREE_PORTS = range(10_000, 32_000, BLOCK_STEP)
 CURVE_BYTES = 64  # CURVE's overhead for each frame counts towards MAXMSGSIZE
 HANDSHAKE_MS = 3000
 # At the introduction and control ports. A handshake has eight steps, and where many nodes start at once on one machine,
-# each waits for a processor.
+# each waits for a CPU.
 CONTROL_HANDSHAKE_MS = 12_000
 MAX_TIMEOUT_SCALE = 1000  # libzmq takes the milliseconds as 32 bits
 BACKLOG = 1024
@@ -782,7 +789,9 @@ def connect(socket: zmq.Socket[bytes], address: str, path: NetworkPath = DIRECT)
 
 def bound_host(bound: zmq.Socket[bytes]) -> str:
     """The IP address at which a socket listens. It may be a wildcard."""
-    return str(bound.getsockopt(zmq.LAST_ENDPOINT), "ascii").partition("//")[2].rpartition(":")[0].strip("[]")  # type: ignore[arg-type]  # bytes
+    address = str(bound.getsockopt(zmq.LAST_ENDPOINT), "ascii")  # type: ignore[arg-type]  # this option is bytes
+    host, _, _ = address.partition("//")[2].rpartition(":")
+    return host.strip("[]")
 
 
 def endpoint(host: str, port: int) -> str:
@@ -821,7 +830,7 @@ def _create(
         for option, value in options.items():
             bound.setsockopt(option, value)
         if kind == zmq.XPUB:
-            bound.setsockopt(zmq.XPUB_MANUAL, 1)  # the outlet decides which subscriptions are allowed
+            bound.setsockopt(zmq.XPUB_MANUAL, 1)  # ``XpubSocket`` decides which subscriptions are allowed
         made.append(bound)
     monitors = tuple(SocketMonitor(context, bound, LISTENER_EVENTS) for bound in made)
     introduction, control, data, publish = made

@@ -1,1 +1,18 @@
-"""This process and its system: the event loop, forks and open files."""
+"""This process and its operating system: the event loop, background tasks, timers, threads, signals and forks.
+
+A node is a library inside somebody else's program. That program may fork, block its event loop, receive a signal or
+exit at any time, and may run on Linux or macOS. This package handles these cases once, so that the components need not.
+
+    loop.py                ``zmesh.run``, the check that a call is on the loop's thread, waits that survive cancellation
+    tasks.py               ``Tasks``: starts all background tasks, reports their failures, and restarts them
+    timers.py              ``Timers``: the one timer of a node, shared by all its periodic checks and deadlines
+    threads.py             blocking work beside the loop, also while the interpreter exits
+    forks.py               detaches a forked child from its parent's sockets, locks and signal handlers
+    startup_watchdog.py    ends a program whose start is still blocked some seconds after SIGTERM
+    memory.py              garbage collection thresholds, and returning freed memory to the system
+    open_files.py          raises the limit of open files
+    logs.py                escapes control characters in log records
+    network_interfaces.py  this machine's addresses, and notifications of their changes
+    portability.py         Linux-only system calls, each with a portable fallback
+    windows.py             on Windows, refuses all imports but those of the patterns
+"""

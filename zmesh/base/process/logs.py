@@ -1,4 +1,8 @@
-"""Escapes the text in zmesh's log records, which quote other nodes: by default, Python prints them."""
+"""Escapes control characters in zmesh's log records.
+
+Records quote text from other nodes, and Python prints them by default. Unescaped, that text could forge a line of the
+log or control a terminal.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,8 @@ def escape_logs() -> None:
 
 
 def _escaped(record: logging.LogRecord) -> bool:
-    if not (message := record.getMessage()).isprintable():
+    message = record.getMessage()
+    if not message.isprintable():
         record.msg = clean(message)
         record.args = ()
     if record.exc_info and not record.exc_text:  # formatters use this text, if there is one

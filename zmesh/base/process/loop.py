@@ -38,9 +38,9 @@ def loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
 def run(main: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine like ``asyncio.run``, on uvloop if it is installed.
 
-    SIGTERM, with which systemd and containers stop a program, cancels ``main`` as Ctrl-C does, so that nodes can say
-    goodbye. The program then exits with code 143. If the program handles SIGTERM itself, this is left alone.
-    If a network is joining, and is still blocked 5 s after the signal, the process ends at once.
+    SIGTERM, with which systemd and containers stop a program, cancels ``main`` as Ctrl-C does, so that nodes shut down
+    gracefully. The program then exits with code 143. If the program handles SIGTERM itself, this is left alone. If a
+    network is joining, and is still blocked 5 s after the signal, the process ends at once.
 
     If an error of zmesh ends ``main``, its traceback shows only the program's own lines.
 
@@ -64,7 +64,7 @@ def run(main: Coroutine[Any, Any, T]) -> T:
             raise
         finally:
             handled_signals.clear()
-            if is_limited():  # the loop now waits for its threads, in which the start may have left a look-up
+            if is_limited():  # the loop now waits for its threads, in which the start may have left a DNS lookup
                 after_threads.callback(lift_limit)
                 after_threads.enter_context(starting())
 
@@ -139,7 +139,7 @@ os.register_at_fork(after_in_child=_begin_child)
 
 
 def _wrong_thread_message(loop: asyncio.AbstractEventLoop) -> str:
-    """Say what to write instead of the present call to zmesh, which is the outermost zmesh frame on the stack."""
+    """The error message for a call from the wrong thread or loop. It names the outermost zmesh frame on the stack."""
     frame = sys._getframe(2)
     while frame.f_back is not None and frame.f_back.f_globals.get("__name__", "").startswith("zmesh."):
         frame = frame.f_back
@@ -172,7 +172,7 @@ class _Termination:
         if is_ours and task is not None:
             handled_signals.add(signal.SIGTERM)
             loop.add_signal_handler(signal.SIGTERM, self._on_signal, task)
-            signal.signal(signal.SIGTERM, limit_start)  # it runs even if the loop is blocked, which still hears of it
+            signal.signal(signal.SIGTERM, limit_start)  # runs even if the loop is blocked; the loop is still notified
         return await main
 
     def _on_signal(self, task: asyncio.Task[Any]) -> None:
@@ -210,11 +210,12 @@ async def finished(work: Awaitable[T]) -> T:
 
 
 async def do_all(steps: Iterable[Callable[[], object] | None], limit_s: float | None = None) -> list[Exception]:
-    """Call each step in turn, and wait for it for ``limit_s`` at most. Returns the errors, of which none stops it."""
+    """Call all steps in order, waiting up to ``limit_s`` for each. Returns their errors: none stops the sequence."""
     failures: list[Exception] = []
     for step in filter(None, steps):
         try:
-            if inspect.isawaitable(result := step()):
+            result = step()
+            if inspect.isawaitable(result):
                 async with asyncio.timeout(limit_s):
                     await result
         except Exception as error:  # noqa: BLE001 - for the caller

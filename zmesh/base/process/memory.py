@@ -12,9 +12,7 @@ from zmesh.base.process.portability import trim_heap
 
 KEPT_BYTES: Final = 8 * 1024 * 1024  # glibc's threshold becomes twice this
 RETURN_S: Final = 60.0
-MAX_TIME_SHARE: Final = (
-    0.001  # of the time: in a program with a huge heap, returning takes longer, and is done less often
-)
+MAX_TIME_SHARE: Final = 0.001  # of the time: trimming a huge heap takes longer, so it is done less often
 
 
 @contextmanager

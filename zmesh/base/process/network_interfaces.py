@@ -1,4 +1,4 @@
-"""The addresses of this machine's network interfaces, by getifaddrs(3), and news of their changes.
+"""The addresses of this machine's network interfaces, by getifaddrs(3), and notifications of their changes.
 
 The package ``ifaddr`` does the same, but importing it runs ``ldconfig``, which delays the start of every program.
 """
@@ -73,7 +73,8 @@ def list_addresses(*, are_connected: bool = False) -> list[tuple[str, str]]:
         if family in ADDRESS_SPANS and (entry.flags & RUNNING or not are_connected):
             offset, length = ADDRESS_SPANS[family]
             host = socket.inet_ntop(family, ctypes.string_at(entry.address + offset, length))
-            if is_useful(host, name := os.fsdecode(entry.name), entry.flags):
+            name = os.fsdecode(entry.name)
+            if is_useful(host, name, entry.flags):
                 found.setdefault(name, []).append(host)
     return [(host, name) for name, hosts in found.items() for host in hosts]
 
@@ -89,7 +90,7 @@ def first_card() -> bytes:
 
 
 class InterfaceChanges:
-    """The kernel's notices that a link or an address has changed. Not all systems and sandboxes give them."""
+    """The kernel's notifications that a link or an address has changed. Some systems and sandboxes have none."""
 
     def __init__(self) -> None:
         self._socket = interface_change_socket()

@@ -1,11 +1,11 @@
-"""The calls that only Linux has, each with a portable way beside it. No other module names them.
+"""Linux-only system calls, each with a portable fallback. No other module uses them directly.
 
-Each way is chosen by what the system has, so a Linux without ``/proc`` works too. The numbers of macOS are from the
+Features are detected at run time, so a Linux without ``/proc`` works too. The numbers of macOS are from the
 headers of its kernel, which are named beside them. This module imports quickly, and on Windows too.
 """
 
 # mypy: warn-unused-ignores=False, warn-unreachable=False, disable-error-code=attr-defined
-# Names that a system lacks are looked for before they are used, which type checkers do not follow.
+# Names that a system lacks are tested for before they are used, which type checkers do not follow.
 
 from __future__ import annotations
 
@@ -74,9 +74,11 @@ class _SelectorPoll:
         self._selector = selectors.DefaultSelector()
 
     def register(self, descriptor: int, events: int) -> None:
-        wanted = (selectors.EVENT_READ if events & READABLE else 0) | (
-            selectors.EVENT_WRITE if events & WRITABLE else 0
-        )
+        wanted = 0
+        if events & READABLE:
+            wanted |= selectors.EVENT_READ
+        if events & WRITABLE:
+            wanted |= selectors.EVENT_WRITE
         if wanted:  # a selector refuses to watch for nothing
             self._selector.register(descriptor, wanted)
 
@@ -91,10 +93,12 @@ class _SelectorPoll:
     def poll(self, timeout_s: float, max_events: int) -> list[tuple[int, int]]:
         ready: dict[int, int] = {}  # all of them: a selector has no rotation, so the last ones would starve
         for key, events in self._selector.select(None if timeout_s < 0 else timeout_s):
-            found = (READABLE if events & selectors.EVENT_READ else 0) | (
-                WRITABLE if events & selectors.EVENT_WRITE else 0
-            )
-            ready[key.fd] = ready.get(key.fd, 0) | found  # kqueue reports each direction by itself
+            found = ready.get(key.fd, 0)  # kqueue reports each direction by itself
+            if events & selectors.EVENT_READ:
+                found |= READABLE
+            if events & selectors.EVENT_WRITE:
+                found |= WRITABLE
+            ready[key.fd] = found
         return list(ready.items())
 
     def close(self) -> None:
@@ -130,14 +134,14 @@ _MACOS_PERSIST_TIMEOUT: Final = 0x40  # the same, for a peer that does not read
 
 
 def _set_option(connection: Any, level: int, option: int | None, value: int) -> None:
-    """macOS refuses all options once the peer has reset the connection. The next read or write tells of that."""
+    """macOS refuses all options once the peer has reset the connection. The next read or write reports that."""
     if option is not None:
         with suppress(OSError):
             connection.setsockopt(level, option, value)
 
 
 def set_no_delay(connection: Any) -> None:
-    """Do not hold small writes back. ``connection`` is a socket, or asyncio's stand-in for one."""
+    """Disable Nagle's algorithm. ``connection`` is a socket, or asyncio's wrapper of one."""
     _set_option(connection, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
@@ -194,7 +198,7 @@ class PeerProcess(NamedTuple):
 
     @classmethod
     def of(cls, connection: Any) -> PeerProcess:
-        """``connection`` is a socket, or asyncio's stand-in for one.
+        """``connection`` is a socket, or asyncio's wrapper of one.
 
         If the system names no peers, all sockets are at a ``socket_path``, which no other user can reach.
         """
@@ -396,9 +400,8 @@ def read_from_disk(descriptor: int) -> None:
 _FORKED_FLAG: Final = 0x40  # PF_FORKNOEXEC of Linux: the process runs no program of its own
 _MACOS_SHORT_INFO: Final = 13  # PROC_PIDT_SHORTBSDINFO in sys/proc_info.h
 _MACOS_STATUS_AND_FLAGS: Final = struct.Struct("=12xI16xI28x")  # of ``struct proc_bsdshortinfo``
-# SSTOP and PROC_FLAG_EXEC
-_MACOS_STOPPED = 4
-_MACOS_HAS_EXECUTED = 0x4000
+_MACOS_STOPPED = 4  # SSTOP
+_MACOS_HAS_EXECUTED = 0x4000  # PROC_FLAG_EXEC
 MAX_PROBED_DESCRIPTORS: Final = 16_384  # where no directory lists the open ones: asking for so many takes 20 ms
 
 
@@ -409,7 +412,8 @@ class _ProcessState(NamedTuple):
 
 def _state_of(pid: int) -> _ProcessState | None:
     with suppress(OSError, ValueError, IndexError):
-        fields = (PROC / ("self" if pid == os.getpid() else str(pid)) / "stat").read_bytes().rpartition(b")")[2].split()
+        directory = PROC / ("self" if pid == os.getpid() else str(pid))
+        fields = (directory / "stat").read_bytes().rpartition(b")")[2].split()  # those after the program's name
         return _ProcessState(fields[0] == b"T", bool(int(fields[6]) & _FORKED_FLAG))
     if (ask := c_function("proc_pidinfo")) is None:
         return None
@@ -456,7 +460,7 @@ def is_output_of_container(status: os.stat_result) -> bool:
 
 
 def clock_with_sleep() -> Callable[[], float]:
-    """A monotonic clock that goes on while the machine sleeps. ``time.monotonic`` stands still on both systems."""
+    """A monotonic clock that counts the time in which the machine sleeps, as ``time.monotonic`` does not."""
     clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # macOS counts sleep in the latter
     return partial(time.clock_gettime, clock)
 
@@ -479,7 +483,8 @@ def boot_identity() -> bytes:
 
     answer = ctypes.create_string_buffer(_UUID_BYTES)
     size = ctypes.c_size_t(_UUID_BYTES)
-    return b"" if ask(b"kern.bootsessionuuid", answer, ctypes.byref(size), None, ctypes.c_size_t(0)) else answer.value
+    has_failed = ask(b"kern.bootsessionuuid", answer, ctypes.byref(size), None, ctypes.c_size_t(0))
+    return b"" if has_failed else answer.value
 
 
 def interface_change_socket() -> socket.socket | None:

@@ -1,4 +1,4 @@
-"""A program that is asked to stop while it starts ends, whatever it waits for.
+"""Ends a program that receives a signal to stop while its start is blocked.
 
 SIGTERM cancels a start, which then closes what it has opened. But a disk, a name server, a lock or an import may block
 the event loop, or a thread that the start must wait for. A node has promised nothing before it has joined, so then the

@@ -1,4 +1,4 @@
-"""``Tasks``: the one way to run something in the background, so that nothing ends in silence."""
+"""``Tasks``: runs all background tasks, so that no failure goes unnoticed."""
 
 from __future__ import annotations
 
@@ -10,31 +10,36 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind, IncidentLog
 
 RESTARTS: Final = Backoff(0.1, 10.0)
-HEALTHY_S: Final = 60.0  # work that has run for so long begins with the shortest pause again
+HEALTHY_S: Final = 60.0  # the backoff is reset for work that has run for so long
 
 
 def is_cancelled() -> bool:
     """Whether somebody has cancelled the running task.
 
-    ``CancelledError`` alone does not tell: code that awaits another task, which was cancelled, raises it too.
+    ``CancelledError`` alone does not show that: code that awaits another task, which was cancelled, raises it too.
     """
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0
 
 
 class Tasks:
-    """The background tasks of one part of a node. Each failure is an incident. Used on the loop's thread."""
+    """The background tasks of one part of a node. Used on the loop's thread.
+
+    A bare asyncio task that nobody awaits fails silently, and may outlive its owner. A task started here is reported as
+    an incident if it fails, and cancelled by ``close``. ``spawn`` runs a coroutine once; ``supervise`` restarts it
+    after each failure.
+    """
 
     def __init__(self, incidents: IncidentLog) -> None:
         self._incidents = incidents
         self._running: dict[asyncio.Task[None], None] = {}  # in order, so that a simulation is repeatable
 
     def supervise(self, name: str, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
-        """Run ``work()`` until it returns or is cancelled. After a failure it starts again, following a pause."""
+        """Run ``work()`` until it returns or is cancelled. After a failure, restart it with exponential backoff."""
         return self.spawn(self._supervise(name, work), name)
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str = "") -> asyncio.Task[None]:
-        """Run a coroutine once. This is for one answer or one step; what must go on belongs to ``supervise``."""
+        """Run a coroutine once, such as one answer or one step. Use ``supervise`` for work that must keep running."""
         name = name or getattr(work, "__qualname__", "task")
         task = asyncio.get_running_loop().create_task(work, name=f"zmesh {name}")
         self._running[task] = None

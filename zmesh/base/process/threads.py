@@ -68,7 +68,7 @@ def use_daemon_threads(loop: asyncio.AbstractEventLoop) -> None:
 
     def work() -> None:
         while True:
-            with contextlib.suppress(IndexError):  # no job is left
+            with contextlib.suppress(IndexError):  # no call is left
                 while True:
                     calls.popleft()()
             slots.release()

@@ -1,8 +1,6 @@
-"""``Timers``: the one timer for all parts of a node that must act at some time, so that a node at rest sleeps.
+"""``Timers``: one timer for all parts of a node, so that an idle node rarely wakes up.
 
-A part adds a *look*: a function that does what is due, and returns when to call it again. Whatever may give a part
-something new to wait for calls ``wake``: a frame, a notice, a call of the program. Then each look is called once more,
-so none has to know what has changed (docs/design/20-a-node-at-rest.md).
+See docs/design/20-a-node-at-rest.md for the reasons.
 """
 
 from __future__ import annotations
@@ -13,21 +11,21 @@ from dataclasses import dataclass
 from math import floor, inf
 from typing import Final
 
-TICK_S: Final = 0.02  # the least time between two rings, and so the most by which a look is late
-IDLE_INTERVAL_S: Final = 1.0  # between two checks of what nobody announces, such as a blocked loop or a full disk
+TICK_S: Final = 0.02  # the minimum time between two firings, and so the maximum by which a check is late
+IDLE_INTERVAL_S: Final = 1.0  # between checks of conditions that cause no event, such as a full disk
 TIMER_STEP_S: Final = 0.001  # uvloop rounds the times of timers to this
 
-# Gets the time, and returns that of its next call: ``now`` for as soon as possible, ``inf`` for after the next stir.
+# Gets the time, and returns that of its next call: ``now`` for as soon as possible, ``inf`` for after the next wake.
 TimerCheck = Callable[[float], float]
 
 
 def idle_interval_s(heartbeat_interval_s: float) -> float:
-    """A node that tells others of itself less often than each ``IDLE_INTERVAL_S`` also checks itself less often."""
+    """The interval of idle checks. A node with rare heartbeats also checks itself less often."""
     return max(IDLE_INTERVAL_S, heartbeat_interval_s)
 
 
 def earliest(*times: float | None) -> float:
-    """The first of these times, as a look returns it. Protocol cores say None for never."""
+    """The first of these times, as a check returns it. Protocol cores use None for never."""
     return min((at for at in times if at is not None), default=inf)
 
 
@@ -39,7 +37,15 @@ class _Schedule:
 
 
 class Timers:
-    """The looks of one node. They are called in the order in which they were added. Used on the loop's thread."""
+    """Calls the timer checks of one node, in the order in which they were added. Used on the loop's thread.
+
+    A part of the node adds a *check*: a function that does whatever is due, and returns when to call it again. Any
+    event that may create a new deadline calls ``wake``: a received frame, a membership change, a call of the program.
+    Then every check is called once more within a tick, so the event need not know whose deadlines it has changed.
+
+    Some conditions cause no event, such as a full disk. Their checks return ``next_idle_check``, so that they all share
+    one wake-up per idle interval.
+    """
 
     def __init__(
         self,
@@ -48,7 +54,7 @@ class Timers:
         failed: Callable[[str, Exception], None],
         idle_interval_s: float = IDLE_INTERVAL_S,
     ) -> None:
-        """``failed`` gets the name and the error of a look that has raised. That look is called again."""
+        """``failed`` gets the name and the error of a check that has raised. That check is called again."""
         self.idle_interval_s = idle_interval_s
         self.is_awake = True  # hot paths read it to save the call of ``wake``
         self.on_fire: list[Callable[[float, float], None]] = []  # called first, with the time and how late that is
@@ -57,14 +63,15 @@ class Timers:
         self._failed = failed
         self._checks: dict[TimerCheck, _Schedule] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._fires_at = -inf  # also before the start, after the end and while it rings: then no timer is set
+        self._fires_at = -inf  # also before the start, after the end and while it fires: then no timer is set
         self._began_at = clock()
         self._is_closed = False
 
     def add(self, check: TimerCheck, spacing_s: float = 0.0) -> None:
-        """Call ``check`` soon, at the times that it names, and after stirs.
+        """Call ``check`` soon, then at the times that it returns, and after each ``wake``.
 
-        ``spacing_s`` after its last call is the earliest time for a stir, and what it gets by returning ``now``.
+        ``spacing_s`` is the minimum time between two calls, unless the check itself returns an earlier future time.
+        Returning ``now`` means after ``spacing_s``.
         """
         self._checks[check] = _Schedule(spacing_s)
         self.wake()
@@ -74,13 +81,13 @@ class Timers:
         self._checks.pop(check, None)
 
     def wake(self) -> None:
-        """Call all looks within a tick, or as soon as their spacing allows, because something has happened."""
+        """Call all checks within a tick, or as soon as their spacing allows, because something has happened."""
         if not self.is_awake:
             self.is_awake = True
             self._fire_by(self._clock() + TICK_S)
 
     def wake_event(self) -> asyncio.Event:
-        """An event that is set after each stir, for a task that has nothing to do until something happens."""
+        """An event that is set after each ``wake``, for a task that has nothing to do until something happens."""
         event = asyncio.Event()
 
         def notify(_now: float) -> float:
@@ -91,7 +98,7 @@ class Timers:
         return event
 
     async def until(self, condition: Callable[[], bool], spacing_s: float) -> None:
-        """Wait for a condition that only comes true with a stir. It is tested at most once within ``spacing_s``."""
+        """Wait for a condition that only becomes true with a ``wake``. It is tested at most once per ``spacing_s``."""
         is_met = asyncio.Event()
 
         def check(_now: float) -> float:
@@ -108,7 +115,7 @@ class Timers:
                 self.remove(check)
 
     def next_idle_check(self, now: float, count: int = 1) -> float:
-        """The time for a check that is made at every ``count``-th pulse. All such checks share their wake-ups."""
+        """The next time for a check that runs every ``count`` idle intervals. All such checks share their wake-ups."""
         period_s = count * self.idle_interval_s
         return self._began_at + (floor((now + TIMER_STEP_S - self._began_at) / period_s) + 1) * period_s
 
@@ -159,6 +166,6 @@ class Timers:
     def _call(self, check: TimerCheck, now: float) -> float:
         try:
             return check(now)
-        except Exception as error:  # noqa: BLE001 - the other parts still need their looks
-            self._failed(getattr(check, "__qualname__", "look"), error)
+        except Exception as error:  # noqa: BLE001 - the other parts still need their checks
+            self._failed(getattr(check, "__qualname__", "check"), error)
             return now

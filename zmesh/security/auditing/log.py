@@ -7,8 +7,8 @@
 
 All nodes and commands of a home directory write to one log. The hash of each entry covers the entry before it, so a
 changed or missing entry breaks the chain. Other nodes countersign the end of the log now and then
-(``zmesh/monitoring``), so that nobody can recompute the chain, or cut off its end, without being noticed.
-``audit_check.py`` checks all of that.
+(``node/admin/witness.py``), so that nobody can recompute the chain, or cut off its end, without being noticed.
+``verify.py`` checks all of that.
 """
 
 from __future__ import annotations
@@ -180,7 +180,7 @@ class _Tail(Struct):
     path: Path
     size: int
     end: LogEnd
-    inode: int = 0  # a log that has begun anew has a file of the same name
+    inode: int = 0  # a log that was reset has a file of the same name
 
 
 @exported_from("zmesh.security")
@@ -305,37 +305,40 @@ class AuditFiles:
         tail.size += len(data)
 
     def begin_anew(self, log: str, entry: AuditEntry) -> Path:
-        """Move the files away as they are, and begin the log ``log``. Returns their place. Raises ``KeystoreError``.
+        """Move the files away as they are, and begin the log ``log``. Returns where. Raises ``KeystoreError``.
 
-        ``entry`` becomes the first entry, with the place and a digest of the old files. Its proof is kept for as long
-        as the log lasts.
+        ``entry`` becomes the first entry, with the directory and a digest of the old files. Its proof is kept for as
+        long as the log lasts.
         """
         box = self.box()
         before = self.ended()
         if len(before) >= MAX_ENDED_LOGS:
             raise KeystoreError(f"{before[0].parent} has {len(before)} earlier logs: move some away, and try again")
-        place = self.directory.with_name(ENDED) / str(max((int(each.name) for each in before), default=0) + 1)
+        last_number = max((int(each.name) for each in before), default=0)
+        ended_directory = self.directory.with_name(ENDED) / str(last_number + 1)
         make_directory(self.directory)
         with self.locked(), explained("begin a new audit log in", self.directory):
             old = self.segments()
             digest = hashlib.sha256()
             for path in old:
                 digest.update(path.read_bytes())
-            detail = f"{entry.detail}; its files are in {ENDED}/{place.name}, SHA-256 {digest.hexdigest()}"
+            detail = f"{entry.detail}; its files are in {ENDED}/{ended_directory.name}, SHA-256 {digest.hexdigest()}"
             data = encode_json(replace(_shortened(replace(entry, detail=detail)), number=1))
             header = AuditHeader(FORMAT, log, 1, first_hash(log))
             lines = [encode_json(header), encode_json(AuditLine(chain_hash(header.previous, data), Raw(data)))]
-            new = self.directory / ".first", self.directory / f".{BEGINNING}"  # first, since the disk may be full
-            write_private(new[0], b"".join(line + b"\n" for line in box.seal(lines)))
-            write_private(new[1], box.seal([encode_json({"proof": entry.proof})])[0] + b"\n")
-            make_directory(place)
+            # Write the new files before anything is moved, since the disk may be full.
+            new_segment = self.directory / ".first"
+            new_proof = self.directory / f".{BEGINNING}"
+            write_private(new_segment, b"".join(line + b"\n" for line in box.seal(lines)))
+            write_private(new_proof, box.seal([encode_json({"proof": entry.proof})])[0] + b"\n")
+            make_directory(ended_directory)
             for path in (*old, *self.directory.glob(BEGINNING)):
-                path.rename(place / path.name)
-            sync_directory(place)
-            new[1].rename(self.directory / BEGINNING)
-            new[0].rename(self.directory / f"{1:012}.jsonl")
+                path.rename(ended_directory / path.name)
+            sync_directory(ended_directory)
+            new_proof.rename(self.directory / BEGINNING)
+            new_segment.rename(self.directory / f"{1:012}.jsonl")
             sync_directory(self.directory)
-        return place
+        return ended_directory
 
     def ended(self) -> list[Path]:
         """The directories of the logs before this one, the oldest first."""
@@ -363,8 +366,8 @@ class AuditFiles:
 
     def earlier_entries(self) -> Iterator[AuditEntry]:
         """The entries of the logs before this one, which were damaged. Raises ``KeystoreError``."""
-        for place in self.ended():
-            for path in sorted(place.glob("*.jsonl")):
+        for ended_directory in self.ended():
+            for path in sorted(ended_directory.glob("*.jsonl")):
                 yield from (_read_entry(line, 0, path) for line in self._lines(path))
 
     def entries(self, after: int = 0) -> Iterator[AuditEntry]:
@@ -374,10 +377,10 @@ class AuditFiles:
         """
         segments = self.segments()
         begins = [int(path.stem) for path in segments]
-        for place, path in enumerate(segments):
-            if place + 1 < len(segments) and begins[place + 1] <= after + 1:
+        for index, path in enumerate(segments):
+            if index + 1 < len(segments) and begins[index + 1] <= after + 1:
                 continue
-            for number, line in enumerate(self._lines(path), begins[place]):
+            for number, line in enumerate(self._lines(path), begins[index]):
                 if number > after:
                     yield _read_entry(line, number, path)
 
@@ -442,7 +445,7 @@ class AuditFiles:
     def encrypt(self) -> None:
         """Encrypt the existing entries. Raises ``KeystoreError``."""
         box = self.box()
-        earlier = [path for place in self.ended() for path in sorted(place.iterdir())]
+        earlier = [path for ended_directory in self.ended() for path in sorted(ended_directory.iterdir())]
         for path in (*self.segments(), *self.directory.glob(BEGINNING), *earlier):
             with self.locked(), explained("encrypt", path):
                 found = path.read_bytes().splitlines()
@@ -552,7 +555,7 @@ class AuditLog:
         self._thread: threading.Thread | None = None
 
     def start(self) -> None:
-        """Start to write, beginning with the entries that were noted before."""
+        """Start to write, beginning with the entries that were recorded before."""
         self._thread = threading.Thread(target=self._run, name="zmesh-audit", daemon=True)
         self._thread.start()
 
@@ -561,7 +564,7 @@ class AuditLog:
         self._queue.put(entry)
 
     def call_with_end(self, receive: Callable[[LogEnd], None]) -> None:
-        """Call ``receive`` on the thread with the end of the log, once all entries noted before are on the disk.
+        """Call ``receive`` on the thread with the end of the log, once all entries recorded before are on the disk.
 
         It must not raise.
         """
@@ -625,10 +628,10 @@ class AuditLog:
         self._lost = 0
         self._report_error("")
 
-    def _report_error(self, trouble: str) -> None:
-        if trouble != self._error:
-            self._error = trouble
-            self._on_error(trouble)
+    def _report_error(self, error: str) -> None:
+        if error != self._error:
+            self._error = error
+            self._on_error(error)
 
 
 def record_file_change(path: Path, event: AuditEvent, target: str = "", count: int = 1) -> None:

@@ -29,6 +29,8 @@ _Text = Annotated[str, Meta(max_length=MAX_REASON)]
 
 
 class LogReset(Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
+    """The statement: which logs of a machine end, which one begins, and who has accepted that."""
+
     mesh_id: str
     machine: _Text  # whose log it is
     log: _LogId  # the new one
@@ -43,6 +45,8 @@ class LogReset(Struct, array_like=True, forbid_unknown_fields=True, frozen=True)
 
 
 class SignedLogReset(Struct, frozen=True):
+    """A ``LogReset`` whose signature has been made here or verified."""
+
     reset: LogReset
     certificate: bytes  # the signer's chain
     proof: bytes  # all of it, as it is stored and sent
@@ -75,7 +79,7 @@ def check_reason(reason: object) -> str:
 
 
 def sign_log_reset(identity: Identity, machine: str, ended: Iterable[str], reason: str, now_ms: int) -> SignedLogReset:
-    """Of too many logs that end, the last ones count."""
+    """Sign a statement that ends these logs. If there are more than ``MAX_ENDED``, it names the last ones."""
     logs = tuple(dict.fromkeys(ended))[-MAX_ENDED:]
     log = os.urandom(16).hex()
     reset = LogReset(identity.mesh_id, machine, log, logs, identity.node_id, acting_user(), reason, now_ms)
@@ -116,4 +120,7 @@ def logs_so_far(files: AuditFiles, mesh_id: str, authority_public: bytes) -> lis
     """The present log and those that it has ended, which a witness that was away may still remember. Blocks."""
     signed = log_reset_of(files, mesh_id, authority_public)
     present = files.log_id()
-    return [*(signed.reset.ended if signed is not None else ()), *([present] if present else [])]
+    logs = list(signed.reset.ended) if signed is not None else []
+    if present:
+        logs.append(present)
+    return logs

@@ -1,8 +1,8 @@
 """Checks an audit log: finds changed entries, missing entries, and an end that was cut off.
 
 The hash of each entry covers the entry before it. That is not enough, because somebody who can write the files can
-compute all hashes anew. So other nodes sign the end of the log now and then. Their signatures are entries of the log,
-and the signers remember them too. A recomputed chain does not match the signatures, and a truncated one is shorter than
+recompute all hashes. So other nodes sign the end of the log now and then. Their signatures are entries of the log, and
+the signers remember them too. A recomputed chain does not match the signatures, and a truncated one is shorter than
 what the signers remember.
 """
 
@@ -145,7 +145,7 @@ def check_log(
 
 
 def end_log(files: AuditFiles, signed: SignedLogReset, problem: AuditProblem | None, now_ms: int) -> None:
-    """Begin the log anew, because of that problem. Blocks. Raises ``UsageError`` without one, ``KeystoreError``."""
+    """Reset the log, because of that problem. Blocks. Raises ``UsageError`` without one, ``KeystoreError``."""
     if problem is None:
         raise UsageError(f"the audit log of {signed.reset.machine} is sound: only a damaged one can be ended")
     files.begin_anew(signed.reset.log, signed.entry(now_ms, f"in the log before, {problem.text}"))

@@ -66,7 +66,7 @@ class Outcome(Struct, frozen=True):
         amendment = amendment_in(self.rulings[0])
         if amendment is not None:
             return amendment.kind is AmendmentKind.ROLES or machine == self.withdrawn[0].by
-        return first.standing is not Standing.MEMBER or machine != first.name  # it may not even be told
+        return first.standing is not Standing.MEMBER or machine != first.name  # it may not even be notified
 
     def ignored(self) -> str:
         """What nodes of earlier versions do in place of following the decision; "" if they follow it."""
@@ -91,7 +91,11 @@ class _Member(Struct, frozen=True):
 
 @exported_from("zmesh.security")
 class Administration:
-    """Makes rulings in the name of an authority. Blocks on the disk. Raises ``UsageError`` and ``KeystoreError``."""
+    """Makes rulings in the name of an authority. Blocks on the disk. Raises ``UsageError`` and ``KeystoreError``.
+
+    Each method that changes the mesh signs one or more rulings, and stores them in the key directory. It needs no
+    running node: the nodes of this machine notice the changed file, and send the rulings to all others.
+    """
 
     def __init__(
         self, authority: Authority, rulings: Rulings, own: Sequence[str], inventory: Inventory | None = None
@@ -117,10 +121,11 @@ class Administration:
                 f"{name} is this machine: revoke it on another one that holds the authority (`zmesh authority list`)"
             )
         known = self._rulings.ruling_on(_key_names(keys))
-        if known is not None and known.standing is Standing.REVOKED and (back := self._reinstated(name)) is not None:
-            # another machine of this name
-            keys = back.subject
-            known = back
+        if known is not None and known.standing is Standing.REVOKED:
+            reinstated = self._reinstated(name)  # another machine of this name
+            if reinstated is not None:
+                keys = reinstated.subject
+                known = reinstated
         names = _key_names(keys)
         if known is not None and known.standing is Standing.REVOKED:
             raise UsageError(f"{name or who} is revoked already: `zmesh reinstate {name or who}` takes that back")
@@ -334,9 +339,11 @@ class Administration:
         number = known.order.number + 1 if known is not None else 1
         if not is_observed:
             number = max(now_ms, number)
-        elif in_force := texts_of(known.order)[0] if known is not None else b"":
-            text = join_texts(in_force, text) if text else in_force
-            is_observed = False
+        elif known is not None:
+            in_force, _ = texts_of(known.order)
+            if in_force:
+                text = join_texts(in_force, text) if text else in_force
+                is_observed = False
         by = self._own[0] if self._own else ""
         order = PolicyOrder(self._authority.mesh_id, number, text, is_observed and bool(text), by, now_ms)
         return self._sign_policy(order)

@@ -1,4 +1,9 @@
-"""Was in certificates."""
+"""Admits machines to a mesh: invitations, enrolment, and the issuing of certificates (docs/spec/04-trust.md).
+
+The ``Authority`` creates an ``Invitation``, which a user copies to the new machine as a join string. That machine sends
+an ``EnrolRequest`` with its name and public keys, and the authority answers with a certificate. ``AuthorityStore``
+records the names and invitations on disk, so that neither can be used twice.
+"""
 
 from __future__ import annotations
 
@@ -334,7 +339,7 @@ class IssuedInvitation(HoldsSecrets, msgspec.Struct, array_like=True, forbid_unk
 
     def entry(self, invitation_id: bytes) -> InvitationEntry:
         """The invitation without its secret."""
-        left = self.further + (not self.used_by)
+        left = self.further if self.used_by else self.further + 1
         return InvitationEntry(label_of(invitation_id), self.expires_ms, self.roles, left, bool(self.used_by))
 
 
@@ -690,11 +695,13 @@ class Authority(HoldsSecrets):
             if invitation is None:
                 raise InvitationError(f"the invitation is unknown here, or expired long ago: {_AGAIN}")
             check_proof(request, invitation)
-            if is_withdrawn(label := label_of(request.invitation_id)):
+            label = label_of(request.invitation_id)
+            if is_withdrawn(label):
                 raise InvitationError(f"the invitation was withdrawn: {_AGAIN}")
             check_unused(invitation, holder)
             check_unexpired(invitation, now_ms)
-            invitation.further -= invitation.used_by not in (b"", holder)
+            if invitation.used_by not in (b"", holder):
+                invitation.further -= 1
             invitation.used_by = holder
             name = _free_name(records, request.name, holder, is_taken)
             certificate = self._sign(

@@ -42,7 +42,7 @@ class Machine(Struct, frozen=True, kw_only=True):
     """A machine that was admitted to the mesh. Times are in ms since the epoch; 0 and "" mean that it is not known."""
 
     name: str  # "" if only a revoked fingerprint is known
-    fingerprint: str = ""  # of its key; it tells two machines of one name apart
+    fingerprint: str = ""  # of its key; it distinguishes two machines of one name
     roles: tuple[str, ...] | None = None  # those that count now; None if they are not known
     version: str = ""  # of zmesh, at the last contact
     last_contact_ms: int = 0  # with this machine, or with a holder of the authority
@@ -50,7 +50,7 @@ class Machine(Struct, frozen=True, kw_only=True):
     admitted_ms: int = 0  # when it got its first certificate
     certified_by: str = ""  # the holder of a share that has signed its certificate; "" for the founding key
     invitations: tuple[str, ...] = ()  # the ids of those that it has used
-    is_revoked: bool = False  # it was revoked, or let in by a share that was taken back
+    is_revoked: bool = False  # it was revoked, or admitted by a share that was taken back
     is_there: bool = False  # one of its nodes is running, and in contact
     has_authority: bool = False  # it can invite and revoke
     home: str = ""  # the holder of the authority of which this is only a further name, if any
@@ -255,7 +255,10 @@ class Inventory:
         entries: list[MachineEntry | InvitationEntry] = [*records.machines, *records.invitations]
         end = first
         free_bytes = PAGE_BYTES
-        while end < len(entries) and (free_bytes := free_bytes - len(msgspec.msgpack.encode(entries[end]))) >= 0:
+        while end < len(entries):
+            free_bytes -= len(msgspec.msgpack.encode(entries[end]))
+            if free_bytes < 0:
+                break
             end += 1
         machines = tuple(each for each in entries[first:end] if isinstance(each, MachineEntry))
         invitations = tuple(each for each in entries[first:end] if isinstance(each, InvitationEntry))
@@ -271,9 +274,8 @@ class Inventory:
         try:
             page = msgspec.msgpack.decode(data, type=_SignedPage)
             signing_public, signer = signer_of(page.certificate, *self.rulings.mesh)
-            if not self.rulings.is_authority(signer) or not is_genuine(
-                signing_public, CONTEXT + page.body, page.signature
-            ):
+            is_authority = self.rulings.is_authority(signer)
+            if not is_authority or not is_genuine(signing_public, CONTEXT + page.body, page.signature):
                 raise ProtocolViolation("malformed_note", "no holder of the authority has signed its inventory")
             return msgspec.msgpack.decode(page.body, type=InventoryRecords)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

@@ -1,7 +1,8 @@
-"""Certificates, and the mesh authority that issues them (docs/spec/04-trust.md).
+"""Encodes, signs and verifies certificates (docs/spec/04-trust.md).
 
-``Verifier`` checks certificates, and the two signers check what members have signed. A machine becomes a member with an
-``Invitation``: it sends an ``EnrolRequest`` to the ``Authority``, which answers with a certificate.
+An ``Identity`` is a node's own keys and certificate. ``Verifier`` checks the certificates of others.
+``StatementSigner`` and ``BroadcastSigner`` sign what other nodes pass on, and check what members have signed.
+Certificates are issued in ``security/ca/authority.py``.
 """
 
 from __future__ import annotations

@@ -54,7 +54,7 @@ _TO_Z85 = bytes.maketrans(_BASE85, _Z85)
 _FROM_Z85 = bytes.maketrans(_Z85, _BASE85)
 _Z85_KEY_LENGTH = 40
 _MESH_ID_BYTES = 16
-_BETWEEN_GROUPS = re.compile("[\\s\ufeff\u2010-\u2015-]")  # blanks and dashes, also those of word processors
+_BETWEEN_GROUPS = re.compile("[\\s\ufeff\u2010-\u2015-]")  # spaces and dashes, also those of word processors
 
 
 def z85_encode(key: bytes) -> bytes:
@@ -143,7 +143,7 @@ def parse_fingerprint(text: str) -> bytes | None:
 def holder_of(curve_public: bytes, signing_public: bytes) -> bytes:
     """A hash of both public keys of a node, which identifies the owner of a name to the authority.
 
-    It covers both keys. Otherwise somebody with a member's signing key and another CURVE key could take its place.
+    It covers both keys. Otherwise somebody with a member's signing key and another CURVE key could impersonate it.
     """
     return key_names(curve_public, signing_public).holder
 

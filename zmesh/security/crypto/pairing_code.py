@@ -42,7 +42,7 @@ def show_code(code: str) -> str:
 
 @exported_from("zmesh.security")
 def parse_code(text: str) -> str | None:
-    """Decode a code that a user has typed, with or without blanks and dashes. None if it is not one."""
+    """Decode a code that a user has typed, with or without spaces and dashes. None if it is not one."""
     digits = "".join(str(unicodedata.decimal(c)) for c in text if c.isdecimal())
     others = {c for c in text if not c.isdecimal() and not c.isspace() and unicodedata.category(c) != "Pd"}
     return digits if len(digits) == CODE_DIGITS and not others else None

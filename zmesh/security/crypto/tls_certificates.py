@@ -1,7 +1,7 @@
 """Certificates for TLS.
 
-The certificates that processes sign themselves do not prove an identity (``proofs.py`` does). Those of ``WebAuthority``
-are for browsers, ``curl`` and other programs outside of the mesh.
+The certificates that processes sign themselves do not prove an identity (``handshake.py`` does). Those of
+``WebAuthority`` are for browsers, ``curl`` and other programs outside of the mesh.
 """
 
 from __future__ import annotations

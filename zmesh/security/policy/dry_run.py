@@ -1,4 +1,4 @@
-"""A policy that is observed beside the one in force travels in the same order, as the last comment of its text.
+"""Dry runs: an observed policy is encoded as the last comment in the text of the policy in force.
 
 So nodes of every version enforce the same policy, and store and pass on both. The comment has the lines in which the
 observed policy differs (docs/spec/04-trust.md).

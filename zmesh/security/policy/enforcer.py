@@ -111,7 +111,13 @@ class PolicyStatus(Struct, frozen=True):
 
 
 class AccessControl:
-    """Decides what other nodes and agents may do on this node. Used on the event loop's thread."""
+    """Decides what other nodes and agents may do on this node. Used on the event loop's thread.
+
+    The ``may_`` methods decide about a request, and return None while the answer is not known yet, for example before
+    the sender's record has arrived. The ``check_`` methods raise ``Refused`` for a caller on this node, so that it need
+    not wait for the receiver's refusal. The ``explain_`` methods produce the error messages. The path of a message only
+    looks its sender up in ``admitted``, a cache that is cleared whenever the policy or the mesh changes.
+    """
 
     def __init__(self, own: str, directory: Directory, roles_of: Callable[[str, bytes], tuple[str, ...]]) -> None:
         """``roles_of(node, certificate)`` checks the certificate, and returns its roles."""
@@ -162,16 +168,16 @@ class AccessControl:
         return self.enforced is None and self.observed is not None
 
     def await_policy(self, known: Container[str]) -> None:
-        """Let in no nodes but the ``known`` ones until ``install``: a new policy has arrived, and is being read.
+        """Admit no nodes but the ``known`` ones until ``install``: a new policy has arrived, and is being read.
 
-        A node that has been away must not judge the members that it meets by the policy that it had before.
+        A node that has been away must not check the members that it meets against the policy that it had before.
         """
         if self._while_reading is None:
             self._while_reading = known
             self.mesh_changed()
 
     def end_waiting(self) -> None:
-        """Go on with the present policy, since the new one cannot be read."""
+        """Continue with the present policy, since the new one cannot be read."""
         if self._while_reading is not None:
             self._while_reading = None
             self.rights_changed()
@@ -196,7 +202,7 @@ class AccessControl:
             self._unevaluated.pop(key)()
 
     def set_audit_state(self, *, is_written: bool) -> None:
-        """Note whether the audit log can be written now."""
+        """Record whether the audit log can be written now."""
         self._has_audit = is_written
         self.mesh_changed()
         if self._was_suspended and is_written:
@@ -227,8 +233,8 @@ class AccessControl:
     def may_send(self, node_id: str, from_agent: int, to_agent: int, count: int = 1) -> bool | None:
         """Whether an agent of that node may send to an agent of this one. If so, they are added to ``admitted``.
 
-        None means not now: the record of the sending agent may still be on its way, or the audit log cannot be written.
-        ``count`` is the number of messages.
+        None means not now: the record of the sending agent may not have arrived yet, or the audit log cannot be
+        written. ``count`` is the number of messages.
         """
         if self.is_suspended or self.must_wait(node_id):
             return None
@@ -300,7 +306,7 @@ class AccessControl:
         return self._evaluate_unsealed(node_id, group)
 
     def _evaluate_unsealed(self, node_id: str, group: str) -> bool:
-        """Under an observed policy no error tells the reason, so the list of refusals does."""
+        """Under an observed policy no error gives the reason, so the list of refusals does."""
         what = f"{Act.PUBLISH} {group}" + (" unsealed" if self.observed is not None else "")
         return self._evaluate(node_id, what, lambda policy: not policy.needs_sealed_messages(group))
 
@@ -346,11 +352,13 @@ class AccessControl:
 
     def check_below(self, act: Act, prefix: str) -> None:
         """Raises ``Refused`` if there is no name with this prefix to which this node may do this."""
-        own, pattern = self._own, pattern_below(prefix)
-        if not self._evaluate(
-            own, _words(act, pattern), lambda by: by.allows_below(self._actor(by, own, None), act, prefix)
-        ):
-            raise Refused(explain_refusal(own, act, pattern, self.enforced, shown=f"{prefix}..."))
+
+        def rule(policy: Policy) -> bool:
+            return policy.allows_below(self._actor(policy, self._own, None), act, prefix)
+
+        pattern = pattern_below(prefix)
+        if not self._evaluate(self._own, _words(act, pattern), rule):
+            raise Refused(explain_refusal(self._own, act, pattern, self.enforced, shown=f"{prefix}..."))
 
     def allows(self, act: Act, target: str = ANYTHING, agent_id: int | None = None) -> bool:
         """Like ``may_here``, but nothing is counted."""
@@ -515,8 +523,10 @@ class AccessControl:
         return is_allowed
 
     def _count(self, who: str, what: str, count: int, *, is_allowed: bool, would_be: bool) -> None:
-        differs = self.enforced is not None and is_allowed != would_be
-        self.count_refusal(who, what, count, observed=(ALLOWS if would_be else REFUSES) if differs else "")
+        observed = ""
+        if self.enforced is not None and is_allowed != would_be:
+            observed = ALLOWS if would_be else REFUSES
+        self.count_refusal(who, what, count, observed=observed)
 
     def count_refusal(
         self, node_id: str, what: str, count: int, *, is_logged: bool = False, observed: str = ""

@@ -44,12 +44,13 @@ class PolicyHistory:
             self._unstored = dict([*self._unstored.items(), (policy.order.number, policy.data)][-MAX_VERSIONS:])
 
     def store(self) -> None:
-        """Write the orders that were noted, and delete the oldest."""
+        """Write the orders that were recorded, and delete the oldest."""
         if self._directory is None or not self._unstored:
             return
         make_directory(self._directory)
         for number, signed in list(self._unstored.items()):
-            if not (path := self._directory / f"{number}.msgpack").exists():
+            path = self._directory / f"{number}.msgpack"
+            if not path.exists():
                 save(path, PolicyFile(signed))
             self._unstored.pop(number, None)
         with explained("delete from", self._directory):
@@ -62,7 +63,8 @@ class PolicyHistory:
 
     def signed(self, number: int) -> bytes:
         """An order as it was signed; b"" if it is gone or damaged, since other machines may have it."""
-        if (unstored := self._unstored.get(number)) is not None or self._directory is None:
+        unstored = self._unstored.get(number)
+        if unstored is not None or self._directory is None:
             return unstored or b""
         with suppress(KeystoreError):
             if (stored := load(self._directory / f"{number}.msgpack", PolicyFile)) is not None:

@@ -196,8 +196,10 @@ class _LineFinder:
         if kind in ("text", "long", "word"):
             self._record_line((*self._table, *self._key, str(self._items)))
             self._items += 1
-        else:
-            self._depth += (token in ("[", "{")) - (token in ("]", "}"))
+        elif token in ("[", "{"):
+            self._depth += 1
+        elif token in ("]", "}"):
+            self._depth -= 1
 
     def _record_line(self, path: Path) -> None:
         self.lines.setdefault(path, self._line)
@@ -490,7 +492,8 @@ def _hint(key: str) -> str:
 def _unknown(key: str, known: Iterable[str], hint: str, before: str = "") -> str:
     from difflib import get_close_matches  # only errors need it
 
-    close = get_close_matches(key, known := list(known), n=1)
+    known = list(known)
+    close = get_close_matches(key, known, n=1)
     advice = f"; did you mean {before}{close[0]}?" if close else f" (there are {', '.join(before + e for e in known)})"
     return f"{before}{key} is unknown{hint or advice}"
 

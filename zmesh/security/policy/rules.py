@@ -1,4 +1,4 @@
-"""The content of a policy, and the decisions by it. ``file.py`` reads a policy from TOML.
+"""The content of a policy, and the decisions by it. ``parser.py`` reads a policy from TOML.
 
 A policy names **parties**, which are sets of nodes and agents, and grants each of them acts. There are only grants:
 their order does not matter, and a further line never takes anything away. What no grant covers is refused.
@@ -91,8 +91,13 @@ class Party(Struct, frozen=True):
 
     def meets(self, other: Party) -> bool:
         """Whether both parties list a common node, role or capability."""
-        mine, its = (({*each.nodes}, {*each.roles}, {*each.capabilities}) for each in (self, other))
-        return self.name == other.name or EVERYONE in (self.name, other.name) or any(map(set.intersection, mine, its))
+        if self.name == other.name or EVERYONE in (self.name, other.name):
+            return True
+        return bool(
+            set(self.nodes) & set(other.nodes)
+            or set(self.roles) & set(other.roles)
+            or set(self.capabilities) & set(other.capabilities)
+        )
 
 
 # -- patterns ----------------------------------------------------------------------------------------------------------
@@ -240,21 +245,24 @@ class Policy:
         self._index()
 
     def _index(self) -> None:
-        self._sealed, self._sealed_groups = PatternIndex(self.sealed), PatternIndex(self.sealed_groups)
+        self._sealed = PatternIndex(self.sealed)
+        self._sealed_groups = PatternIndex(self.sealed_groups)
         self._offers = Grants(Act.OFFER, (grant for grant in self.grants if grant.act is Act.OFFER))
         granted: dict[tuple[str, Act], list[Grant]] = {}
         for grant in self.grants:
             granted.setdefault((grant.party, grant.act), []).append(grant)
         self._granted = {key: Grants(key[1], found) for key, found in granted.items()}
-        self._listing: dict[tuple[str, str], list[tuple[int, Party]]] = {}  # by list and name, with their places
+        self._listing: dict[tuple[str, str], list[tuple[int, Party]]] = {}  # by list and name, with their positions
         for at, party in enumerate(self.parties.values()):
+            if party.name == EVERYONE:
+                continue
             for kind, names in (
                 ("party", (party.name,)),
                 ("node", party.nodes),
                 ("role", party.roles),
                 ("capability", party.capabilities),
             ):
-                for name in names if party.name != EVERYONE else ():
+                for name in names:
                     self._listing.setdefault((kind, name), []).append((at, party))
         self._rights: dict[tuple[Actor, Act], list[Grants]] = {}
         self._decisions: dict[tuple[Actor, Act, str], Grant | None] = {}

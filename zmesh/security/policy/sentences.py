@@ -73,11 +73,13 @@ def parse_sentence(text: str, policy: Policy, line: int = 0) -> PolicySentence:
         raise UsageError(f"{text!r:.200} is not a sentence that can be checked: {SENTENCE_FORM}")
     act = _ACTS[found["act"]]
     target = (found["target"] or "").strip()
-    if (act is Act.ADMINISTER) is bool(target):
+    needs_target = act is not Act.ADMINISTER
+    if bool(target) != needs_target:
         raise UsageError(f"{text!r:.200} {'says too much' if target else 'does not say what'}: {SENTENCE_FORM}")
     if act is Act.SEND and target not in policy.parties:
         raise UsageError(f"no party is called {target!r}{nearest_name(target, policy.parties)}")
-    if target and act is not Act.SEND and (problem := target_problem(act, target)):
+    problem = target_problem(act, target) if target and act is not Act.SEND else ""
+    if problem:
         raise UsageError(problem)
     return PolicySentence(found["who"], act, target or ANYTHING, found["no"] is None, line)
 
@@ -121,13 +123,15 @@ def ask_policy(policy: Policy, sentence: PolicySentence, actor: Actor | None = N
         return PolicyAnswer(True, (grant,))
     some = tuple(policy.grants_of(actor, sentence.act, sentence.target))
     # a party that may send to agents can ask them for everything they can do
-    if sentence.act is Act.ASK and (sending := policy.grants_of(actor, Act.SEND)):
+    sending = policy.grants_of(actor, Act.SEND) if sentence.act is Act.ASK else []
+    if sending:
         offering = {policy.parties[grant.party] for grant in policy.offers_of(sentence.target)}
         for grant in sending if offering else ():
             reached = policy.parties[grant.target]
             if reached.meets(Party("", capabilities=(sentence.target,))) or {reached} == offering:
                 return PolicyAnswer(True, (grant,))
-            some += (grant,) if any(map(reached.meets, offering)) else ()
+            if any(map(reached.meets, offering)):
+                some += (grant,)
     party = next(each for each in policy.parties_of(actor) if sentence.act not in NODE_ACTS or not each.capabilities)
     missing = f"{line_for(sentence.act, sentence.target)} in [{party.name}]"
     other = other_lines_for(policy, sentence.act, sentence.target)

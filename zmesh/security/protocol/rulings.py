@@ -43,9 +43,8 @@ class Ruling(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     subject: bytes  # 32 bytes: the hash of both public keys of a node; 10: the fingerprint of its CURVE key
     number: Annotated[int, Meta(ge=1, le=MAX_NUMBER)]  # among the rulings about the same keys
     standing: Standing  # the rights that the keys have from now on
-    name: Annotated[
-        str, Meta(max_length=95)
-    ]  # the node's name at that time, for users; "" if only its fingerprint is known
+    # the node's name at that time, for users; "" if only its fingerprint is known
+    name: Annotated[str, Meta(max_length=95)]
     by: Annotated[str, Meta(max_length=95)]  # the node on which the ruling was made, for users
     at_ms: _Time  # when it was made, in ms since the epoch
     until_ms: _Time  # no certificate for these keys can be valid after this
@@ -99,11 +98,12 @@ class RulingBook:
 
     def __init__(self) -> None:
         self._about: dict[bytes, dict[bytes, SignedRuling]] = {}  # by the name of the keys, then by the signer's
-        self._counts = [0, 0]  # rulings by the founding key, and by others
+        self._founding_count = 0  # rulings by the founding key
+        self._other_count = 0  # rulings by holders of a share
         self.digest = 1  # of all rulings; never 0, which means that a node knows no rulings
 
     def __len__(self) -> int:
-        return sum(self._counts)
+        return self._founding_count + self._other_count
 
     def __iter__(self) -> Iterator[SignedRuling]:
         return iter([signed for about in self._about.values() for signed in about.values()])
@@ -189,7 +189,8 @@ class RulingBook:
         This does not use the clock: a clock that is years ahead for an hour would otherwise cancel all revocations.
         """
         is_other = added.signer is not None
-        if self._counts[is_other] <= MAX_RULINGS:
+        count = self._other_count if is_other else self._founding_count
+        if count <= MAX_RULINGS:
             return True
         alike = [signed for signed in self if (signed.signer is not None) is is_other]
         first = min(alike, key=lambda signed: (signed.ruling.until_ms, signed.data))
@@ -198,7 +199,7 @@ class RulingBook:
 
     def _put(self, signed: SignedRuling) -> None:
         self._about.setdefault(signed.ruling.subject, {})[_signer(signed)] = signed
-        self._counts[signed.signer is not None] += 1
+        self._count(signed, 1)
         self.digest = (self.digest + _digest_term(signed)) & DIGEST_MASK
 
     def _drop(self, signed: SignedRuling) -> None:
@@ -206,8 +207,14 @@ class RulingBook:
         del about[_signer(signed)]
         if not about:
             del self._about[signed.ruling.subject]
-        self._counts[signed.signer is not None] -= 1
+        self._count(signed, -1)
         self.digest = (self.digest - _digest_term(signed)) & DIGEST_MASK
+
+    def _count(self, signed: SignedRuling, change: int) -> None:
+        if signed.signer is None:
+            self._founding_count += change
+        else:
+            self._other_count += change
 
 
 def _signer(signed: SignedRuling) -> bytes:

@@ -1,4 +1,4 @@
-"""The side of a relay's users: the handshake of each connection to it, and the line that a guest keeps."""
+"""The client side of a relay: the handshake of each connection to it, and the tunnel of a relayed node."""
 
 from __future__ import annotations
 
@@ -28,15 +28,15 @@ from zmesh.transport.relay.server import RelayRefused
 from zmesh.transport.zeromq import CurveKeys
 
 CONNECT_S: Final = 2.5  # then a new attempt begins: TCP's own pauses grow, and the network may be back by now
-REQUEST_S: Final = 12.0  # a call includes the guest's connection and handshake
+REQUEST_S: Final = 12.0  # a call includes the relayed node's connection and handshake
 REDIAL_S: Final = 0.25
-PINGS: Final = 4  # at least, without an answer, after which a line is given up
+PINGS: Final = 4  # at least, without an answer, after which a tunnel is given up
 MAX_PING_S: Final = 0.5
-GRACE_SHARE: Final = 1 / 16  # of the patience: for an answer on a line in doubt, once a new connection has worked
+GRACE_SHARE: Final = 1 / 16  # of the timeout: for an answer on a suspect tunnel, once a new connection has worked
 DOUBT_AFTER: Final = 3  # times that grace, of silence
-FINAL_READ_S: Final = 0.02  # after the grace: this thread may have stood still, and not read the answer
+FINAL_READ_S: Final = 0.02  # after the grace: this thread may have been stalled, and not read the answer
 SLEPT_S: Final = 5.0  # by the wall clock between two pings: the machine has slept, or the process was stopped
-MAX_ANSWERS: Final = 1024  # calls that a guest has at one relay
+MAX_ANSWERS: Final = 1024  # concurrent calls to this node through one relay
 
 
 async def ask_relay(keys: CurveKeys, relay: ControlAddress, request: RelayRequest) -> socket.socket:
@@ -72,7 +72,11 @@ class TunnelOwner(Protocol):
 
 
 class Tunnel:
-    """A guest's connection to one relay, which is opened again whenever it ends. For the relay's thread."""
+    """A relayed node's control connection to one relay, reopened whenever it ends. Used on the relay's thread.
+
+    The relay signals incoming calls through the tunnel, and the node answers each with a new connection. The node also
+    pings through it, to notice quickly that the relay is gone or that its own network has changed.
+    """
 
     def __init__(
         self,
@@ -85,7 +89,7 @@ class Tunnel:
         tasks: Tasks,
         timeout_s: float,
     ) -> None:
-        """``offset`` counts from the relay's first port. A relay that is silent for ``timeout_s`` is dialled anew."""
+        """``offset`` counts from the relay's first port. A relay that is silent for ``timeout_s`` is dialled again."""
         self.relay = relay
         self.offset = offset
         self.is_up = self.is_busy = False
@@ -113,7 +117,7 @@ class Tunnel:
             else:
                 await self.use(tunnel, relay)
             self._change(is_up=False, failure=failure)
-            if self._signals - signals < PINGS:  # a line that has worked for a while is replaced at once
+            if self._signals - signals < PINGS:  # a tunnel that has worked for a while is replaced at once
                 await asyncio.sleep(REDIAL_S)
 
     def _change(self, *, is_up: bool, is_busy: bool = False, failure: str = "") -> None:
@@ -124,7 +128,7 @@ class Tunnel:
             self._owner.tunnel_changed(self)
 
     async def use(self, tunnel: socket.socket, relay: ControlAddress) -> None:
-        """Ping, and answer rings, until this connection ends. Releases it."""
+        """Send pings and answer calls until this connection ends. Then release it."""
         self._unanswered = 0
         self._change(is_up=True)
         pinging = self._tasks.spawn(self._ping(tunnel, relay), "pings to a relay")
@@ -147,7 +151,7 @@ class Tunnel:
     async def _ping(self, tunnel: socket.socket, relay: ControlAddress) -> None:
         """Pings are counted, and not the time, so that a pause of this process is not taken for one of the relay."""
         in_doubt = asyncio.Event()
-        checking = self._tasks.spawn(self._check(tunnel, relay, in_doubt), "check of a line")
+        checking = self._tasks.spawn(self._check(tunnel, relay, in_doubt), "check of a tunnel")
         try:
             with suppress(OSError), closing(InterfaceChanges()) as changes:
                 while self._unanswered < self._pings:
@@ -163,10 +167,10 @@ class Tunnel:
         _end(tunnel)
 
     async def _check(self, tunnel: socket.socket, relay: ControlAddress, in_doubt: asyncio.Event) -> None:
-        """End a line that stays silent although the relay's machine answers a new connection.
+        """End a tunnel that stays silent although the relay's machine answers a new connection.
 
-        Patience is for a slow or broken way. It does not help if the way is fine, and a router has forgotten the line,
-        this machine is in another network, or the relay is frozen.
+        The full timeout is for a slow or broken path. Waiting does not help if the path is fine, and a router has
+        forgotten the tunnel, this machine is in another network, or the relay is frozen.
         """
         while True:
             await in_doubt.wait()  # it is set just before a ping is sent

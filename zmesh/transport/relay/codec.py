@@ -13,14 +13,14 @@ _REQUEST: Final = struct.Struct(f">BBQ{NAME_BYTES}s")
 _SIGNAL: Final = struct.Struct(">BBQ")
 REQUEST_BYTES: Final = _REQUEST.size
 SIGNAL_BYTES: Final = _SIGNAL.size
-PING: Final = b"\x01"  # all that a guest sends on its line
+PING: Final = b"\x01"  # all that a relayed node sends through its tunnel
 
 
 class RelayPurpose(enum.IntEnum):
     """What a connection to a relay is for."""
 
-    TUNNEL = 1  # be the line of a guest
-    CALL = 2  # be joined with a guest
+    TUNNEL = 1  # be the tunnel of a relayed node
+    CALL = 2  # be joined with a relayed node
     ANSWER = 3  # be joined with a caller
 
 
@@ -29,14 +29,14 @@ class Reply(enum.IntEnum):
 
     GRANTED = 1
     UNKNOWN = 2  # the key is not that of an admitted node
-    ABSENT = 3  # the guest or the caller is not there
+    ABSENT = 3  # the relayed node or the caller is not connected
     FULL = 4
 
 
 class SignalKind(enum.IntEnum):
-    """What a relay tells a guest."""
+    """The kinds of signals that a relay sends through a tunnel."""
 
-    IDLE = 1  # answers a ping: no call is joined with this guest
+    IDLE = 1  # answers a ping: no call is joined with this node
     BUSY = 2  # answers a ping: some are
     INCOMING_CALL = 3
 
@@ -45,13 +45,13 @@ class RelayRequest(NamedTuple):
     """What a member sends with its first packet. The proofs of both sides cover it."""
 
     purpose: RelayPurpose
-    number: int  # the incarnation of the guest; for an answer, the number of the ring
-    port: int = 0  # of a call: counted from the guest's first port, which is 0
+    number: int  # the incarnation of the relayed node; for an answer, the number of the call
+    port: int = 0  # of a call: counted from the relayed node's first port, which is 0
     name: bytes = bytes(NAME_BYTES)  # of a call: see ``name_hash``
 
 
 class RelaySignal(NamedTuple):
-    """A message from a relay to a guest."""
+    """A message from a relay to a relayed node."""
 
     kind: SignalKind
     port: int = 0

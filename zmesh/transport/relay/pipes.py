@@ -13,7 +13,7 @@ from zmesh.base.process.forks import direct_descriptors
 from zmesh.base.process.portability import keep_alive, limit_unacknowledged, set_no_delay
 from zmesh.transport.zeromq import BEHIND_NAT_KEEPALIVE, UNACKED_MS
 
-CHUNK_BYTES: Final = 256 * 1024  # at one read, and so the most that one direction of a pipe holds
+CHUNK_BYTES: Final = 256 * 1024  # at one read, and so the maximum that one direction of a pipe holds
 MAX_HELD_BYTES: Final = 32 * 1024 * 1024  # by all pipes, for ends that do not read; beyond it, reads are small
 SMALL_CHUNK_BYTES: Final = 4096
 SWEEP_S: Final = 5.0
@@ -74,7 +74,7 @@ async def receive_exactly(connection: socket.socket, size: int) -> bytes:
 
 
 def send_now(connection: socket.socket, data: bytes) -> None:
-    """Send a few bytes. Raises ``OSError``, also if the other side has not read those of a long time."""
+    """Send a few bytes without blocking. Raises ``OSError``, also if the socket's buffer is full."""
     if connection.send(data) < len(data):
         raise BlockingIOError("the other side does not read")
 
@@ -182,7 +182,7 @@ class Pipe:
             pipes.loop.add_writer(sink.fileno(), self._send_rest, source, sink)
 
     def _send(self, sink: socket.socket, data: bytes | memoryview) -> bool:
-        """Returns whether a rest waits for room."""
+        """Returns whether a remainder waits for room in the socket's buffer."""
         try:
             sent = sink.send(data)
         except BlockingIOError:
@@ -204,7 +204,7 @@ class Pipe:
             self._pipes.loop.add_reader(source.fileno(), self._forward, source, sink)
 
     def _pass_on_end(self, source: socket.socket, sink: socket.socket) -> None:
-        """Closing the sink at once would drop what is still on its way there, such as a goodbye."""
+        """Closing the sink at once would drop data in flight to it, such as a node's leave message."""
         if self.is_closing:
             self._pipes.end(self)
             return

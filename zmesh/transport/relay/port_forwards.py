@@ -1,4 +1,4 @@
-"""Ports on the loopback interface that stand in for those of guests, so that ZeroMQ's sockets connect as always.
+"""Loopback ports that forward to the ports of relayed nodes, so that ZeroMQ's sockets can connect as usual.
 
 ZeroMQ's option ``SOCKS_PROXY`` is not used. With libzmq 4.3.5 it aborts the process if a socket is closed after the
 proxy has refused it, and it reads past the end of a buffer if the proxy's answer comes in pieces.
@@ -20,24 +20,27 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.transport.relay.pipes import Pipes, accept_all, own, release, released_on_failure
 
 LOOPBACK: Final = "127.0.0.1"
-MAX_CALLS: Final = 16  # at one stand-in, under way or joined: any process of this machine can connect there
+MAX_CALLS: Final = 16  # at one local port, pending or joined: any process of this machine can connect there
 FAILED_S: Final = 0.25  # before a connection whose call has failed is closed, since ZeroMQ tries again at once
-UNUSED_S: Final = 30.0  # between two reviews: a socket of ZeroMQ is connected, or tries that every few seconds
+UNUSED_S: Final = 30.0  # between two sweeps: a socket of ZeroMQ is connected, or tries that every few seconds
 
-Called = tuple[socket.socket, tuple[Hashable, ...]]  # a connection to a guest, and the owners of a pipe to it
+Called = tuple[socket.socket, tuple[Hashable, ...]]  # a connection to a relayed node, and its pipe's owners
 
 
 class _PortForward(Struct, eq=False):
     target: tuple[str, int]
     listener: socket.socket
     port: int
-    is_used: bool = True  # since the last review
+    is_used: bool = True  # since the last sweep
     calling: int = 0
     accepting: asyncio.Task[None] | None = None
 
 
 class PortForwards:
-    """Opens them when they are asked for, and closes those that are not used any more."""
+    """Opens forwarded ports on demand, and closes those that are no longer used.
+
+    Each connection to such a port becomes a call through a relay, and a pipe joins the two.
+    """
 
     def __init__(self, call: Callable[[str, int], Awaitable[Called]], pipes: Pipes, tasks: Tasks) -> None:
         """``call(host, port)`` raises ``OSError``. Each pipe is also owned by this object."""
@@ -49,7 +52,7 @@ class PortForwards:
         self._sweep_timer: asyncio.TimerHandle | None = None
 
     def port_for(self, host: str, port: int) -> int:
-        """The local port that leads to this port of a guest. Safe on any thread. Raises ``OSError``."""
+        """The local port that leads to this port of a relayed node. Safe on any thread. Raises ``OSError``."""
         with self._lock:
             if (forward := self._open.get((host, port))) is None:
                 listener = own(socket.create_server((LOOPBACK, 0)))
@@ -61,11 +64,11 @@ class PortForwards:
 
     def _start(self, forward: _PortForward) -> None:
         accepting = accept_all(forward.listener, partial(self._accept, forward))
-        forward.accepting = self._tasks.spawn(accepting, "stand-in")
+        forward.accepting = self._tasks.spawn(accepting, "port forward")
         self._sweep_timer = self._sweep_timer or self._pipes.loop.call_later(UNUSED_S, self.sweep)
 
     def sweep(self) -> None:
-        """Close those that were not used since the last review."""
+        """Close those that were not used since the last sweep."""
         with self._lock:
             for target, forward in list(self._open.items()):
                 has_calls = forward.calling > 0 or forward in self._pipes.of_owner

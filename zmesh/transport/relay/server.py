@@ -1,4 +1,4 @@
-"""The member that forwards: its *guests* keep a line to it, and it rings there when somebody calls.
+"""The relay: accepts the tunnels of relayed nodes, and joins callers with these nodes.
 
 Every connection comes from a member that proves its key. A relay only joins connections that others have opened, so it
 has no code that dials.
@@ -38,18 +38,18 @@ from zmesh.transport.zeromq import CurveKeys
 
 
 class RelayLimits(Struct, frozen=True):
-    """What others can make a relay spend."""
+    """Limits on the resources that others can make a relay use."""
 
     relayed_nodes: int = 512
-    tunnels_per_name: int = 2  # a restarted guest, and its former process whose machine has not said so
+    tunnels_per_name: int = 2  # a restarted node, and its former process whose connection has not been closed
     pipes: int = 8192
-    pipes_of_member: int = 1024  # as the caller or as the guest, including those that are ringing
+    pipes_of_member: int = 1024  # as the caller or as the relayed node, including pending calls
     handshakes: int = 512  # at the same time
     handshakes_from: int = 128  # the same, from one address: all nodes of an office may have one
     handshakes_per_s: int = 1000  # each takes about 0.3 ms
     handshake_s: float = 5.0
     answer_s: float = 5.0
-    silence_s: float = 30.0  # of a guest, which pings each second
+    silence_s: float = 30.0  # of a relayed node, which pings each second
 
 
 class RelayRefused(ConnectionRefusedError):
@@ -67,7 +67,11 @@ class _RelayedNode(Struct, frozen=True, eq=False):
 
 
 class RelayServer:
-    """Forwards for the members that ask for it. For the relay's thread."""
+    """Forwards for the members that ask for it. Used on the relay's thread.
+
+    Each accepted connection states its purpose: it is a tunnel, a call, or the answer to a call. For a call, the server
+    signals the relayed node through its tunnel, waits for the answer, and joins both connections in a pipe.
+    """
 
     def __init__(
         self,
@@ -87,7 +91,7 @@ class RelayServer:
         self._limits = limits
         self._relayed_nodes: dict[tuple[bytes, int], _RelayedNode] = {}  # by hash of the name, and incarnation
         self._pending_calls: dict[int, tuple[_RelayedNode, asyncio.Future[socket.socket]]] = {}
-        self._pending_by_name: Counter[str] = Counter()  # by the names of callers and guests
+        self._pending_by_name: Counter[str] = Counter()  # by the names of callers and relayed nodes
         self._numbers = itertools.count(1)
         self._handshakes_from: Counter[str] = Counter()
         self._second = 0.0
@@ -105,7 +109,7 @@ class RelayServer:
     async def call_node(
         self, caller: str, name: bytes, incarnation: int, port: int
     ) -> tuple[socket.socket, _RelayedNode]:
-        """Have a guest open a connection that leads to one of its ports. Raises ``OSError``."""
+        """Have a relayed node open a connection that leads to one of its ports. Raises ``OSError``."""
         relayed = self._relayed_nodes.get((name, incarnation))
         if relayed is None:
             raise RelayRefused(Reply.ABSENT)
@@ -124,7 +128,7 @@ class RelayServer:
             send_now(relayed.tunnel, encode_signal(RelaySignal(SignalKind.INCOMING_CALL, port, number)))
             async with asyncio.timeout(limits.answer_s):
                 connection = await answer
-            if self._relayed_nodes.get((name, incarnation)) is not relayed:  # dismissed since it has answered
+            if self._relayed_nodes.get((name, incarnation)) is not relayed:  # its tunnel has closed since
                 raise RelayRefused(Reply.ABSENT)
             return connection, relayed
         except BaseException:
@@ -158,7 +162,9 @@ class RelayServer:
             self._second = now
             self._accepted = 0
         self._accepted += 1
-        return asyncio.sleep(self._second + 1 - now) if self._accepted >= limits.handshakes_per_s else None
+        if self._accepted >= limits.handshakes_per_s:
+            return asyncio.sleep(self._second + 1 - now)  # accept no more in this second
+        return None
 
     async def _serve_one(self, connection: socket.socket, address: str) -> None:
         with suppress(OSError), released_on_failure(connection):  # the other side has gone, or was too slow
@@ -209,10 +215,10 @@ class RelayServer:
             send_now(connection, bytes([Reply.GRANTED]))
             waiting.set_result(connection)
 
-    # -- guests --------------------------------------------------------------------------------------------------------
+    # -- tunnels -------------------------------------------------------------------------------------------------------
 
     async def _serve_tunnel(self, tunnel: socket.socket, key: bytes, incarnation: int) -> None:
-        """Answer a guest's pings. It only ends by an exception."""
+        """Answer a relayed node's pings. This only ends by an exception."""
         node_id = self._admitted(key)
         node_key = (name_hash(node_id), incarnation)
         self._make_room(node_key)
@@ -242,7 +248,7 @@ class RelayServer:
             raise self._full(f"{self._limits.relayed_nodes} nodes")
 
     def _close_tunnel(self, node_key: tuple[bytes, int]) -> None:
-        """End a guest's line, and its calls, so that the callers look for another way at once."""
+        """End a node's tunnel and its calls, so that the callers try another path at once."""
         relayed = self._relayed_nodes.pop(node_key)
         self._pipes.close_of(relayed)
         for callee, waiting in self._pending_calls.values():

@@ -1,4 +1,4 @@
-"""The relay's thread, which forwards, keeps lines and makes calls while the node's event loop may be blocked.
+"""The relay's thread, which forwards, keeps tunnels open and makes calls while the node's event loop may be blocked.
 
 It starts when it is first needed. A node whose peers can all be dialled has neither this thread nor its ports.
 """
@@ -47,7 +47,7 @@ class OwnPorts(Struct, frozen=True):
 
 
 class TunnelState(Struct, frozen=True):
-    """What the control thread hears of a ``Tunnel``."""
+    """The state of a ``Tunnel``, as it is reported to the control thread."""
 
     is_up: bool
     is_busy: bool
@@ -74,12 +74,16 @@ def shown_address(host: str, port: int) -> str:
 
 
 def _target_at(host: str) -> _Target:
-    node_id, incarnation, _, relay, offset, turn = host.split(" ")
-    return _Target(node_id, int(incarnation), RelayAddress(relay, int(offset), int(turn)))
+    node_id, incarnation, _, relay, offset, serial = host.split(" ")
+    return _Target(node_id, int(incarnation), RelayAddress(relay, int(offset), int(serial)))
 
 
 class RelayThread:
-    """The parts of a node that concern relays. Its methods are for the control thread, unless they say otherwise."""
+    """All of a node's work with relays: as a relay, as a relayed node, and as a caller.
+
+    The work runs in an event loop on a separate thread, so that a handler that blocks the node's loop does not stop
+    other nodes' traffic. The methods are for the control thread, unless they say otherwise.
+    """
 
     def __init__(
         self, node_id: str, keys: CurveKeys, incidents: IncidentLog, timeout_s: float, limits: RelayLimits
@@ -130,7 +134,7 @@ class RelayThread:
         return self._offset
 
     def open_tunnel(self, relay: str, offset: int, incarnation: int) -> None:
-        """Keep a line to a relay. It replaces the present one."""
+        """Keep a tunnel open to a relay. It replaces the present one."""
         self._soon(partial(self._open_tunnel, relay, offset, incarnation))
 
     def close_tunnel(self, relay: str) -> None:
@@ -177,7 +181,8 @@ class RelayThread:
         if self._loop is None:
             loop = (loop_factory() or asyncio.new_event_loop)()
             self._tasks.report_callbacks(loop, "relay")
-            self._stopped, self._pipes = loop.create_future(), Pipes(loop)
+            self._stopped = loop.create_future()
+            self._pipes = Pipes(loop)
             limits = replace(self._limits, pipes=min(self._limits.pipes, file_limit() // FILES_FOR_PIPE))
             self._server = RelayServer(self._keys, self._name_of, self._pipes, self._tasks, self.incidents, limits)
             self._port_forwards = PortForwards(self._call, self._pipes, self._tasks)
@@ -201,7 +206,7 @@ class RelayThread:
             loop.close()
 
     async def _finish(self) -> None:
-        """This node's last frames, such as its goodbye, may still be in a pipe."""
+        """This node's last frames, such as its leave message, may still be in a pipe."""
         with suppress(TimeoutError):
             async with asyncio.timeout(LAST_FRAMES_S):
                 await self._pipes.ended(self._port_forwards)
@@ -211,7 +216,7 @@ class RelayThread:
     def _open_tunnel(self, relay: str, offset: int, incarnation: int) -> None:
         self._close_tunnel(relay)
         tunnel = Tunnel(relay, offset, incarnation, self._keys, self, self._pipes, self._tasks, self._timeout_s)
-        self._tunnels[relay] = tunnel, self._tasks.supervise("line to a relay", tunnel.run)
+        self._tunnels[relay] = tunnel, self._tasks.supervise("tunnel to a relay", tunnel.run)
 
     def _close_tunnel(self, relay: str) -> None:
         if relay in self._tunnels:
