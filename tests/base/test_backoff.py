@@ -1,4 +1,4 @@
-"""Pauses after failures, and the loops that must go on after thousands of them."""
+"""Exponential backoff after failures, and the loops that must continue after thousands of them."""
 
 import asyncio
 import math
@@ -17,13 +17,13 @@ from zmesh.registry.discovery.catalogs import CatalogDiscovery
 pytestmark = pytest.mark.computes
 
 
-def test_pauses_double_up_to_the_longest():
+def test_delays_double_up_to_the_longest():
     backoff = Backoff(1.0, 5.0)
     assert [backoff.pause_s(failures) for failures in range(6)] == [1.0, 1.0, 2.0, 4.0, 5.0, 5.0]
     assert [backoff.longer(pause_s) for pause_s in (0.0, 1.0, 2.0, 4.0, 5.0)] == [1.0, 2.0, 4.0, 5.0, 5.0]
 
 
-def test_dice_shorten_a_pause_by_up_to_a_quarter():
+def test_jitter_shortens_a_pause_by_up_to_a_quarter():
     rng = random.Random(1)
     for failures, expected in ((1, 1.0), (3, 4.0), (4, 5.0)):
         pauses = [Backoff(1.0, 5.0).pause_s(failures, rng) for _ in range(100)]

@@ -173,7 +173,7 @@ def test_a_simulated_network_heeds_no_variable(monkeypatch: pytest.MonkeyPatch) 
     assert zones == [""]
 
 
-def test_a_user_without_a_home_directory_is_told_what_to_set(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_user_without_a_home_directory_learns_what_to_set(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.delenv("HOME")
     monkeypatch.setattr(pwd, "getpwuid", lambda _: {}["no such user"])
     with pytest.raises(ConfigurationError, match="with --home, ZMESH_HOME or NetworkConfig"):
@@ -482,7 +482,7 @@ def test_the_membership_protocol_goes_by_the_preset_whose_timings_are_used() -> 
         assert membership_settings(preset.timings).wide == preset.membership.wide
 
 
-def test_own_timings_apply_to_small_meshes_and_to_large_ones_where_they_are_more_patient() -> None:
+def test_own_timings_apply_to_small_meshes_and_to_large_ones_where_they_are_longer() -> None:
     chosen = membership_settings(Timings(0.3, 1.0, 5.0, forget_after_s=60.0))
     near, wide = HeartbeatTimings(0.3, 1.0, 5.0), HeartbeatTimings(1.0, 1.7, 5.0)
     assert chosen == MembershipSettings(near=near, wide=wide, forget_after_s=60.0)

@@ -41,7 +41,7 @@ def test_a_kind_is_reported_once_for_each_source_and_always_counted(log, told):
     assert log.counts() == {"one_sided": 3, "wrong_clock": 1}
 
 
-def test_a_caller_that_knows_what_is_news_is_heard_each_time(log, told):
+def test_a_caller_that_deduplicates_by_itself_is_reported_each_time(log, told):
     for reason in ("in a week", "in a day"):
         assert log.report(IncidentKind.CERTIFICATE_EXPIRES, source="a", reason=reason, always=True)
     assert [(each.reason, each.count) for each in told] == [("in a week", 1), ("in a day", 1)]
@@ -55,7 +55,7 @@ def test_a_flood_of_one_kind_is_limited_and_hides_no_other_kind(log, told):
     assert log.counts()["silent_connection"] == MAX_SOURCES + 5
 
 
-def test_a_lasting_fault_is_listed_until_it_ends_and_is_news_again_afterwards(log, told):
+def test_a_lasting_fault_is_listed_until_it_ends_and_is_reported_again_afterwards(log, told):
     for reason in ("for 1 s", "for 2 s"):
         log.begin(IncidentKind.BLOCKED, source="a", reason=reason)
     assert [each.reason for each in log.problems()] == ["for 2 s"]
@@ -65,7 +65,7 @@ def test_a_lasting_fault_is_listed_until_it_ends_and_is_news_again_afterwards(lo
     assert [(each.reason, each.count) for each in told] == [("for 1 s", 1), ("again", 2)]
 
 
-def test_a_settled_incident_is_news_again_for_the_nodes_of_that_machine_only(log):
+def test_a_settled_incident_is_reported_again_for_the_nodes_of_that_machine_only(log):
     def report_all():
         kinds, sources = (IncidentKind.REVOKED, IncidentKind.ONE_SIDED), ("pi", "pi/worker", "pi2")
         return [(kind, each) for kind in kinds for each in sources if log.report(kind, source=each, reason="")]
@@ -130,7 +130,7 @@ def test_every_violation_of_the_protocol_and_every_loss_of_a_journal_is_a_kind()
 
 
 def test_every_kind_is_reported_somewhere():
-    """To be compared to, or to stand in a list of the node or its auditor, is not to be reported."""
+    """To be compared to, or to appear in a list of the node or its auditor, is not to be reported."""
     text = "".join(sources().values())
     text = re.sub(r"(==|!=| is) IncidentKind\.\w+|(?m:^    IncidentKind\.\w+,$)|settle\(IncidentKind\.\w+", "", text)
     named = {name.lower() for name in re.findall(r"\bIncidentKind\.([A-Z_]+)", text)}

@@ -293,7 +293,7 @@ def test_the_founder_renews_its_own_certificate_past_half_its_life(founder: Keys
         assert verified.not_after_ms == later + YEAR_MS
 
 
-def test_a_delegated_certificate_is_made_anew_at_every_start(laptop: Keystore) -> None:
+def test_a_delegated_certificate_is_reissued_at_every_start(laptop: Keystore) -> None:
     for now_ms in (NOW, NOW + 100 * DAY_MS):
         identity = identity_of(laptop, "laptop/2", now_ms=now_ms)
         assert verifier_of(identity).verify(identity.certificate, now_ms).not_after_ms == now_ms + 30 * DAY_MS
@@ -366,7 +366,7 @@ def test_joining_another_mesh_of_the_same_name_is_refused_before_the_invitation_
     assert other.has_authority()
 
 
-def test_a_mesh_in_which_this_machine_was_alone_gives_way_and_is_kept(founder: Keystore, tmp_path: Path) -> None:
+def test_a_mesh_in_which_this_machine_was_alone_is_set_aside_and_is_kept(founder: Keystore, tmp_path: Path) -> None:
     alone = founded(tmp_path / "home")
     desk = identity_of(alone, "desk")
     joined(founder, tmp_path / "home")
@@ -376,7 +376,7 @@ def test_a_mesh_in_which_this_machine_was_alone_gives_way_and_is_kept(founder: K
     assert identity_of(aside, "desk").curve_public == desk.curve_public
 
 
-def test_a_mesh_does_not_give_way_while_a_node_runs_in_it(founder: Keystore, tmp_path: Path) -> None:
+def test_a_mesh_is_not_set_aside_while_a_node_runs_in_it(founder: Keystore, tmp_path: Path) -> None:
     alone = founded(tmp_path / "home")
     running = alone.claim("desk", client=False, now_ms=NOW)
     running.announce(ADDRESSES)

@@ -27,7 +27,7 @@ def test_a_token_is_found_until_it_expires_or_is_revoked(tmp_path: Path) -> None
     assert (gateway.find(text, 1000), gateway.find(other, 1000) is not None) == (None, True)
 
 
-def test_a_token_keeps_its_terms(tmp_path):
+def test_a_token_keeps_its_roles_and_limits(tmp_path):
     text, _ = Tokens(tmp_path).make("anna", 1000, 5.0, roles=["guest"], may=["ask map"])
     found = Tokens(tmp_path).find(text, 1000)
     assert (found.name, found.made_ms, found.roles, found.may) == ("anna", 1000, ("guest",), ("ask map",))

@@ -8,8 +8,8 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 PLACE = ROOT / "zmesh/base/process/portability.py"
-IMITATION = ast.parse((Path(__file__).parent / "macos/sitecustomize.py").read_text(encoding="utf-8"))
-TABLES = {each.targets[0].id: each.value for each in IMITATION.body if isinstance(each, ast.Assign)}
+EMULATION = ast.parse((Path(__file__).parent / "macos/sitecustomize.py").read_text(encoding="utf-8"))
+TABLES = {each.targets[0].id: each.value for each in EMULATION.body if isinstance(each, ast.Assign)}
 # macOS has these, with another meaning or only in part.
 DIFFERENT = {
     "os": "fsync",

@@ -1,6 +1,6 @@
-"""A node as far as its carrier goes: ``End`` has its sockets and ZAP handler, and records what it receives.
+"""A node as far as its transports go: ``End`` has its sockets and ZAP handler, and records what it receives.
 
-The sockets are real, but the event loop's clock stands still until the test moves it. So no deadline passes because the
+The sockets are real, but the event loop's clock is stopped until the test moves it. So no deadline passes because the
 machine is busy, and a test about a deadline uses the real constant and does not wait.
 """
 
@@ -53,14 +53,14 @@ async def turns() -> None:
 
 
 async def until(condition: Callable[[], object], what: str) -> None:
-    """Wait for the kernel and for other threads, while the event loop's clock stands still."""
+    """Wait for the kernel and for other threads, while the event loop's clock is stopped."""
     deadline = time.monotonic() + PATIENCE_S
     for turn in itertools.count(1):
         if condition():
             return
         assert time.monotonic() < deadline, f"waited {PATIENCE_S:g} s in vain until {what}"
         if turn % TURNS == 0:
-            time.sleep(2 * MOMENT_S)  # noqa: ASYNC251  # the loop's timers stand still
+            time.sleep(2 * MOMENT_S)  # noqa: ASYNC251  # the loop's timers are stopped
         await asyncio.sleep(0)
 
 
@@ -287,7 +287,7 @@ async def ends(home: Path, *names: str, way: str = "unix", listening: bool = Tru
         loop, closed = asyncio.get_running_loop(), descriptors - _open_descriptors()
         assert not [each for each in closed if loop.remove_reader(each) or loop.remove_writer(each)], "still watched"
         await clock.advance(RETRY.longest_s)
-        assert not clock.has_timers, "something goes on after its end was closed"
+        assert not clock.has_timers, "something continues after its end was closed"
 
 
 def _open_descriptors() -> set[int]:

@@ -68,7 +68,7 @@ class Pipe:
             if not self.writer.waiting:
                 return
             await asyncio.sleep(0)
-        raise AssertionError("the writer does not go on")
+        raise AssertionError("the writer does not continue")
 
     def close(self):
         self.writer.close()
@@ -139,7 +139,7 @@ async def test_a_malformed_packet_is_refused(packets, says):
 
 
 @in_loop
-async def test_a_packet_that_is_no_frame_is_a_note_and_an_empty_one_the_end():
+async def test_a_packet_that_is_no_frame_is_a_control_packet_and_an_empty_one_the_end():
     with closing(Pipe()) as pipe:
         pipe.near.send(header(WAIT, number=1 << 62) + b"rest")
         pipe.near.shutdown(socket.SHUT_WR)
@@ -194,7 +194,7 @@ async def test_no_frame_overtakes_those_that_wait_for_room(loop):
 
 @pytest.mark.parametrize("is_full", [False, True])
 @in_loop
-async def test_a_writer_tells_once_and_later_that_its_connection_has_ended(is_full):
+async def test_a_writer_reports_once_and_later_that_its_connection_has_ended(is_full):
     with closing(Pipe()) as pipe:
         while is_full and not pipe.writer.waiting:
             pipe.writer.send((b"\x91" * PACKET_BYTES,))

@@ -17,7 +17,7 @@ both_ways = pytest.mark.parametrize("way", ["unix", "tcp"])
 
 
 class Publisher:
-    """The outlet of an end. It takes the place of the groups, and allows all topics that do not begin with an x."""
+    """The publish socket of an end. It replaces the groups, and allows all topics that do not begin with an x."""
 
     def __init__(self, end, *, starts=True):
         self.asked = []

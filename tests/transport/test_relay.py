@@ -22,8 +22,7 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.base.records import Contact, RelayAddress
 from zmesh.security.crypto.handshake import PROOF_BYTES
 from zmesh.transport.interfaces import ControlAddress
-from zmesh.transport.relay import pipes
-from zmesh.transport.relay import port_forwards as stand_ins
+from zmesh.transport.relay import pipes, port_forwards
 from zmesh.transport.relay.client import Tunnel, ask_relay
 from zmesh.transport.relay.codec import (
     PROTOCOL,
@@ -72,7 +71,7 @@ class Scene:
         self.relay = self.add("relay")
         self.offset = self.relay.thread.open_port()
         self.address = ControlAddress(HOST, self.relay.port + self.offset, self.relay.keys[0])
-        self.accepted = []  # the ports of the guest at which connections have arrived
+        self.accepted = []  # the ports of the relayed node at which connections have arrived
 
     def add(self, name):
         member = self.members[name] = Member(name, self.members, self._limits)
@@ -85,8 +84,8 @@ class Scene:
         for port in ports:
             server = await asyncio.start_server(self._echo, HOST, relayed.port + port)
             self.stack.callback(server.close)
-        relayed.thread.hold("relay", self.offset, INCARNATION)
-        await until(lambda: relayed.is_up, "the guest has a line")
+        relayed.thread.open_tunnel("relay", self.offset, INCARNATION)
+        await until(lambda: relayed.is_up, "the node has a tunnel")
         return relayed
 
     async def _echo(self, reader, writer):
@@ -163,7 +162,7 @@ async def test_bytes_arrive_whole_in_both_directions_and_the_end_comes_after_the
         writer.close()
 
 
-@pytest.mark.parametrize("wish", RelayPurpose)
+@pytest.mark.parametrize("purpose", RelayPurpose)
 @in_loop
 async def test_a_key_that_is_not_admitted_is_refused(purpose):
     async with scene() as made:
@@ -197,7 +196,7 @@ async def test_a_relay_without_the_members_key_is_not_used():
 
 
 @in_loop
-async def test_only_the_guest_that_was_rung_can_answer():
+async def test_only_the_node_that_was_called_can_answer():
     async with scene() as made:
         relayed, thief = made.add("guest"), made.add("thief")
         tunnel = await made.ask(relayed, RelayRequest(RelayPurpose.TUNNEL, INCARNATION))
@@ -214,7 +213,7 @@ async def test_only_a_member_that_has_asked_for_it_is_called():
     async with scene() as made:
         relayed, caller = await made.relayed(), made.add("caller")
         assert await echoes(connection := await made.call(caller))
-        relayed.thread.hang_up("relay")
+        relayed.thread.close_tunnel("relay")
         assert await has_ended(connection)
         for name in ("guest", HOST):
             assert await refusal(made.call(caller, name)) is Reply.ABSENT
@@ -222,7 +221,7 @@ async def test_only_a_member_that_has_asked_for_it_is_called():
 
 
 @in_loop
-async def test_a_guest_leads_calls_only_to_its_own_ports():
+async def test_a_relayed_node_leads_calls_only_to_its_own_ports():
     async with scene() as made:
         relayed, caller = await made.relayed(ports=(3, 4)), made.add("caller")
         assert await echoes(await made.call(caller, port=3))
@@ -248,7 +247,7 @@ async def test_revoking_ends_forwarding(revoked):
 
 
 @in_loop
-async def test_a_guest_that_is_no_longer_admitted_loses_its_line():
+async def test_a_relayed_node_that_is_no_longer_admitted_loses_its_tunnel():
     async with scene() as made:
         relayed = made.add("guest")
         tunnel = await made.ask(relayed, RelayRequest(RelayPurpose.TUNNEL, INCARNATION))
@@ -259,7 +258,7 @@ async def test_a_guest_that_is_no_longer_admitted_loses_its_line():
 
 
 @in_loop
-async def test_guests_and_calls_are_limited():
+async def test_relayed_nodes_and_calls_are_limited():
     async with scene(replace(PATIENT, relayed_nodes=2, pipes=3, pipes_of_member=2)) as made:
         await made.relayed("first")
         await made.relayed("second")
@@ -274,17 +273,17 @@ async def test_guests_and_calls_are_limited():
 
 
 @in_loop
-async def test_a_name_has_two_lines_at_most_and_the_oldest_gives_way():
+async def test_a_name_has_two_tunnels_at_most_and_the_oldest_is_closed():
     async with scene() as made:
         relayed = made.add("guest")
-        lines = [await made.ask(relayed, RelayRequest(RelayPurpose.TUNNEL, incarnation)) for incarnation in (1, 2, 3)]
-        assert await has_ended(lines[0])
-        send_now(lines[1], b"\x01")
-        assert decode_signal(await receive_exactly(lines[1], SIGNAL_BYTES)).kind is SignalKind.IDLE
+        tunnels = [await made.ask(relayed, RelayRequest(RelayPurpose.TUNNEL, incarnation)) for incarnation in (1, 2, 3)]
+        assert await has_ended(tunnels[0])
+        send_now(tunnels[1], b"\x01")
+        assert decode_signal(await receive_exactly(tunnels[1], SIGNAL_BYTES)).kind is SignalKind.IDLE
 
 
 @in_loop
-async def test_connections_that_prove_nothing_are_limited_and_calls_go_on():
+async def test_connections_that_prove_nothing_are_limited_and_calls_continue():
     async with scene(replace(PATIENT, handshakes_from=4)) as made:
         await made.relayed()
         connection = await made.call(made.add("caller"))
@@ -296,17 +295,17 @@ async def test_connections_that_prove_nothing_are_limited_and_calls_go_on():
 
 
 @in_loop
-async def test_a_silent_guest_is_dismissed_and_one_that_runs_dials_again():
+async def test_a_silent_relayed_node_is_dropped_and_one_that_runs_dials_again():
     async with scene(replace(PATIENT, silence_s=0.01)) as made:
         assert await has_ended(await made.ask(made.add("silent"), RelayRequest(RelayPurpose.TUNNEL, INCARNATION)))
         relayed = made.add("guest")
-        relayed.thread.hold("relay", made.offset, INCARNATION)
-        await until(lambda: sum(state.is_up for state in relayed.states) >= 2, "the guest has a second line")
+        relayed.thread.open_tunnel("relay", made.offset, INCARNATION)
+        await until(lambda: sum(state.is_up for state in relayed.states) >= 2, "the node has a second tunnel")
 
 
 @in_loop
-async def test_a_silent_line_is_given_up_early_if_the_relays_machine_answers():
-    """The relay is frozen, or a router has forgotten the line. The patience, 16 pings, is for a way that is slow."""
+async def test_a_silent_tunnel_is_given_up_early_if_the_relays_machine_answers():
+    """The relay is frozen, or a router has forgotten the tunnel. The timeout, 16 pings, is for a slow path."""
     loop, keys, tasks = asyncio.get_running_loop(), zmq.curve_keypair(), Tasks(IncidentLog(print))
     async with AsyncExitStack() as stack:
         listener = stack.enter_context(socket.create_server((HOST, 0)))
@@ -365,9 +364,9 @@ async def test_an_idle_pipe_ends_and_one_in_use_stays():
 
 
 @in_loop
-async def test_a_stand_in_that_nobody_uses_is_closed():
+async def test_a_port_forward_that_nobody_uses_is_closed():
     before, tasks = set(direct_descriptors), Tasks(IncidentLog(print))
-    made = stand_ins.PortForwards(None, Pipes(asyncio.get_running_loop()), tasks)
+    made = port_forwards.PortForwards(None, Pipes(asyncio.get_running_loop()), tasks)
     made.port_for("unused", 0)
     (unused,) = direct_descriptors - before
     used = made.port_for("used", 0)

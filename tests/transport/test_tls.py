@@ -91,7 +91,7 @@ async def test_whatever_a_node_sends_the_next_connection_works(tmp_path: Path) -
 
 @in_loop
 async def test_a_node_that_never_stops_sending_does_not_stop_the_others(tmp_path: Path) -> None:
-    """What has come over TLS is taken in before a frame over ZeroMQ, but not all that goes on coming."""
+    """What has come over TLS is taken in before a frame over ZeroMQ, but not all that keeps coming."""
     async with ends(tmp_path, "a", "b") as (a, b):
         direct, _ = await a.direct_to(b)
         await a.send_unread(b, b"other")
@@ -216,7 +216,7 @@ async def _is_hung_up_on(client: socket.socket) -> bool:
 
 
 @in_loop
-async def test_who_connects_and_says_nothing_holds_few_places_and_not_for_long(tmp_path: Path) -> None:
+async def test_who_connects_and_says_nothing_holds_few_slots_and_not_for_long(tmp_path: Path) -> None:
     async with ends(tmp_path, "a", "b") as (a, b):
         _, told = await a.direct_to(b)
         held = [await _held(b) for _ in range(tls.MAX_HANDSHAKES_FROM)]
@@ -232,7 +232,7 @@ async def test_who_connects_and_says_nothing_holds_few_places_and_not_for_long(t
 
 
 @in_loop
-async def test_silent_clients_of_many_addresses_hold_a_limited_number_of_places(tmp_path: Path) -> None:
+async def test_silent_clients_of_many_addresses_hold_a_limited_number_of_slots(tmp_path: Path) -> None:
     async with ends(tmp_path, "b") as (b,):
         for number in range(tls.MAX_HANDSHAKES):
             await _held(b, f"127.0.0.{number + 2}")
@@ -346,7 +346,7 @@ async def test_a_dialler_gives_up_a_port_that_answers_nothing(tmp_path: Path) ->
 
 
 @in_loop
-async def test_a_closed_node_ends_the_handshakes_that_go_on(tmp_path: Path) -> None:
+async def test_a_closed_node_ends_the_running_handshakes(tmp_path: Path) -> None:
     async with ends(tmp_path, "b") as (b,):
         before = set(direct_descriptors) - {b.tls_socket.fileno()}
         with (await _held(b)).dup():  # the client stays
@@ -388,7 +388,7 @@ async def test_a_forked_child_keeps_no_connection_that_is_being_made(tmp_path: P
         assert direct_descriptors == before
 
 
-def test_a_machine_has_one_place_whatever_address_of_its_network_it_uses() -> None:
+def test_a_machine_counts_once_whatever_address_of_its_network_it_uses() -> None:
     assert tls.machine_at("10.0.0.5") != tls.machine_at("10.0.0.6")
     assert tls.machine_at("fd00::1%eth0") == tls.machine_at("fd00::2") != tls.machine_at("fd00:0:0:1::1")
 
@@ -514,7 +514,7 @@ class Wire:
 
 
 @in_loop
-async def test_what_is_changed_on_the_way_is_noticed_and_not_delivered(tmp_path: Path) -> None:
+async def test_what_is_changed_in_transit_is_noticed_and_not_delivered(tmp_path: Path) -> None:
     damaged = 0
 
     def damage(data: bytes) -> bytes:

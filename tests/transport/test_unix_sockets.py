@@ -217,7 +217,7 @@ async def test_another_user_is_not_even_answered(tmp_path: Path) -> None:
 
 @pytest.mark.system
 @in_loop
-async def test_where_another_user_has_taken_the_name_of_a_node_he_is_told_nothing(tmp_path: Path) -> None:
+async def test_where_another_user_has_taken_the_name_of_a_node_he_learns_nothing(tmp_path: Path) -> None:
     async with ends(tmp_path, "a", "b", listening=False) as (a, b):
         with as_nobody(_take_name, abstract_name(b.identity.curve_public)) as squatter:
             assert await asyncio.to_thread(squatter.recv) == "ready"

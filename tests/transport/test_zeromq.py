@@ -44,7 +44,7 @@ from zmesh.transport.zeromq import (
 )
 
 
-def test_a_connection_is_duplicated_and_tells_its_peer() -> None:
+def test_a_connection_is_duplicated_and_names_its_peer() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
         connection = own_connection(client.fileno())
         assert connection is not None
@@ -221,7 +221,7 @@ async def _told_of(context: zmq.Context[zmq.Socket[bytes]]) -> list[str]:
     return told
 
 
-def test_a_connection_that_cannot_be_made_is_told_of_once() -> None:
+def test_a_connection_that_cannot_be_made_is_reported_once() -> None:
     with zmq.Context[zmq.Socket[bytes]]() as context:
         told = asyncio.run(_told_of(context))
     assert told == ["disconnected", "connected", "disconnected", "connected", "disconnected"]

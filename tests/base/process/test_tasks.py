@@ -1,4 +1,4 @@
-"""Background tasks: a failure is an incident, and work that must go on starts again."""
+"""Background tasks: a failure is an incident, and supervised work starts again."""
 
 import asyncio
 
@@ -18,7 +18,7 @@ def tasks_and_reports():
 
 @pytest.mark.parametrize("error", [OverflowError("too large"), asyncio.CancelledError()])
 @simulated
-async def test_kept_work_that_fails_is_reported_and_starts_again_after_growing_pauses(mesh, error):
+async def test_supervised_work_that_fails_is_reported_and_starts_again_with_backoff(mesh, error):
     tasks, told, logged = tasks_and_reports()
     starts = []
 

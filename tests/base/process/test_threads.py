@@ -1,4 +1,4 @@
-"""Blocking work goes on after the main thread has ended, when Python refuses pools and perhaps threads."""
+"""Blocking work continues after the main thread has ended, when Python refuses pools and perhaps threads."""
 
 from __future__ import annotations
 

@@ -126,7 +126,7 @@ def test_nothing_is_sealed_for_a_key_that_is_not_the_readers_now(members):
         members.sealer("desk").seal(DATA, ["lamp"], "notes")
 
 
-def test_a_reader_with_a_new_key_is_told_why_it_cannot_open(members):
+def test_a_reader_with_a_new_key_learns_why_it_cannot_open(members):
     sealed = members.sealer("desk").seal(DATA, ["lamp"], "notes")
     with pytest.raises(Refused, match="sealed it for another key of lamp"):
         members.sealer("relay", node_id="lamp").open(sealed, "notes")

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.security.policy.test_access import Mesh
+from tests.security.policy.test_enforcer import Mesh
 from zmesh.base.records import AgentRecord
 from zmesh.errors import Refused
 from zmesh.security import Act, PolicyError, ask_policy, compare_policies, parse_sentence, read_policy

@@ -115,7 +115,7 @@ async def test_what_was_refused_just_before_a_node_stops_is_written_too(home: Pa
 
 @pytest.mark.usefixtures("_often")
 @in_loop
-async def test_who_was_let_in_and_taken_out(tmp_path: Path) -> None:
+async def test_who_was_admitted_and_revoked(tmp_path: Path) -> None:
     async with machines(tmp_path, "desk", "lamp", "thief") as mesh:
         await mesh["desk"].revoke("thief")
         home = tmp_path / "lamp"
@@ -200,7 +200,7 @@ async def test_other_machines_countersign_and_notice_a_cut_off_end(tmp_path: Pat
 @pytest.mark.system
 @in_loop
 @pytest.mark.parametrize("rule", ["refuse", "go on"])
-async def test_the_policy_says_whether_work_goes_on_without_a_log(home: Path, rule: str) -> None:
+async def test_the_policy_says_whether_work_continues_without_a_log(home: Path, rule: str) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair(timings=Timings(suspect_after_s=20.0, dead_after_s=30.0))  # it refuses after 5 s
         await a.register_agent(1, ["map"], lambda message: b"done")

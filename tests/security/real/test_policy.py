@@ -1,4 +1,4 @@
-"""A policy in force: what it does not name is refused wherever it arrives, and what it names goes on."""
+"""A policy in force: what it does not name is refused wherever it arrives, and what it names continues."""
 
 from __future__ import annotations
 
@@ -167,7 +167,7 @@ async def test_what_a_node_publishes_against_its_own_policy_is_not_heard(home: P
 
 
 @in_loop
-async def test_durable_messages_that_wait_are_judged_when_they_are_handed_out(home: Path) -> None:
+async def test_durable_messages_that_wait_are_checked_when_they_are_handed_out(home: Path) -> None:
     async with Mesh(home) as mesh:
         hub, phone = await hub_and_phone(mesh)
         agent = await phone.register_agent(7)
@@ -190,7 +190,7 @@ async def test_durable_messages_that_wait_are_judged_when_they_are_handed_out(ho
 
 
 @in_loop
-async def test_of_durable_messages_that_were_sent_together_each_is_judged_by_its_sender(home: Path) -> None:
+async def test_of_durable_messages_that_were_sent_together_each_is_checked_by_its_sender(home: Path) -> None:
     async with Mesh(home) as mesh:
         hub, phone = await hub_and_phone(mesh)
         clerk, planner = await phone.register_agent(7), await phone.register_agent(8, ["plan"])
@@ -376,7 +376,7 @@ async def test_the_first_message_of_a_new_agent_is_not_refused(home: Path) -> No
 
 
 @in_loop
-async def test_what_waits_in_a_mailbox_is_judged_again(home: Path) -> None:
+async def test_what_waits_in_a_mailbox_is_checked_again(home: Path) -> None:
     async with Mesh(home) as mesh:
         hub, phone = await hub_and_phone(mesh)
         reads = await hub.register_agent(2, ["doors"])

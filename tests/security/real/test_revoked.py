@@ -37,7 +37,7 @@ class Machines:
         return self.nodes[name]
 
     async def start(self, name: str, by: str | None = None, **settings: object) -> zmesh.AgentNetwork:
-        """Start a machine's node. A new machine is let in by the node ``by``."""
+        """Start a machine's node. A new machine is admitted by the node ``by``."""
         home = self.home / name
         if by is not None and not home.exists():
             settings["join"] = self.nodes[by].invite()
@@ -64,7 +64,7 @@ class Machines:
 
 @asynccontextmanager
 async def machines(tmp_path: Path, *names: str) -> AsyncIterator[Machines]:
-    """A mesh: the first machine has founded it, the others were let in."""
+    """A mesh: the first machine has founded it, the others were admitted."""
     mesh = Machines(tmp_path)
     async with AsyncExitStack() as stack:
         stack.push_async_callback(lambda: asyncio.gather(*(node.leave_network() for node in mesh.nodes.values())))
@@ -158,7 +158,7 @@ def sockets_of(home: Path, thief: str, victim: zmesh.AgentNetwork) -> tuple[zmq.
 
 
 @in_loop
-async def test_connections_that_stand_are_cut_at_every_door_and_none_is_made_again(tmp_path: Path) -> None:
+async def test_connections_that_stand_are_cut_at_every_port_and_none_is_made_again(tmp_path: Path) -> None:
     async with machines(tmp_path, "desk", "thief") as mesh:
         desk = mesh["desk"]
         context, sockets = sockets_of(tmp_path, "thief", desk)
@@ -166,7 +166,7 @@ async def test_connections_that_stand_are_cut_at_every_door_and_none_is_made_aga
         agent = await desk.register_agent(1)
         try:
             for monitor in monitors:
-                await until(lambda m=monitor: has_event(m, zmq.EVENT_HANDSHAKE_SUCCEEDED), "it is let in")
+                await until(lambda m=monitor: has_event(m, zmq.EVENT_HANDSHAKE_SUCCEEDED), "it is admitted")
             await desk.revoke("thief")
             for monitor in monitors:
                 await until(lambda m=monitor: has_event(m, zmq.EVENT_DISCONNECTED), "it is cut")
@@ -237,7 +237,7 @@ async def test_while_the_founding_machine_is_away_another_one_lets_in_and_out(tm
         await until(lambda: [each.node_id for each in mesh["laptop"].authority()] == ["desk", "vault"], "all know it")
         await mesh.stop("desk")
         lamp = await mesh.start("lamp", by="vault")
-        await until(lambda: sees(mesh["laptop"], "lamp") and sees(lamp, "laptop"), "it is let in")
+        await until(lambda: sees(mesh["laptop"], "lamp") and sees(lamp, "laptop"), "it is admitted")
         await mesh["vault"].revoke("laptop")
         await until(lambda: not sees(lamp, "laptop"), "the other one is out")
         by_share = certificate_at(lamp, "lamp")
@@ -319,7 +319,7 @@ async def test_nothing_is_sealed_for_a_revoked_member_of_a_group_and_the_others_
 
 @pytest.mark.slow
 @in_loop
-async def test_a_node_of_an_earlier_version_stays_and_goes_on_with_the_revoked_one(
+async def test_a_node_of_an_earlier_version_stays_and_continues_with_the_revoked_one(
     tmp_path: Path, earlier_version: Path
 ) -> None:
     async with machines(tmp_path, "desk", "thief") as mesh:

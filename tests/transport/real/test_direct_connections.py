@@ -11,7 +11,7 @@ import pytest
 from tests.support.real_meshes import PATIENCE_S, Mesh, agents, in_loop, until
 from tests.transport.ends import MIB, cut_all
 from zmesh.base.backoff import Backoff
-from zmesh.transport import connections as carrier
+from zmesh.transport import connections
 
 
 @pytest.mark.parametrize("size", [6 * MIB, pytest.param(64 * MIB, marks=pytest.mark.slow)])
@@ -36,7 +36,7 @@ async def test_messages_arrive_once_and_in_order_while_connections_are_cut_again
     home: Path, way: str, cuts: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After each cut a node goes over to ZeroMQ, and soon comes back."""
-    monkeypatch.setattr(carrier, "RETRY", Backoff(0.2, 0.2))
+    monkeypatch.setattr(connections, "RETRY", Backoff(0.2, 0.2))
     async with Mesh(home) as mesh:
         a, b = await mesh.pair(unix_sockets=way == "unix")
         got: list[int] = []
@@ -63,7 +63,7 @@ async def test_messages_arrive_once_and_in_order_while_connections_are_cut_again
 async def test_group_messages_arrive_once_and_in_order_while_connections_are_cut(
     home: Path, cuts: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(carrier, "RETRY", Backoff(0.2, 0.2))
+    monkeypatch.setattr(connections, "RETRY", Backoff(0.2, 0.2))
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         got: list[int] = []

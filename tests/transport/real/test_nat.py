@@ -223,7 +223,7 @@ def test_a_member_that_declines_or_is_revoked_does_not_relay(internet: Internet,
     soon(lambda: any(kind == "not_dialled" for kind, *_ in laptop("problems")), lambda: laptop("problems"))
 
 
-def test_a_released_node_goes_on_beside_a_hidden_one(
+def test_a_released_node_continues_beside_a_hidden_one(
     internet: Internet, mesh: Residents, version_without_relays: Path
 ) -> None:
     server = mesh.start("server", internet.machine())

@@ -48,7 +48,7 @@ async def test_nodes_with_and_without_tls_understand_each_other(home: Path) -> N
 
 
 @in_loop
-async def test_a_killed_node_is_missed_and_met_again_when_it_starts_anew(
+async def test_a_killed_node_is_missed_and_met_again_when_it_restarts(
     home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("ZMESH_TLS", "yes")  # for the child

@@ -70,7 +70,7 @@ def test_what_a_holder_has_ruled_is_void_once_it_loses_its_share(end: Standing) 
         assert not book.add(ruling("lamp", REVOKED, 50, by="vault"))
 
 
-def test_names_below_a_revoked_one_and_those_let_in_by_a_lost_share_are_objected_to() -> None:
+def test_names_below_a_revoked_one_and_those_admitted_by_a_lost_share_are_objected_to() -> None:
     book = book_of(ruling("laptop", REVOKED), ruling("vault", AUTHORITY), ruling("vault", MEMBER, 2))
 
     def objection(*names: str, by_share: bool = False) -> str | None:
@@ -120,7 +120,7 @@ def test_when_there_are_too_many_every_node_forgets_the_one_that_ends_first(monk
         assert [standing(book, f"n{number}") for number in range(5)] == [None, None, REVOKED, REVOKED, REVOKED]
 
 
-def test_the_digest_is_that_of_what_is_there() -> None:
+def test_the_digest_is_that_of_what_exists() -> None:
     laptop, lamp = ruling("laptop", REVOKED), ruling("lamp", REVOKED)
     assert RulingBook().digest == 1
     assert book_of(laptop, lamp).digest == book_of(lamp, laptop).digest != book_of(lamp).digest

@@ -63,7 +63,7 @@ async def test_frames_of_all_sizes_arrive_in_order(tmp_path, way, loop):
 @both_loops
 @in_loop
 async def test_what_finds_no_room_in_memory_or_in_the_socket_arrives_all_the_same(tmp_path, way, loop):
-    """As when the receiver's loop stands still: everything is sent before anything is read."""
+    """As when the receiver's loop is stalled: everything is sent before anything is read."""
     async with ends(tmp_path, "a", "b", way=way) as (a, b):
         transport, _ = await a.connect(b)
         sent = [b"\x91" + number.to_bytes(4) + bytes(70_000 if number % 3 else 100) for number in range(360)]
@@ -162,7 +162,7 @@ async def test_a_message_of_too_many_parts_is_refused_whole(tmp_path, parts):
 
 @direct_ways
 @in_loop
-async def test_a_node_that_is_not_admitted_is_not_let_in_until_it_is(tmp_path, way):
+async def test_a_node_that_is_not_admitted_is_refused_until_it_is(tmp_path, way):
     async with ends(tmp_path, "a", "b", way=way) as (a, b):
         b.allowed.forget("a")
         _, told = a.dial(b)
@@ -174,7 +174,7 @@ async def test_a_node_that_is_not_admitted_is_not_let_in_until_it_is(tmp_path, w
         connection, told = a.dial(b)
         await until(lambda: b.zap.strangers, "its next request is held")
         b.admit(a)
-        await until(lambda: told == ["welcomed"], "it is let in")
+        await until(lambda: told == ["welcomed"], "it is admitted")
         assert connection.send((b"\x91",))
         await until(lambda: b.received.frames == [("a", b"\x91", None)], "a frame has come")
 
@@ -209,7 +209,7 @@ async def test_a_connection_ends_when_its_key_gets_another_name(tmp_path):
 
 
 @in_loop
-async def test_every_connection_has_its_turn_to_be_reviewed(tmp_path):
+async def test_every_connection_is_rechecked_in_time(tmp_path):
     async with ends(tmp_path, "a", "b", "c") as (a, b, c):
         others = [await a.direct_to(b) for _ in range(2 * RECHECK_ROUNDS - 1)]
         _, told = await c.direct_to(b)
@@ -227,7 +227,7 @@ async def test_frames_of_a_revoked_node_are_dropped_and_those_of_others_are_not(
     async with ends(tmp_path, "a", "b", "c", way=way) as (a, b, c):
         (revoked, told), (other, _) = [await (end.dealer_to if way == "tcp" else end.direct_to)(b) for end in (a, c)]
         revoked.send((b"\x91",))
-        b.plane_state.expelled["a"] = None  # as the control thread does at once, long before the next review
+        b.plane_state.expelled["a"] = None  # as the control thread does at once, long before the next recheck
         await until(lambda: told or b.received.frames, "it was cut")
         assert b.received.frames == []
         other.send((b"\x92",))
@@ -293,7 +293,7 @@ async def test_a_marker_may_arrive_before_it_is_awaited(tmp_path, way):
         await until(lambda: b.received.frames, "the marker has come")
         direct.wait_for(5)
         direct.send((b"second",))
-        await soon(way, lambda: (b.received.data, told) == ([b"first", b"second"], ["caught up"]), "it goes on")
+        await soon(way, lambda: (b.received.data, told) == ([b"first", b"second"], ["caught up"]), "it continues")
 
 
 @direct_ways

@@ -91,7 +91,7 @@ def test_a_policy_counts_from_the_moment_that_it_comes(mesh: Mesh) -> None:
     assert list(mesh.access.admitted) == [("hub", 5, 1)]
 
 
-def test_who_may_ask_learns_nothing_of_what_is_there(mesh: Mesh) -> None:
+def test_who_may_ask_learns_nothing_of_what_exists(mesh: Mesh) -> None:
     mesh.access.install(POLICY)
     mesh.tell("phone", AgentRecord(8), role=b"guest")
     assert mesh.access.may_send("phone", 8, 1) is mesh.access.may_send("phone", 8, 999) is False
@@ -163,7 +163,7 @@ def test_memory_is_bounded_whatever_a_node_tries(mesh: Mesh) -> None:
     assert refusals[:2] == [Refusal("others", "", 90), Refusal("phone", "write k0", 2)]
 
 
-def test_an_agent_of_this_node_is_told_what_is_missing(mesh: Mesh) -> None:
+def test_an_agent_of_this_node_learns_what_is_missing(mesh: Mesh) -> None:
     mesh.access.install(POLICY)
     with pytest.raises(Refused, match=r'may\.write = \["k"\]'):
         mesh.access.check(Act.WRITE, "k")
@@ -188,7 +188,7 @@ def test_a_new_policy_starts_new_counts_and_is_announced(mesh):
     assert (mesh.access.refusals(), mesh.access.logged_elsewhere, announced) == ([], {}, [POLICY])
 
 
-def test_a_publisher_is_judged_for_each_group_and_agent_and_again_after_a_change(mesh):
+def test_a_publisher_is_checked_for_each_group_and_agent_and_again_after_a_change(mesh):
     mesh.tell("hub", AgentRecord(5, ("plan",)), AgentRecord(6))
     assert mesh.access.may_publish("hub", "news", 5) is True
     mesh.access.install(POLICY)
@@ -235,7 +235,7 @@ def test_a_claim_counts_only_on_a_node_that_may_offer_it(mesh):
 
 
 @pytest.mark.parametrize(("rule", "verdict"), [("refuse", None), ("go on", True)])
-def test_the_policy_says_whether_anything_is_let_in_without_an_audit_log(mesh, rule, verdict):
+def test_the_policy_says_whether_anything_is_admitted_without_an_audit_log(mesh, rule, verdict):
     def verdicts():
         return {access.may_send("hub", 5, 1), access.may_publish("hub", "news", 5), access.may("hub", Act.READ, "k")}
 

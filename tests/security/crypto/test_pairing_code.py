@@ -19,7 +19,7 @@ def test_the_right_code_brings_the_join_string() -> None:
     assert guest.open(host.admit(guest.answer(host.reply), JOIN)) == JOIN
 
 
-def test_a_guest_tells_nothing_to_a_host_that_does_not_know_the_code() -> None:
+def test_a_guest_reveals_nothing_to_a_host_that_does_not_know_the_code() -> None:
     guest = PairingGuest("123456", "desk", "mesh")
     host = PairingHost("123457", guest.offer, "desk", "mesh")
     with pytest.raises(InvitationError, match="wrong"):

@@ -36,7 +36,7 @@ LEAF = Certificate(MESH, "desk/2", 2, b"d" * 32, LEAF_KEY, "desk", NOW, NOW + MA
 
 
 def signature_of(key: bytes, signed_bytes: bytes) -> bytes:
-    """A stand-in for Ed25519 that is as deterministic: the signer's key, then the start of what was signed."""
+    """A fake of Ed25519 that is as deterministic: the signer's key, then the start of what was signed."""
     return key + signed_bytes[:32].ljust(32, b"\0")
 
 
@@ -120,7 +120,7 @@ def test_what_a_chain_claims_may_be_remembered_and_its_period_not(now_ms: int, c
     assert caught.value.reason_code == code == refusal(chain_of(None), now_ms)
 
 
-def test_a_certificate_of_another_mesh_is_told_apart_from_a_forged_one() -> None:
+def test_a_certificate_of_another_mesh_is_distinguished_from_a_forged_one() -> None:
     other = replace(NODE, mesh_id="f" * 32)
     assert refusal([signed(other, b"B" * 32)]) == "other_mesh"
     assert refusal([signed(replace(LEAF, mesh_id="f" * 32), NODE_KEY), signed(NODE, AUTHORITY_KEY)]) == "other_mesh"

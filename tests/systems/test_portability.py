@@ -126,7 +126,7 @@ def test_sqlite_is_asked_for_full_syncs(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("status", "flags", "expected"), [(2, 0x4010, False), (4, 0x10, True)])
-def test_macos_tells_of_stopped_and_forked_processes(library, status: int, flags: int, expected: bool) -> None:
+def test_macos_reports_stopped_and_forked_processes(library, status: int, flags: int, expected: bool) -> None:
     @ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_uint64, ctypes.c_void_p, ctypes.c_int)
     def proc_pidinfo(pid, _flavour, _argument, answer, _size):
         ctypes.memmove(answer, struct.pack("=4I16s8I", pid, 1, pid, status, b"python", flags, *[501] * 7), 64)

@@ -200,8 +200,8 @@ def signed(keystore: Keystore, witness: IdentityLock, end: LogEnd) -> Checkpoint
     return read_checkpoint(proof, keystore.mesh_id(), witness.identity.authority_public)
 
 
-def made_anew(keystore: Keystore, change: Callable[[list[AuditEntry]], list[AuditEntry]]) -> None:
-    """What somebody can do who may write the files: change entries, and compute every hash anew."""
+def recomputed(keystore: Keystore, change: Callable[[list[AuditEntry]], list[AuditEntry]]) -> None:
+    """What somebody can do who may write the files: change entries, and recompute every hash."""
     files = keystore.audit()
     entries = list(files.entries())
     (path,) = files.segments()
@@ -210,13 +210,13 @@ def made_anew(keystore: Keystore, change: Callable[[list[AuditEntry]], list[Audi
     AuditFiles(files.directory.parent).append(change(entries))
 
 
-def test_a_chain_that_was_made_anew_does_not_fit_the_countersignature(founder: Keystore, claim: Claim) -> None:
+def test_a_chain_that_was_recomputed_does_not_fit_the_countersignature(founder: Keystore, claim: Claim) -> None:
     witness = claim(founder, "witness")
     first = signed(founder, witness, write(founder, 2))
     last = signed(founder, witness, write(founder, 3))
     sound = founder.check_audit()
     assert (sound.signed, sound.signers, sound.problem) == (last.number, ("witness",), None)
-    made_anew(founder, lambda entries: [*entries[:5], entry("nobody"), *entries[6:]])
+    recomputed(founder, lambda entries: [*entries[:5], entry("nobody"), *entries[6:]])
     number, text = problem(founder.check_audit())
     assert number == first.number + 1
     assert text == (
@@ -348,7 +348,7 @@ def test_entries_wait_while_the_log_cannot_be_written_and_those_without_room_are
 
 
 @pytest.mark.system
-def test_a_full_disk_is_told_and_nothing_is_lost_when_there_is_room_again(founder: Keystore) -> None:
+def test_a_full_disk_is_reported_and_nothing_is_lost_when_there_is_room_again(founder: Keystore) -> None:
     told: list[str] = []
     has_told = threading.Event()
 

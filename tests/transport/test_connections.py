@@ -100,7 +100,7 @@ async def waiting_for_admission(a, b):
     [("unix tls", "unix tls", "unix"), ("tls", "unix tls", "tls"), ("unix tls", "tls", "tls"), ("unix", "tls", "tcp")],
 )
 @in_loop
-async def test_the_best_way_that_both_nodes_have_is_used(tmp_path, own, others, used):
+async def test_the_best_transport_that_both_nodes_have_is_used(tmp_path, own, others, used):
     async with ends(tmp_path, "b", way=others) as (b,):
         a = b.owning(End(b.mesh, b.mesh.identity("a"), b.clock, *own.split()))
         b.admit(a)
@@ -155,7 +155,7 @@ async def test_nobody_waits_for_a_port_that_answers_nothing(tmp_path):
 
 
 @in_loop
-async def test_a_patient_node_waits_longer_for_a_unix_socket(tmp_path):
+async def test_a_node_with_a_minimum_wait_waits_longer_for_a_unix_socket(tmp_path):
     async with ends(tmp_path, "a", "b") as (a, b):
         b.allowed.forget("a")
         way = Dialling(a, b, least_wait_s=1.5 * UNIX_FALLBACK_S)
@@ -281,7 +281,7 @@ async def test_a_closed_transport_tries_nothing(tmp_path):
 
 @pytest.mark.parametrize("was_connected", [False, True])
 @in_loop
-async def test_a_transport_may_be_closed_when_it_tells_that_it_is_disconnected(tmp_path, was_connected):
+async def test_a_transport_may_be_closed_when_it_reports_that_it_is_disconnected(tmp_path, was_connected):
     async with ends(tmp_path, "a", "b", listening=was_connected) as (a, b):
         way = Dialling(a, b)
         way.on_disconnected = way.transport.close

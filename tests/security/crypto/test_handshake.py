@@ -70,7 +70,7 @@ def test_who_has_stolen_the_listeners_key_cannot_pose_as_another_dialler() -> No
             bob.dialler(packet)
 
 
-def test_a_dialler_without_the_key_that_it_claims_is_not_let_in() -> None:
+def test_a_dialler_without_the_key_that_it_claims_is_not_admitted() -> None:
     eve = CarelessDialler(NAME, ALICE[0], EVE[1], BOB[0])
     bob = ListenerProof(NAME, BOB, eve.hello, HERE)
     for packet in (eve.answer(bob.answer, HERE), b"", bytes(64), eve.public):

@@ -40,7 +40,7 @@ from zmesh.security.rulings_file import MAX_REFUSED, Rulings, encode_ruling, rea
 
 
 class Machines:
-    """The founder ``desk`` and two machines that it let in, each with a home directory."""
+    """The founder ``desk`` and two machines that it admitted, each with a home directory."""
 
     def __init__(self, home: Path) -> None:
         self.desk = founded(home / "desk")
@@ -170,7 +170,7 @@ def test_a_key_is_revoked_by_its_fingerprint_whether_its_name_is_known_or_not(ma
     assert accepts(machines.desk, vault) == ""
 
 
-def test_whom_one_cannot_mean_is_told(machines: Machines) -> None:
+def test_an_impossible_target_is_explained(machines: Machines) -> None:
     desk = machines.desk.administration()
     with pytest.raises(UnknownNode, match="no node is called 'lap' \\(there are: desk, laptop, vault\\)"):
         desk.revoke("lap", {}, NOW)
@@ -402,7 +402,7 @@ def test_names_are_not_free_after_the_founding_key_was_restored(machines: Machin
     assert enrolled(machines.vault, Keystore(tmp_path / "new", "lab"), "laptop").name == "laptop"
 
 
-def test_a_revoked_machine_that_was_let_in_again_starts_under_its_new_name(machines: Machines) -> None:
+def test_a_revoked_machine_that_was_admitted_again_starts_under_its_new_name(machines: Machines) -> None:
     machines.desk.administration().revoke("laptop", {}, NOW)
     machines.tell(machines.desk)
     machines.laptop.save_enrolled(enrolled(machines.desk, machines.laptop, "laptop"))
@@ -472,7 +472,7 @@ def test_of_two_policies_with_one_number_all_machines_keep_the_same(machines):
     assert (one.policy, one.digest) == (other.policy, other.digest)
 
 
-def test_only_a_policy_with_a_greater_number_is_news(machines):
+def test_only_a_policy_with_a_greater_number_is_new(machines):
     rulings = machines.vault.rulings()
     policies = [signed_policy(machines, number=number) for number in (200, 7, 200, 201)]
     assert [len(rulings.merge([data], fail)) for data in policies] == [1, 0, 0, 1]

@@ -136,7 +136,7 @@ def test_may_not_with_a_pattern_means_nothing_of_it() -> None:
     assert problems(text)[0][0] == 4
 
 
-def test_all_mistakes_are_told_at_once_in_the_order_of_their_lines() -> None:
+def test_all_mistakes_are_reported_at_once_in_the_order_of_their_lines() -> None:
     found = problems(GOOD.replace("offer", "ofer").replace("control.>", "#"))
     assert [line for line, _ in found] == sorted(line for line, _ in found)
     assert len(found) > 2
