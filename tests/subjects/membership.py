@@ -116,7 +116,7 @@ _SIZES: Final[dict[type, Callable[[Any], int]]] = {
     ViewUpdate: _body,
     JoinRefusal: lambda refusal: FRAME + _text(refusal.code) + WIDE,
     RulingUpdate: lambda news: FRAME + WIDE + ARRAY + sum(map(_bytes, news.rulings)),
-    RecordRequest: lambda fetch: _pairs(fetch.wanted),
+    RecordRequest: lambda fetch: _pairs(fetch.requested),
     Records: lambda records: _pairs(records.records),
 }
 
@@ -368,8 +368,8 @@ class FalseRemovals(Checker):
         if dead is None or not isinstance(dead.process, MembershipProcess):
             return
         is_it = dead.process.incarnation == alive.incarnation
-        trouble = self.world.network.pair_troubled_at(host.name, dead.name)
-        troubled_at = max(dead.troubled_at, trouble)
+        failure = self.world.network.pair_troubled_at(host.name, dead.name)
+        troubled_at = max(dead.troubled_at, failure)
         if is_it and troubled_at < self.world.now - GRACE_S:
             self.world.fail(host, f"removed {dead.name}, which is healthy")
 

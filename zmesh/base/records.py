@@ -28,7 +28,7 @@ MAX_RULINGS: Final = 8192  # the capacity of a ``RulingBook``
 MAX_RECORD_BYTES: Final = 8 * 1024 * 1024  # as in docs/spec/02: 10,000 agents with 800 bytes each
 
 Name = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,62}(/[A-Za-z0-9][A-Za-z0-9._-]{0,30})?\Z")]
-Word = Annotated[str, Meta(pattern=r"^[a-z_]{1,40}\Z")]
+ReasonCode = Annotated[str, Meta(pattern=r"^[a-z_]{1,40}\Z")]
 Count = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Unsigned = Annotated[int, Meta(ge=0)]  # MessagePack itself limits it to 64 bits
 Port = Annotated[int, Meta(ge=1, le=65535)]
@@ -43,8 +43,8 @@ _QueueName = Annotated[str, Meta(min_length=1, max_length=256)]
 _GroupName = Annotated[str, Meta(min_length=1, max_length=200)]  # as ``GROUP_NAME_BYTES`` in ``zmesh/base/limits.py``
 _MetadataValue = Annotated[str, Meta(max_length=65_536)]
 _Signature = Annotated[bytes, Meta(max_length=64)]
-_RecordHash = Annotated[bytes, Meta(max_length=32)]
-_Record = Annotated[bytes, Meta(max_length=MAX_RECORD_BYTES)]
+RecordHash = Annotated[bytes, Meta(max_length=32)]
+EncodedRecord = Annotated[bytes, Meta(max_length=MAX_RECORD_BYTES)]
 
 
 # -- records: a node's description of itself ---------------------------------------------------------------------------
@@ -247,7 +247,7 @@ class Alive(Struct, array_like=True, frozen=True, tag=1, dict=True):
     contact: Contact
     life: Count  # a node increases it to refute accusations: those against an earlier life are void
     version: Count  # of the record, the contact and the certificate
-    record_hash: _RecordHash
+    record_hash: RecordHash
     certificate: CertificateChain
     signature: _Signature = b""
 
@@ -308,12 +308,12 @@ class Accusation(Struct, array_like=True, frozen=True, tag=3):
     node_id: Name
     incarnation: Count
     life: Count
-    charge: AccusationReason
+    reason: AccusationReason
     signature: _Signature = b""
 
     def payload(self) -> bytes:
         """The signed bytes."""
-        text = f"accusation\0{self.accuser}\0{self.node_id}\0{self.incarnation}\0{self.life}\0{int(self.charge)}"
+        text = f"accusation\0{self.accuser}\0{self.node_id}\0{self.incarnation}\0{self.life}\0{int(self.reason)}"
         return text.encode()
 
 

@@ -12,7 +12,7 @@ from zmesh.errors import UnknownAgent
 
 NAMED_IDLERS: Final = 5  # in one error's text
 
-MAX_REMEMBERED: Final = 4096  # groups whose queues are cached
+MAX_CACHED_GROUPS: Final = 4096  # groups whose queues are cached
 Entry = tuple[int, str, bool, int]
 Key = TypeVar("Key", bound=Hashable)
 
@@ -86,7 +86,7 @@ class AgentIndex:
         found = [(agent_id, node_id, weight) for agent_id, node_id, is_well, weight in capable if is_well]
         found = [(agent_id, node_id, weight) for agent_id, node_id, weight in found if not idle(node_id)]
         if not found:
-            raise UnknownAgent(f"no active agent has the capability {capability!r}{self._instead(capability, idle)}")
+            raise UnknownAgent(f"no active agent has the capability {capability!r}{self._why_none(capability, idle)}")
         return found
 
     def queues_of(self, group: str) -> list[tuple[str, str]]:
@@ -95,7 +95,7 @@ class AgentIndex:
             return []
         found = self._queues_of.get(group)
         if found is None:
-            if len(self._queues_of) >= MAX_REMEMBERED:
+            if len(self._queues_of) >= MAX_CACHED_GROUPS:
                 self._queues_of.clear()
             found = self._queues_of[group] = sorted(queue for queue in self._queued if matches(queue[0], group))
         return found
@@ -106,7 +106,7 @@ class AgentIndex:
         ready = [one for one in members if one[2] and not idle(one[1])]
         return [(agent_id, node_id, weight) for agent_id, node_id, _, weight in ready or members]
 
-    def _instead(self, capability: str, idle: Callable[[str], str]) -> str:
+    def _why_none(self, capability: str, idle: Callable[[str], str]) -> str:
         """Name the agents with the capability that get no work, and why. If there are none, name all capabilities."""
         capable = self._capable.get(capability, ())
         if not capable:

@@ -25,7 +25,7 @@ from zmesh.errors import ConfigurationError
 logger = logging.getLogger("zmesh.registry.health")
 
 
-STOP_PATIENCE_S: Final = 1.0  # a check that ignores its cancellation must not keep the node from leaving
+STOP_TIMEOUT_S: Final = 1.0  # a check that ignores its cancellation must not keep the node from leaving
 
 Check = Callable[[], "Awaitable[bool | None] | bool | None"]
 
@@ -61,66 +61,66 @@ class HealthMonitor:
         self._changed = changed
         self._tasks = tasks
         self._loop = asyncio.get_running_loop()
-        self._telling: asyncio.Handle | None = None
-        self._asking: dict[int, asyncio.Task[None]] = {}
-        self._well: dict[int, bool] = {}
+        self._notification: asyncio.Handle | None = None
+        self._check_tasks: dict[int, asyncio.Task[None]] = {}
+        self._healthy: dict[int, bool] = {}
 
     def is_well(self, agent_id: int) -> bool:
         """Whether the agent's last check passed. An agent without a check is healthy."""
-        return self._well.get(agent_id, True)
+        return self._healthy.get(agent_id, True)
 
     def watch(self, agent_id: int, health: HealthCheck | None) -> None:
         """Begin to check an agent, if it has a health check."""
         if health is not None:
-            self._well[agent_id] = False
-            asking = partial(self._ask_on, agent_id, health)
-            self._asking[agent_id] = self._tasks.supervise(f"health of agent {agent_id}", asking)
+            self._healthy[agent_id] = False
+            task = partial(self._check_loop, agent_id, health)
+            self._check_tasks[agent_id] = self._tasks.supervise(f"health of agent {agent_id}", task)
 
     async def forget(self, agent_id: int) -> None:
         """Stop checking an agent, and cancel a check that runs."""
-        self._well.pop(agent_id, None)
+        self._healthy.pop(agent_id, None)
         await self._stop(agent_id)
 
     async def close(self) -> None:
         """Stop all checks."""
-        await asyncio.gather(*map(self._stop, list(self._asking)))
-        if self._telling is not None:
-            self._telling.cancel()
+        await asyncio.gather(*map(self._stop, list(self._check_tasks)))
+        if self._notification is not None:
+            self._notification.cancel()
 
     async def _stop(self, agent_id: int) -> None:
-        asking = self._asking.pop(agent_id, None)
-        if asking is None:
+        task = self._check_tasks.pop(agent_id, None)
+        if task is None:
             return
-        asking.cancel()
-        _, running = await asyncio.wait((asking,), timeout=STOP_PATIENCE_S)
+        task.cancel()
+        _, running = await asyncio.wait((task,), timeout=STOP_TIMEOUT_S)
         if running:
             logger.warning("the health check of agent %d still runs although it was cancelled", agent_id)
 
-    async def _ask_on(self, agent_id: int, health: HealthCheck) -> None:
+    async def _check_loop(self, agent_id: int, health: HealthCheck) -> None:
         while True:
             checking = self._loop.create_task(_call(health.check))
             try:
                 await asyncio.wait((checking,), timeout=health.timeout_s)
-                self._take(agent_id, checking, health.timeout_s)
+                self._record_result(agent_id, checking, health.timeout_s)
             finally:
                 await _ended(checking)
             await asyncio.sleep(health.interval_s)
 
-    def _take(self, agent_id: int, checking: asyncio.Task[bool], timeout_s: float) -> None:
-        complaint, error = _complaint(checking, timeout_s)
-        is_well = complaint is None
-        if self._well[agent_id] is is_well:
+    def _record_result(self, agent_id: int, checking: asyncio.Task[bool], timeout_s: float) -> None:
+        failure, error = _failure(checking, timeout_s)
+        is_well = failure is None
+        if self._healthy[agent_id] is is_well:
             return
-        self._well[agent_id] = is_well
+        self._healthy[agent_id] = is_well
         if is_well:
             logger.info("agent %d is well", agent_id)
         else:
-            logger.warning("agent %d is not well: its check %s", agent_id, complaint, exc_info=error)
-        if self._telling is None:
-            self._telling = self._loop.call_soon(self._tell)
+            logger.warning("agent %d is not well: its check %s", agent_id, failure, exc_info=error)
+        if self._notification is None:
+            self._notification = self._loop.call_soon(self._notify)
 
-    def _tell(self) -> None:
-        self._telling = None
+    def _notify(self) -> None:
+        self._notification = None
         self._changed()
 
 
@@ -139,7 +139,7 @@ async def _ended(checking: asyncio.Task[bool]) -> None:
         checking.exception()
 
 
-def _complaint(checking: asyncio.Task[bool], timeout_s: float) -> tuple[str | None, BaseException | None]:
+def _failure(checking: asyncio.Task[bool], timeout_s: float) -> tuple[str | None, BaseException | None]:
     """Why a check did not pass, and its exception; None if it passed."""
     if not checking.done():
         return f"has not finished within {timeout_s:g} s", None

@@ -15,9 +15,9 @@ MEETING_S: Final = 2.0  # after this node's start; expected nodes that have not 
 SLOW_PEER_TIMEOUT_S: Final = (
     15.0  # the same for nodes that have answered, or run on this machine: the line or the node is slow
 )
-TELLING_S: Final = 0.1  # for the nodes that were met to name all others
-COUNT_S: Final = 0.25  # between two looks at how many nodes are expected
-LOOK_S: Final = 0.05  # between two looks at who has answered
+GOSSIP_S: Final = 0.1  # for the nodes that were met to name all others
+RECOUNT_S: Final = 0.25  # between two looks at how many nodes are expected
+POLL_INTERVAL_S: Final = 0.05  # between two looks at who has answered
 
 
 class InitialSync:
@@ -40,38 +40,38 @@ class InitialSync:
         self._awaited = awaited
         self._clock = clock
         self._began_at = clock()
-        self._patient_until = self._began_at + max(SLOW_PEER_TIMEOUT_S, least_wait_s)
+        self._deadline = self._began_at + max(SLOW_PEER_TIMEOUT_S, least_wait_s)
         self._expected = 0
-        self._are_neighbours = False
+        self._are_local = False
         self._count_at = 0.0
         self._are_met = False
-        self._told_at = 0.0
+        self._gossiped_at = 0.0
         self._unreported: set[str] | None = None  # the nodes that those that were met have named
         self.is_synced = False  # whether they have named all others, as ``wait_for_agent`` found last
 
     def are_met(self) -> bool:
         """Whether the expected nodes have been met, or have had enough time."""
         now = self._clock()
-        if not self._are_met and now >= self._patient_until:
+        if not self._are_met and now >= self._deadline:
             self._are_met = True
         elif not self._are_met:
             if now >= self._count_at:  # again and again, since some may be about to leave
-                self._expected, self._are_neighbours = self._count_expected()
-                self._count_at = now + COUNT_S
+                self._expected, self._are_local = self._count_expected()
+                self._count_at = now + RECOUNT_S
             has_met = len(self._registry.records_up()) > self._expected  # this node is one of them
             self._are_met = has_met or not self._may_come(now)
-            self._told_at = now + TELLING_S if has_met and self._expected else 0.0
+            self._gossiped_at = now + GOSSIP_S if has_met and self._expected else 0.0
         return self._are_met
 
     def _may_come(self, now: float) -> bool:
-        return self._are_neighbours or now < self._began_at + MEETING_S or bool(self._awaited())
+        return self._are_local or now < self._began_at + MEETING_S or bool(self._awaited())
 
     def is_complete(self) -> bool:
         """Whether the nodes that were met have named all others, and those are in the registry."""
         now = self._clock()
-        if not self.are_met() or now < self._told_at:
+        if not self.are_met() or now < self._gossiped_at:
             return False
-        if not self._told_at or now >= self._patient_until:
+        if not self._gossiped_at or now >= self._deadline:
             return True
         self._unreported = self._awaited() if self._unreported is None else self._unreported & self._awaited()
         return not self._unreported
@@ -86,7 +86,7 @@ class InitialSync:
         return self._has_met_all()
 
     def _has_met_all(self) -> bool:
-        if not self._told_at and len(self._registry.records_up()) <= self._expected:
+        if not self._gossiped_at and len(self._registry.records_up()) <= self._expected:
             return False
         return not (self._unreported and self._unreported & self._awaited())
 
@@ -100,7 +100,7 @@ class InitialSync:
         ends_at = self._clock() + timeout_s
         while not condition() and (left_s := ends_at - self._clock()) > 0:
             with suppress(RequestTimeout):
-                await self._registry.table.wait(condition, min(LOOK_S, left_s), "nobody was met")
+                await self._registry.table.wait(condition, min(POLL_INTERVAL_S, left_s), "nobody was met")
 
     def _is_known(self, to: int | Capability) -> bool:
         if isinstance(to, Capability):

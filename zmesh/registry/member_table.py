@@ -208,7 +208,7 @@ class MemberTable:
 
     def present_records(self) -> list[NodeRecord]:
         """As ``records_up``, with suspected nodes: a report on the whole mesh must not leave those out."""
-        return [node.record for node_id, node in self.nodes.items() if self.is_here(node_id)]
+        return [node.record for node_id, node in self.nodes.items() if self.is_present(node_id)]
 
     def last_home_of(self, agent_id: int) -> str | None:
         """The node that had an agent when it went away or restarted, as long as the node is listed."""
@@ -237,15 +237,15 @@ class MemberTable:
     def last_heartbeat_of(self, node_id: str) -> int:
         """``NodeInfo.last_heartbeat`` of a node; 0 if it is not known."""
         node = self.nodes.get(node_id)
-        return self.heard(node) if node is not None else 0
+        return self.last_heard_ms(node) if node is not None else 0
 
-    def is_here(self, node_id: str) -> bool:
+    def is_present(self, node_id: str) -> bool:
         return self.nodes[node_id].liveness is not NodeStatus.DISCONNECTED
 
     def is_gone(self, node_id: str) -> bool:
         """Whether the node has left, or was declared dead. Other nodes may be unknown here."""
         node = self.nodes.get(node_id)
-        return node is not None and not self.is_here(node_id)
+        return node is not None and not self.is_present(node_id)
 
     def is_suspected(self, node_id: str) -> bool:
         """Whether the node is silent, and not declared dead yet."""
@@ -274,13 +274,13 @@ class MemberTable:
         node = self.nodes.get(node_id)
         return node is not None and node.record.supports_audit
 
-    def heard(self, node: ListedNode) -> int:
+    def last_heard_ms(self, node: ListedNode) -> int:
         if node.is_self:
             return self._wall_ms()
         return max(node.heard_ms, self._last_heard_ms(node.record.node_id) or 0)
 
     def info(self, node: ListedNode) -> NodeInfo:
-        return node.info(self.heard(node), self._connection_to(node.fingerprint))
+        return node.info(self.last_heard_ms(node), self._connection_to(node.fingerprint))
 
     # -- changes -------------------------------------------------------------------------------------------------------
 
@@ -315,7 +315,7 @@ class MemberTable:
         node.has_left = event.kind is MemberEventKind.LEFT or (
             node.has_left and node.liveness is NodeStatus.DISCONNECTED
         )
-        node.heard_ms = self.heard(node)  # the control plane may forget the node first
+        node.heard_ms = self.last_heard_ms(node)  # the control plane may forget the node first
         has_moved = node.record.data_port != record.data_port
         has_restarted = node.record.incarnation != record.incarnation
         node.record = replace(record, agents=())  # each agent has an event of its own, below
@@ -377,14 +377,14 @@ class MemberTable:
         after = {agent.agent_id: agent for agent in agents}
         gone = [agent for agent_id, agent in before.items() if agent_id not in after]
         added = [agent for agent_id, agent in after.items() if agent_id not in before]
-        kept = [agent for agent_id, agent in after.items() if agent_id in before]
-        changed = [agent for agent in kept if has_moved or before[agent.agent_id] != agent]
+        remaining = [agent for agent_id, agent in after.items() if agent_id in before]
+        changed = [agent for agent in remaining if has_moved or before[agent.agent_id] != agent]
         node_id = node.record.node_id
         if gone and (has_restarted or not node.routable):
             node.former_agents = frozenset(before)
         if has_restarted:  # others may have taken over its ids: it has registered its agents anew
             node.seen_ms = 0
-            for agent in kept:
+            for agent in remaining:
                 self.index.claim(node_id, agent.agent_id, self._since(node, agent))
         for agent in gone:
             self.index.remove(node_id, agent)
@@ -421,19 +421,19 @@ class MemberTable:
         self.thread.check()
         return self._events.watch(self._snapshot)
 
-    async def wait(self, condition: Callable[[], bool], timeout_s: float, complaint: str) -> None:
+    async def wait(self, condition: Callable[[], bool], timeout_s: float, error_text: str) -> None:
         self.thread.check()
         check_timeout(timeout_s)
         try:
             async with asyncio.timeout(timeout_s):
                 while not condition():
                     if self._is_closed:
-                        raise NotJoined(f"{complaint}, and this node has left the mesh")
+                        raise NotJoined(f"{error_text}, and this node has left the mesh")
                     self._changed.clear()
                     await self._changed.wait()
         except TimeoutError:
             reason = f": {why}" if (why := self.why_missing()) else ""
-            raise RequestTimeout(f"{complaint} within {timeout_s:g} s{reason}") from None
+            raise RequestTimeout(f"{error_text} within {timeout_s:g} s{reason}") from None
 
     def _snapshot(self) -> list[RegistryEvent]:
         events = []

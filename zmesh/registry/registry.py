@@ -74,7 +74,7 @@ class Registry:
         if capability is not None and not self.table.index.is_offered(capability):
             return []  # at once: those who wait for it ask after each change
         found = [
-            node.agent(record, self.table.heard(node))
+            node.agent(record, self.table.last_heard_ms(node))
             for node in self.table.nodes.values()
             if node_id is None or node.record.node_id == node_id
             for record in node.agents.values()
@@ -89,7 +89,7 @@ class Registry:
         if node_id is None:
             return None
         node = self.table.nodes[node_id]
-        return node.agent(node.agents[agent_id], self.table.heard(node))
+        return node.agent(node.agents[agent_id], self.table.last_heard_ms(node))
 
     def watch(self) -> AsyncIterator[RegistryEvent]:
         """Yield a snapshot, and then every change of ``nodes()`` and ``agents()`` once, in order and without gaps.
@@ -111,8 +111,8 @@ class Registry:
     async def wait_for_agent(self, agent_id: int, timeout_s: float = 10.0) -> AgentNode:
         """Wait until there is an agent with this id. Raises ``RequestTimeout``, ``NotJoined``, ``UsageError``."""
         _check_number("an agent's id", agent_id)
-        complaint = f"agent {agent_id} did not appear"
-        await self._wait_aloud(lambda: self.home_of(agent_id) is not None, timeout_s, complaint)
+        error_text = f"agent {agent_id} did not appear"
+        await self._wait_with_warning(lambda: self.home_of(agent_id) is not None, timeout_s, error_text)
         agent = self.agent(agent_id)
         if agent is None:
             raise UnknownAgent(f"agent {agent_id} appeared, but is gone again")
@@ -122,39 +122,39 @@ class Registry:
         """Wait until an active agent has a capability. Raises as ``wait_for_agent`` does."""
         if capability is None:
             raise UsageError("wait_for_capability takes the name of a capability, not None")
-        complaint = f"no active agent with the capability {capability!r} appeared"
-        await self._wait_aloud(lambda: bool(self.agents(capability, NodeStatus.ACTIVE)), timeout_s, complaint)
+        error_text = f"no active agent with the capability {capability!r} appeared"
+        await self._wait_with_warning(lambda: bool(self.agents(capability, NodeStatus.ACTIVE)), timeout_s, error_text)
         return self.agents(capability, NodeStatus.ACTIVE)[0]
 
     async def wait_for_nodes(self, number: int, timeout_s: float = 10.0) -> None:
         """Wait until ``number`` nodes are active, this one included. Raises as ``wait_for_agent`` does."""
         _check_number("the number of nodes", number)
 
-        def are_there() -> bool:
+        def are_active() -> bool:
             nodes = self.table.nodes.values()
             return len(nodes) >= number and sum(node.status is NodeStatus.ACTIVE for node in nodes) >= number
 
-        await self.table.wait(are_there, timeout_s, f"fewer than {number} nodes are active")
+        await self.table.wait(are_active, timeout_s, f"fewer than {number} nodes are active")
 
     async def wait_for_others(self, timeout_s: float) -> None:
         """Wait until this node is not alone. Raises ``RequestTimeout``."""
         await self.table.wait(lambda: not self.is_alone, timeout_s, "no other node appeared")
 
-    async def _wait_aloud(self, condition: Callable[[], bool], timeout_s: float, complaint: str) -> None:
+    async def _wait_with_warning(self, condition: Callable[[], bool], timeout_s: float, error_text: str) -> None:
         """Wait for a condition. If this node has met no other one after ``SILENCE_S``, log that."""
         self.table.thread.check()
         check_timeout(timeout_s)
         if condition():
             return
-        telling = asyncio.get_running_loop().call_later(SILENCE_S, self._tell_waiting, complaint)
+        timer = asyncio.get_running_loop().call_later(SILENCE_S, self._warn_waiting, error_text)
         try:
-            await self.table.wait(condition, timeout_s, complaint)
+            await self.table.wait(condition, timeout_s, error_text)
         finally:
-            telling.cancel()
+            timer.cancel()
 
-    def _tell_waiting(self, complaint: str) -> None:
+    def _warn_waiting(self, error_text: str) -> None:
         if why := self.table.why_missing():
-            logger.warning("%s so far: %s", complaint, why)
+            logger.warning("%s so far: %s", error_text, why)
 
     # -- nodes ---------------------------------------------------------------------------------------------------------
 
@@ -223,7 +223,7 @@ class Registry:
         its ids. Otherwise an attacker could delay its heartbeats, and take over its messages.
         """
         homes = [node_id for node_id in self.table.index.homes_of(agent_id) if self.table.nodes[node_id].routable]
-        return next(filter(self.table.is_here, homes), homes[0] if homes else None)
+        return next(filter(self.table.is_present, homes), homes[0] if homes else None)
 
     def capable(self, capability: str) -> list[tuple[int, str, int]]:
         """The active agents with a capability: ids, nodes, weights, by id. Raises ``UnknownAgent``."""

@@ -81,14 +81,14 @@ def looking(tmp_path: Path) -> Iterator[Looking]:
 
 
 def test_the_statement_of_one_address_is_a_way_and_costs_nothing(looking: Looking) -> None:
-    looking.routes.note(PLAIN)
+    looking.routes.find_if_cheap(PLAIN)
     route = looking.links.route_of("b")
     assert route is not None
     assert (route.host, route.port, looking.met) == ("127.0.0.1", 7651, [])
 
 
 def test_several_addresses_are_looked_for_on_need_alone(looking: Looking) -> None:
-    looking.routes.note(SEVERAL)
+    looking.routes.find_if_cheap(SEVERAL)
     assert (looking.met, looking.links.route_of("b")) == ([], None)
     looking.routes.find(SEVERAL, is_member=True)
     looking.routes.find(SEVERAL, is_member=True)
@@ -100,10 +100,10 @@ def test_several_addresses_are_looked_for_on_need_alone(looking: Looking) -> Non
 
 def test_one_that_had_a_way_and_states_others_is_looked_for_at_once(looking: Looking) -> None:
     looking.reached_at("127.0.0.1")
-    looking.routes.note(SEVERAL)
+    looking.routes.find_if_cheap(SEVERAL)
     assert looking.met == []
     moved = replace(SEVERAL, hosts=("127.0.0.2", "127.0.0.3"))
-    looking.routes.note(moved)
+    looking.routes.find_if_cheap(moved)
     assert looking.met == [moved]
 
 
@@ -115,10 +115,10 @@ def test_an_earlier_start_of_a_node_is_not_looked_for_in_the_place_of_the_later_
 
 
 def test_a_connection_that_closes_is_a_reason_to_look_where_there_was_a_way(looking: Looking) -> None:
-    looking.routes.doubt(SEVERAL)
+    looking.routes.find_again(SEVERAL)
     assert looking.met == [], "it was the node that connected, to somebody who has nothing to send to it"
     looking.reached_at("127.0.0.1")
-    looking.routes.doubt(SEVERAL)
+    looking.routes.find_again(SEVERAL)
     assert looking.met == [SEVERAL]
 
 
@@ -129,7 +129,7 @@ def test_a_connection_that_is_up_stays_when_the_node_answers_at_another_address_
     monkeypatch.setattr(looking.links, "connected_route", looking.links.route_of)
     looking.reached_at("127.0.0.9")
     assert looking.links.route_of("b") == ControlAddress("127.0.0.1", 7651, b"key")
-    looking.routes.doubt(SEVERAL)
+    looking.routes.find_again(SEVERAL)
     looking.reached_at("127.0.0.9")
     assert looking.links.route_of("b") == ControlAddress("127.0.0.9", 7651, b"key")
 

@@ -8,16 +8,16 @@ import pytest
 
 from tests.registry.protocol.membership.test_parts import alive
 from zmesh.registry.protocol.join_batching import (
+    CHECK_INTERVAL_S,
     FEW_MISSING_S,
-    LONGEST_S,
-    LOOK_S,
     MANY_MISSING_S,
+    MAX_WAIT_S,
     NEWCOMER_S,
     DialOrder,
     JoinBatcher,
 )
 from zmesh.registry.protocol.messages import ViewRequest
-from zmesh.registry.protocol.view_change import CROWD
+from zmesh.registry.protocol.view_change import BURST_SIZE
 
 REQUEST = ViewRequest(0)
 NAMES = [f"n{number}" for number in range(20)]
@@ -31,8 +31,8 @@ def crowd_of(names: list[str], at_the_door: int = 0) -> JoinBatcher:
 
 
 def test_a_few_newcomers_never_wait_however_many_strangers_connect() -> None:
-    crowd = crowd_of(NAMES[:CROWD], at_the_door=1000)
-    assert not any(crowd.holds(0.0, name, REQUEST) for name in NAMES[:CROWD])
+    crowd = crowd_of(NAMES[:BURST_SIZE], at_the_door=1000)
+    assert not any(crowd.holds(0.0, name, REQUEST) for name in NAMES[:BURST_SIZE])
     assert crowd.due == inf
 
 
@@ -41,7 +41,7 @@ def test_many_wait_for_each_other_however_slowly_they_come() -> None:
     for number, name in enumerate(NAMES):
         now = number * FEW_MISSING_S * 0.9
         assert (crowd.release(now) if number else {}, crowd.holds(now, name, REQUEST)) == ({}, True)
-    assert list(crowd.release(now + 2 * LOOK_S)) == NAMES
+    assert list(crowd.release(now + 2 * CHECK_INTERVAL_S)) == NAMES
     assert crowd.due == inf
 
 
@@ -49,17 +49,17 @@ def test_nobody_waits_long_for_those_that_never_come() -> None:
     for asking, wait_s in ((NAMES[1:], FEW_MISSING_S), (NAMES[:1], MANY_MISSING_S)):
         crowd = crowd_of(NAMES)
         assert all(crowd.holds(0.0, name, REQUEST) for name in asking)
-        assert (crowd.release(wait_s - LOOK_S), list(crowd.release(wait_s))) == ({}, asking)
+        assert (crowd.release(wait_s - CHECK_INTERVAL_S), list(crowd.release(wait_s))) == ({}, asking)
 
 
 def test_a_crowd_that_keeps_coming_is_let_in_in_parts() -> None:
     crowd = crowd_of(NAMES, at_the_door=100)
     crowd.holds(0.0, "n0", REQUEST)
-    crowd.holds(LONGEST_S, "n1", REQUEST)
-    assert list(crowd.release(LONGEST_S)) == ["n0", "n1"]
+    crowd.holds(MAX_WAIT_S, "n1", REQUEST)
+    assert list(crowd.release(MAX_WAIT_S)) == ["n0", "n1"]
     for name in NAMES[2:]:
-        crowd.introduced(LONGEST_S, name)
-    assert not crowd.holds(LONGEST_S, "n0", REQUEST), "it has waited once"
+        crowd.introduced(MAX_WAIT_S, name)
+    assert not crowd.holds(MAX_WAIT_S, "n0", REQUEST), "it has waited once"
 
 
 def test_a_newcomer_that_says_goodbye_is_not_proposed_afterwards() -> None:
@@ -68,7 +68,7 @@ def test_a_newcomer_that_says_goodbye_is_not_proposed_afterwards() -> None:
         crowd.holds(0.0, name, REQUEST)
     crowd.forget("n0")
     assert crowd.held() == NAMES[1:]
-    assert list(crowd.release(LONGEST_S)) == NAMES[1:]
+    assert list(crowd.release(MAX_WAIT_S)) == NAMES[1:]
 
 
 def begins(own: str, before: list[str], after: list[str], new: str) -> bool:

@@ -22,7 +22,7 @@ async def test_code_that_blocks_the_loop_is_a_problem_until_the_loop_has_been_fr
     begun.wait()
     watch = BlockedLoopDetector(log, state, thread.ident, least_wait_s=0.0)
     for _ in range(BLOCKED_CHECKS + 2 * FREE_S):
-        watch.review()
+        watch.check()
     found = log.problems()
     release.set()
     thread.join()
@@ -30,5 +30,5 @@ async def test_code_that_blocks_the_loop_is_a_problem_until_the_loop_has_been_fr
     for _ in range(FREE_S):
         assert log.problems()
         state.loop_ticks += 1
-        watch.review()
+        watch.check()
     assert log.problems() == []

@@ -57,9 +57,9 @@ def wait_for_finding(node, other, is_expected):
     answers = queue.SimpleQueue()
 
     def is_found():
-        node.plane.call(lambda loop: loop.own_reach.ask_to_dial(other.name, answers.put))
+        node.plane.call(lambda loop: loop.nat_traversal.ask_to_dial(other.name, answers.put))
         answer = answers.get(timeout=60)
-        return answer is not None and answer.trouble is not None and is_expected(answer.trouble)
+        return answer is not None and answer.failure is not None and is_expected(answer.failure)
 
     wait_for(is_found, f"{other.name} has dialled back")
 
@@ -83,7 +83,7 @@ def test_nodes_that_can_dial_each_other_start_no_relay(start):
     one, other = start("one"), start("other")
     other.dial(one)
     wait_until_all_see_all(one, other)
-    wait_for_finding(other, one, lambda trouble: trouble == "")
+    wait_for_finding(other, one, lambda failure: failure == "")
     assert not one.plane.relays.is_running
     assert not other.plane.relays.is_running
 
@@ -130,23 +130,23 @@ def test_a_node_that_is_slow_to_answer_is_only_sent_to_a_relay_the_third_time(st
     monkeypatch.setattr(DirectChecks, "check", too_slow)
     answers, request = (
         queue.SimpleQueue(),
-        replace(busy.plane.loop.introductions.request(), asking=RelayQuestion.DIAL_BACK),
+        replace(busy.plane.loop.handshakes.request(), question=RelayQuestion.DIAL_BACK),
     )
-    server.plane.call(lambda loop: [loop.peer_reach.answer(request, answers.put) for _ in range(3)])
-    assert [answers.get(timeout=60).trouble for _ in range(3)] == [None, None, "no answer"]
+    server.plane.call(lambda loop: [loop.dial_back.answer(request, answers.put) for _ in range(3)])
+    assert [answers.get(timeout=60).failure for _ in range(3)] == [None, None, "no answer"]
 
 
 def test_a_node_with_the_same_address_gets_time_to_find_a_relay_before_its_firewall_is_blamed(start, monkeypatch):
     """Many homes and containers have the same private addresses. So an introduction fails at once."""
-    blamed, introduction_failed = [], MembershipDriver.introduction_failed
+    blamed, handshake_failed = [], MembershipDriver.handshake_failed
 
     def while_it_is_heard(members, node_id, reason):
         members.heard_ms[node_id], before = now_ms(), problems(server).keys()
-        introduction_failed(members, node_id, reason)
+        handshake_failed(members, node_id, reason)
         if reason == OWN_ADDRESS:
             blamed.append("one_sided" in problems(server).keys() - before)
 
-    monkeypatch.setattr(MembershipDriver, "introduction_failed", while_it_is_heard)
+    monkeypatch.setattr(MembershipDriver, "handshake_failed", while_it_is_heard)
     server = start("server", host=NOWHERE[0], hosts=NOWHERE, port=node_port(), relay_part=RelayPart.DECLINES)
     laptop = start("laptop", hosts=NOWHERE * 2, port=server.port)  # a single host would need no introduction
     laptop.plane.dial([(NOWHERE[0], server.port)], True)
@@ -159,7 +159,7 @@ def test_another_node_at_the_same_address_is_not_taken_for_the_one_that_asks(sta
     start("twin", host=NOWHERE[0], hosts=NOWHERE, port=laptop.port)
     laptop.dial(server)
     wait_until_all_see_all(server, laptop)
-    wait_for_finding(laptop, server, lambda trouble: "another node has that address" in trouble)
+    wait_for_finding(laptop, server, lambda failure: "another node has that address" in failure)
     wait_until_heard(laptop, server)
 
 
@@ -172,7 +172,7 @@ def test_a_node_that_declines_opens_no_port_and_both_sides_say_why(start):
     keys = laptop.identity
     with client_socket(laptop.context, keys.curve_public, keys.curve_secret, keys.gate_public) as dealer:
         dealer.connect(f"tcp://127.0.0.1:{server.port}")
-        dealer.send(encode_handshake(replace(laptop.plane.loop.introductions.request(), asking=RelayQuestion.RELAY)))
+        dealer.send(encode_handshake(replace(laptop.plane.loop.handshakes.request(), question=RelayQuestion.RELAY)))
         assert dealer.poll(60_000)
         assert decode_answer(dealer.recv()).dial_back.offset == 0
     socket.create_server(("127.0.0.1", server.port + 8)).close()

@@ -135,7 +135,7 @@ def test_a_start_that_is_not_above_the_last_takes_a_later_number(pair: tuple[Nod
 def test_who_takes_no_later_number_is_kept_out_and_told_so(
     pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(IncarnationBumper, "ask_for_number", lambda succession, above: False)
+    monkeypatch.setattr(IncarnationBumper, "request_incarnation", lambda succession, above: False)
     a, b = pair
     b.stop(goodbye=False)
     wait_for(lambda: a.kinds("b")[-1] == "died", "b is gone")
@@ -208,14 +208,14 @@ def test_a_node_that_has_just_said_goodbye_has_no_firewall(mesh: Mesh) -> None:
 def test_a_firewall_is_named_also_after_its_node_was_taken_for_dead(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    introduction_failed = MembershipDriver.introduction_failed
+    handshake_failed = MembershipDriver.handshake_failed
 
     def after_a_standstill(members: MembershipDriver, node_id: str, reason: str) -> None:
         if node_id in members.machine.view.members:
             members.heard_ms.clear()
-        introduction_failed(members, node_id, reason)
+        handshake_failed(members, node_id, reason)
 
-    monkeypatch.setattr(MembershipDriver, "introduction_failed", after_a_standstill)
+    monkeypatch.setattr(MembershipDriver, "handshake_failed", after_a_standstill)
     hasty = replace(PATIENT, suspect_after_s=0.5, dead_after_s=0.75)  # b greets it once a second
     with Node(mesh.identity("a"), timings=hasty) as a, Node(mesh.identity("b"), hosts=("127.0.0.2",)) as b:
         b.dial(a)
@@ -228,13 +228,13 @@ def test_a_node_that_was_killed_and_is_back_at_other_ports_has_no_firewall(
 ) -> None:
     """The search for its old ports fails only after it is back, unless one for its new ports replaces it."""
     failed: list[str] = []
-    introduction_failed = MembershipDriver.introduction_failed
+    handshake_failed = MembershipDriver.handshake_failed
 
     def note(members: MembershipDriver, node_id: str, reason: str) -> None:
-        introduction_failed(members, node_id, reason)
+        handshake_failed(members, node_id, reason)
         failed.append(reason)
 
-    monkeypatch.setattr(MembershipDriver, "introduction_failed", note)
+    monkeypatch.setattr(MembershipDriver, "handshake_failed", note)
     with Node(mesh.identity("a"), timings=EAGER) as a:
         with Node(mesh.identity("b")) as b:
             b.dial(a)
@@ -268,7 +268,7 @@ def _stand_still() -> None:
 def test_a_node_that_stood_still_says_why(
     mesh: Mesh, act: Callable[[], None], says: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(control, "STOOD_STILL_S", 0.2)
+    monkeypatch.setattr(control, "STALL_S", 0.2)
     with Node(mesh.identity("a")) as a:
 
         def is_said() -> bool:

@@ -80,7 +80,7 @@ class Gate:
             found.append((status, name.decode()))
         return found
 
-    def review(self, now):
+    def reconcile(self, now):
         self.now = now
         self.zap.reconcile()
         return self.answers()
@@ -166,7 +166,7 @@ def test_any_key_may_introduce_itself_and_only_admitted_keys_may_use_the_other_p
         assert gate.ask(key, domain=INTRODUCTION) == [(OK, key.decode())]
     for domain in (CONTROL, DATA, PUBLISH):
         assert (gate.ask(known, domain=domain), gate.ask(unknown, domain=domain)) == ([(OK, "b")], [])
-    assert (gate.review(HOLD_S), gate.review(CONTROL_HOLD_S)) == ([(RETRY, "")] * 2, [(RETRY, "")])
+    assert (gate.reconcile(HOLD_S), gate.reconcile(CONTROL_HOLD_S)) == ([(RETRY, "")] * 2, [(RETRY, "")])
     assert (gate.zap.accepted, gate.zap.refused) == (5, 3)
 
 
@@ -204,10 +204,10 @@ def test_a_certificate_opens_connections_until_it_expires(gate):
 
 def test_the_request_of_an_unknown_key_is_held_until_the_key_is_admitted_or_the_time_is_over(gate):
     coming, unknown = gate.certified("b"), key_number(1)
-    assert gate.ask(coming[0].curve_public) + gate.ask(unknown) + gate.review(HOLD_S - 0.01) == []
+    assert gate.ask(coming[0].curve_public) + gate.ask(unknown) + gate.reconcile(HOLD_S - 0.01) == []
     gate.allowed.admit(*coming)
     assert gate.answers() == [(OK, "b")]
-    assert (gate.review(HOLD_S), gate.review(2 * HOLD_S)) == ([(RETRY, "")], [])
+    assert (gate.reconcile(HOLD_S), gate.reconcile(2 * HOLD_S)) == ([(RETRY, "")], [])
 
 
 def test_a_held_request_is_not_let_in_by_an_expired_certificate(gate):
@@ -236,11 +236,11 @@ def test_a_key_is_reported_if_it_is_still_unknown_a_while_after_its_first_reques
     coming, unknown = gate.certified("b"), key_number(1)
     gate.ask(coming[0].curve_public)
     gate.ask(unknown, address=f"::ffff:{ELSEWHERE}")
-    gate.review(STRANGER_GRACE_S - 0.01)
+    gate.reconcile(STRANGER_GRACE_S - 0.01)
     gate.ask(unknown)
     gate.allowed.admit(*coming)
     assert gate.incidents == []
-    gate.review(STRANGER_GRACE_S)
+    gate.reconcile(STRANGER_GRACE_S)
     assert [(incident.kind, incident.source) for incident in gate.incidents] == [("refused_key", ELSEWHERE)]
     assert gate.zap.strangers == {}
 
@@ -248,9 +248,9 @@ def test_a_key_is_reported_if_it_is_still_unknown_a_while_after_its_first_reques
 def test_a_patient_node_waits_longer_before_it_reports_a_key(tmp_path):
     with closing(Gate(tmp_path, least_wait_s=3 * STRANGER_GRACE_S)) as gate:
         gate.ask(key_number(1))
-        gate.review(3 * STRANGER_GRACE_S - 0.01)
+        gate.reconcile(3 * STRANGER_GRACE_S - 0.01)
         assert gate.incidents == []
-        gate.review(3 * STRANGER_GRACE_S)
+        gate.reconcile(3 * STRANGER_GRACE_S)
         assert [incident.kind for incident in gate.incidents] == ["refused_key"]
 
 
@@ -389,7 +389,7 @@ def test_a_client_that_was_gone_before_its_address_was_read_is_reported_without_
 
 def test_only_so_many_unfinished_handshakes_are_remembered(port):
     for number in range(MAX_UNFINISHED + 1):
-        port.listener.note_unfinished(f"fd00::{number}", ("silent_connection", "it sent nothing"))
+        port.listener.record_unfinished(f"fd00::{number}", ("silent_connection", "it sent nothing"))
     assert len(port.listener.unfinished) == MAX_UNFINISHED
 
 

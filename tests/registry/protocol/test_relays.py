@@ -16,7 +16,7 @@ from zmesh.registry.protocol.relay_selection import (
     OpenTunnel,
     PeerCannotDial,
     Reconnect,
-    RelayChoice,
+    RelaySelector,
 )
 
 
@@ -25,10 +25,10 @@ def contact(name):
 
 
 class Laptop:
-    """Drives a ``RelayChoice`` among peers that answer at once."""
+    """Drives a ``RelaySelector`` among peers that answer at once."""
 
     def __init__(self, *relaying):
-        self.choice, self.now = RelayChoice("laptop"), 0.0
+        self.choice, self.now = RelaySelector("laptop"), 0.0
         self.relaying = set(relaying)
         self.reach_it, self.dead, self.closed, self.old = set(), set(), set(), set()
         self.hints, self.members = {}, {"laptop", *relaying}
@@ -47,25 +47,25 @@ class Laptop:
             match effect:
                 case AskDialBack(peer, _) if peer.node_id in self.dead:
                     self.choice.unanswered(peer.node_id)
-                case AskDialBack(peer, asking):
-                    self.do(self.choice.answered(self.now, peer, self._answer(peer.node_id, asking), is_direct=True))
+                case AskDialBack(peer, question):
+                    self.do(self.choice.answered(self.now, peer, self._answer(peer.node_id, question), is_direct=True))
                 case OpenTunnel(relay, _):
                     self.lines.add(relay)
                 case CloseTunnel(relay):
                     self.lines.remove(relay)
 
-    def _answer(self, name, asking):
+    def _answer(self, name, question):
         offers = name in self.relaying
         if name in self.old:
             return None
-        if asking is RelayQuestion.RELAY:
+        if question is RelayQuestion.RELAY:
             return DialBack(offers_relay=offers, offset=8 * offers)
-        trouble = "" if name in self.reach_it else "nothing answers"
-        return DialBack(trouble, tuple(map(contact, self.hints.get(name, ()))), offers)
+        failure = "" if name in self.reach_it else "nothing answers"
+        return DialBack(failure, tuple(map(contact, self.hints.get(name, ()))), offers)
 
-    def doubt(self, *names):
+    def suspect_unreachable(self, *names):
         for name in names:
-            self.do(self.choice.doubt(self.now, contact(name)))
+            self.do(self.choice.suspect_unreachable(self.now, contact(name)))
             self._report_lines()
 
     def _report_lines(self):
@@ -78,7 +78,7 @@ class Laptop:
         for _ in range(int(seconds)):
             self.now += 1
             self._report_lines()
-            self.do(self.choice.review(self.now, self.members, map(contact, sorted(self.relaying & self.members))))
+            self.do(self.choice.reconcile(self.now, self.members, map(contact, sorted(self.relaying & self.members))))
             self._report_lines()
 
 
@@ -86,20 +86,20 @@ def test_a_peer_that_can_dial_back_is_asked_more_and_more_rarely_and_never_to_re
     laptop = Laptop("server")
     laptop.reach_it.add("server")
     for _ in range(120):
-        laptop.doubt("server")
+        laptop.suspect_unreachable("server")
         laptop.wait(1)
-    assert {ask.asking for ask in laptop.told(AskDialBack)} == {RelayQuestion.DIAL_BACK}
+    assert {ask.question for ask in laptop.told(AskDialBack)} == {RelayQuestion.DIAL_BACK}
     assert len(laptop.effects) == len(laptop.told(AskDialBack)) < 10
 
 
 def test_few_questions_are_open_at_a_time():
-    choice = RelayChoice("laptop")
-    assert sum(len(choice.doubt(0.0, contact(f"n{number}"))) for number in range(100)) == MAX_QUESTIONS
+    choice = RelaySelector("laptop")
+    assert sum(len(choice.suspect_unreachable(0.0, contact(f"n{number}"))) for number in range(100)) == MAX_QUESTIONS
 
 
 def test_a_complainer_relays_and_a_second_member_is_kept_in_reserve():
     laptop = Laptop("a", "b", "c")
-    laptop.doubt("a")
+    laptop.suspect_unreachable("a")
     assert laptop.relays == ["a"]
     laptop.wait(60)
     assert laptop.relays == ["a", "b"]
@@ -111,7 +111,7 @@ def test_a_complainer_relays_and_a_second_member_is_kept_in_reserve():
 
 def test_a_new_first_line_replaces_all_connections_and_makes_a_new_contact():
     laptop = Laptop("server")
-    laptop.doubt("server")
+    laptop.suspect_unreachable("server")
     before = laptop.choice.via
     laptop.dead.add("server")
     laptop.wait(10 * STALE_S)
@@ -126,9 +126,9 @@ def test_a_new_first_line_replaces_all_connections_and_makes_a_new_contact():
 def test_a_complainer_that_does_not_relay_is_served_by_one_that_it_can_dial():
     laptop = Laptop("near", "far")
     laptop.reach_it.add("far")
-    laptop.doubt("near")
+    laptop.suspect_unreachable("near")
     laptop.hints["other"] = ["far"]
-    laptop.doubt("other")
+    laptop.suspect_unreachable("other")
     assert laptop.relays == ["near", "far"]
     assert not laptop.told(PeerCannotDial)
 
@@ -136,19 +136,19 @@ def test_a_complainer_that_does_not_relay_is_served_by_one_that_it_can_dial():
 def test_a_node_without_a_line_learns_soon_of_a_relay_that_has_started():
     laptop = Laptop()
     for _ in range(100):
-        laptop.doubt("declining")
+        laptop.suspect_unreachable("declining")
         laptop.wait(1)
     laptop.relaying, laptop.hints = {"new"}, {"declining": ["new"]}
     laptop.wait(2)
-    laptop.doubt("declining")
+    laptop.suspect_unreachable("declining")
     assert laptop.relays == ["new"]
 
 
 def test_a_node_whose_lines_have_all_ended_turns_to_a_complainer_that_is_no_member_any_more():
     laptop = Laptop("a", "b", "c")
-    laptop.doubt("a", "b")
+    laptop.suspect_unreachable("a", "b")
     laptop.hints["c"] = ["a"]
-    laptop.doubt("c")
+    laptop.suspect_unreachable("c")
     laptop.wait(20)
     assert laptop.relays == ["a", "b"]
     laptop.dead, laptop.members = {"a", "b"}, {"laptop"}
@@ -158,7 +158,7 @@ def test_a_node_whose_lines_have_all_ended_turns_to_a_complainer_that_is_no_memb
 
 def test_a_revoked_relay_is_given_up_even_if_it_is_the_last():
     laptop = Laptop("server")
-    laptop.doubt("server")
+    laptop.suspect_unreachable("server")
     laptop.do(laptop.choice.revoked("server"))
     assert not laptop.relays
     assert not laptop.lines
@@ -168,11 +168,11 @@ def test_each_dead_end_is_told_with_its_cause():
     laptop = Laptop("closed")
     laptop.old.add("old")
     laptop.closed.add("closed")
-    laptop.doubt("old", "declining", "closed")
+    laptop.suspect_unreachable("old", "declining", "closed")
     laptop.wait(FAILED_S)
     told = {each.node_id: each for each in laptop.told(PeerCannotDial)}
     assert told["old"].answer is None
-    assert (told["declining"].answer.trouble, told["declining"].relay) == ("nothing answers", None)
+    assert (told["declining"].answer.failure, told["declining"].relay) == ("nothing answers", None)
     assert (told["closed"].failure, told["closed"].relay.offset) == ("refused", 8)
     assert not laptop.relays
 
@@ -180,7 +180,7 @@ def test_each_dead_end_is_told_with_its_cause():
 def test_relays_are_given_up_only_when_nobody_calls_and_nobody_complains():
     for is_busy, is_reached in ((True, True), (False, False), (False, True)):
         laptop = Laptop("server")
-        laptop.doubt("server")
+        laptop.suspect_unreachable("server")
         laptop.is_busy, laptop.reach_it = is_busy, {"server"} if is_reached else set()
         laptop.wait(IDLE_S + 3)
         assert bool(laptop.relays) == bool(laptop.lines) == (is_busy or not is_reached)
@@ -194,14 +194,14 @@ def test_whatever_happens_lines_are_limited_and_a_living_complainer_is_served_in
             laptop.dead = set(dice.sample(names, dice.randrange(8))) if dice.random() < 0.2 else laptop.dead
             laptop.hints[name := dice.choice(names)] = dice.sample(names, dice.randrange(3))
             laptop.is_busy = dice.random() < 0.7
-            laptop.doubt(name)
+            laptop.suspect_unreachable(name)
             if dice.random() < 0.1:
-                laptop.do(laptop.choice.start_anew(laptop.now))
+                laptop.do(laptop.choice.reset(laptop.now))
             laptop.wait(dice.randrange(3))
             assert set(laptop.relays) <= laptop.lines, seed
             assert len(laptop.lines) <= MAX_RELAYS, seed
         laptop.dead, laptop.hints = set(names[1:]), {}
         for _ in range(35):
             laptop.wait(1)
-            laptop.doubt(names[0])
+            laptop.suspect_unreachable(names[0])
         assert laptop.relays == names[:1], seed

@@ -225,7 +225,7 @@ class ZapHandler:
         self.refused = 0
         self._expelled: dict[bytes, None] = {}  # keys of revoked nodes
         allowed.when_admitted(self._answer_held)
-        allowed.when_expelled(self._note_expelled)
+        allowed.when_expelled(self._remember_expelled)
         self.socket = context.socket(zmq.ROUTER)
         self.socket.setsockopt(zmq.LINGER, 0)
         self.socket.bind(ZAP_ENDPOINT)
@@ -272,7 +272,7 @@ class ZapHandler:
             self.socket.send(part, SNDMORE_NOBLOCK)  # a ROUTER never waits
         self.socket.send(b"")
 
-    def _note_expelled(self, expelled: AdmittedNode, _reason: str) -> None:
+    def _remember_expelled(self, expelled: AdmittedNode, _reason: str) -> None:
         if len(self._expelled) < MAX_STRANGERS:
             self._expelled[expelled.curve_public] = None
 
@@ -448,14 +448,14 @@ class ListenerMonitor:
     def _explain(self, failure: MonitorEvent, address: str) -> None:
         if failure.event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
             if failure.value == zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC:
-                self.note_unfinished(address, _OTHER_KEY)
+                self.record_unfinished(address, _OTHER_KEY)
             else:
                 is_other = failure.value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH
                 self._report(*(_NO_CURVE if is_other else _MALFORMED), address)
         elif failure.event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
-            self.note_unfinished(address, _SILENT if failure.value == errno.EAGAIN else _ABANDONED)
+            self.record_unfinished(address, _SILENT if failure.value == errno.EAGAIN else _ABANDONED)
 
-    def note_unfinished(self, address: str, what: tuple[IncidentKind, str]) -> None:
+    def record_unfinished(self, address: str, what: tuple[IncidentKind, str]) -> None:
         if len(self.unfinished) < MAX_UNFINISHED:
             self.unfinished.setdefault(address, (self._clock(), what))
 

@@ -195,7 +195,7 @@ def receive_frames(source: zmq.Socket[bytes]) -> list[zmq.Frame]:
 
 RECONNECT_MS = 50  # short at first, so that a restarted node is reached before it is missed
 RECONNECT_MAX_MS = 1000  # the link to a dead node is closed, so this does not go on for long
-CONNECT_PATIENCE_S = 3.0
+CONNECT_TIMEOUT_S = 3.0
 GOODBYE_LINGER_MS = 500
 SEND_QUEUE = 10_000  # frames; this is minutes of heartbeats, so no healthy connection reaches it
 
@@ -227,7 +227,7 @@ class _Link(Struct):
     dealer: zmq.Socket[bytes]
     monitor: SocketMonitor
     connector: Connector
-    patience_until: float
+    connect_deadline: float
     is_connected: bool = False
     is_accepted: bool = False  # its first TCP connection stands
     has_failed: bool = False  # that has ended
@@ -329,16 +329,16 @@ class ControlLinks:
         for node_id in list(self.open_links):
             self.close(node_id, GOODBYE_LINGER_MS if flush else 0)
 
-    def review(self) -> bool:
-        """Report connections that have been down for ``CONNECT_PATIENCE_S``. Call this each second until all are up.
+    def reconcile(self) -> bool:
+        """Report connections that have been down for ``CONNECT_TIMEOUT_S``. Call this each second until all are up.
 
         Returns whether they are.
         """
         now = self._clock()
         for node_id, link in list(self.open_links.items()):
             link.connector.reconnect_if_given_up()
-            if not link.is_connected and link.patience_until <= now:
-                link.patience_until = now + CONNECT_PATIENCE_S
+            if not link.is_connected and link.connect_deadline <= now:
+                link.connect_deadline = now + CONNECT_TIMEOUT_S
                 self._on_down(node_id)
         return all(link.is_connected for link in self.open_links.values())
 
@@ -355,7 +355,7 @@ class ControlLinks:
             report_no_more_files(self._incidents, identity.node_id, node_id, error)
             return None
         connector = Connector(dealer, endpoint(route.host, route.port), route.path)
-        link = self.open_links[node_id] = _Link(route, dealer, monitor, connector, self._clock() + CONNECT_PATIENCE_S)
+        link = self.open_links[node_id] = _Link(route, dealer, monitor, connector, self._clock() + CONNECT_TIMEOUT_S)
         self._reactor.watch(monitor.reader, lambda: self._on_events(node_id, link))
         return link
 
@@ -398,7 +398,7 @@ class ControlLinks:
                 link.is_connected = True
             elif event.event == zmq.EVENT_DISCONNECTED and link.is_connected:
                 link.is_connected = False
-                link.patience_until = self._clock() + CONNECT_PATIENCE_S
+                link.connect_deadline = self._clock() + CONNECT_TIMEOUT_S
                 self._on_down(node_id)
 
 
@@ -456,7 +456,7 @@ MAX_WAITERS: Final = 256  # nodes with waiting frames
 MAX_MACHINES: Final = 1024  # whose answering address is remembered
 
 
-class _Introduction(Struct, frozen=True):
+class _Handshake(Struct, frozen=True):
     contact: Contact
     since: float
 
@@ -494,7 +494,7 @@ class PeerRoutes:
         self._incarnation_of = incarnation_of
         self._found: dict[str, Contact] = {}  # for each node, the contact for which its route was found
         self._met: set[str] = set()  # nodes that know us from an introduction
-        self._introductions: dict[str, _Introduction] = {}  # the last one requested, by node
+        self._handshakes: dict[str, _Handshake] = {}  # the last one requested, by node
         self._waiting: dict[str, dict[str, bytes]] = {}
         self._sent_at: dict[str, float] = {}
         self._answering: dict[tuple[str, tuple[str, ...]], str] = {}  # by machine and hosts: where a node answered last
@@ -535,11 +535,11 @@ class PeerRoutes:
         if is_member and admitted is not None and _has_one_address(to):
             self._use(to, ControlAddress(to.hosts[0], to.introduction_port + 1, admitted.curve_public))
         elif not (is_member and self._guess(to)):
-            self._introduce_to(to)
+            self._request_handshake(to)
 
-    def greeted_by(self, contact: Contact, *, is_in_crowd: bool = False) -> None:
+    def greeted_by(self, contact: Contact, *, is_in_burst: bool = False) -> None:
         """Note that a node has introduced itself. It knows us then, so a guess of its route spares an introduction."""
-        if is_in_crowd and _has_one_address(contact) and len(self._answering) < MAX_MACHINES:
+        if is_in_burst and _has_one_address(contact) and len(self._answering) < MAX_MACHINES:
             self._answering.setdefault((contact.machine, contact.hosts), contact.hosts[0])
         if self._found.get(contact.node_id) != contact and self._guess(contact):
             self._met.add(contact.node_id)
@@ -547,7 +547,7 @@ class PeerRoutes:
     def _guess(self, to: Contact) -> bool:
         host = self._answering.get((to.machine, to.hosts))
         admitted = self.allowed.by_name(self.key_of(to))
-        last = self._introductions.get(to.node_id)
+        last = self._handshakes.get(to.node_id)
         if host is None or admitted is None or (last is not None and last.contact == to):
             return False
         self._guessed[to.node_id] = to
@@ -561,12 +561,12 @@ class PeerRoutes:
         if before is not None and before.path.relay and admitted is not None and self._found.get(to.node_id) != to:
             self._use(to, ControlAddress(host, port + 1, admitted.curve_public, path))
 
-    def unreached(self, node_id: str) -> None:
+    def connection_failed(self, node_id: str) -> None:
         """Handle a connection that broke or cannot be established: a guess may have been wrong."""
         if (contact := self._guessed.pop(node_id, None)) is not None:
-            self.doubt(contact)
+            self.find_again(contact)
 
-    def note(self, to: Contact) -> None:
+    def find_if_cheap(self, to: Contact) -> None:
         """Note the contact of a member in a wide mesh.
 
         Find a route only if that is free, or if there was one before.
@@ -594,26 +594,26 @@ class PeerRoutes:
     def reconnect(self, *, is_hidden: bool) -> list[str]:
         """Replace all connections, because this node's network has changed. Returns the nodes that have a route."""
         self._path = replace(DIRECT, epoch=self._path.epoch + 1, is_hidden=is_hidden)
-        self._introductions.clear()
+        self._handshakes.clear()
         self._answering.clear()
         routes = self.open_links.routes()
         for key, route in routes:
-            self.open_links.set_route(key, self._from_here(route))
+            self.open_links.set_route(key, self._with_own_path(route))
         return [key for key, _ in routes]
 
-    def _from_here(self, route: ControlAddress) -> ControlAddress:
+    def _with_own_path(self, route: ControlAddress) -> ControlAddress:
         if self._path is DIRECT:
             return route
         return replace(route, path=replace(self._path, relay=route.path.relay, proxy=route.path.proxy))
 
-    def doubt(self, contact: Contact) -> None:
+    def find_again(self, contact: Contact) -> None:
         """Look for another route, because the connection broke or cannot be established.
 
         The old route stays in use meanwhile.
         """
         self._found.pop(contact.node_id, None)
         if self.open_links.route_of(contact.node_id) is not None:
-            self._introduce_to(contact)
+            self._request_handshake(contact)
 
     def lost(self, node_id: str) -> None:
         """Handle the end of a node. Before we send to it again, we must introduce ourselves again."""
@@ -627,7 +627,7 @@ class PeerRoutes:
         """Forget everything about the node."""
         self.lost(node_id)
         self.open_links.forget(node_id)
-        self._introductions.pop(node_id, None)
+        self._handshakes.pop(node_id, None)
 
     def settled(self, node_id: str) -> None:
         """Forget the rivals for this name, since it is now decided which node has it."""
@@ -635,7 +635,7 @@ class PeerRoutes:
             self._rivals.discard(key)
             self.forget(key)
 
-    def review(self, timeout_scale: float = 1.0) -> None:
+    def close_idle(self, timeout_scale: float = 1.0) -> None:
         """Close idle connections. ``timeout_scale``: see ``timeout_scale_of``."""
         before = self._clock() - IDLE_S * timeout_scale
         for key in [key for key, at in self._sent_at.items() if at < before]:
@@ -649,27 +649,27 @@ class PeerRoutes:
         """
         for key in [key for key in self._waiting if key == node_id or key.rpartition("#")[0] == node_id]:
             del self._waiting[key]
-        introduction = self._introductions.get(node_id)
+        introduction = self._handshakes.get(node_id)
         return None if introduction is None else introduction.contact
 
-    def _introduce_to(self, contact: Contact) -> None:
+    def _request_handshake(self, contact: Contact) -> None:
         key = self.key_of(contact)
         if key != contact.node_id:
             self._rivals.add(key)
-        last = self._introductions.get(key)
+        last = self._handshakes.get(key)
         now = self._clock()
         if last is not None and now - last.since < self._retry_s:
             has_restarted = last.contact.incarnation > contact.incarnation
             if has_restarted or last.contact == contact:
                 return
-        self._introductions[key] = _Introduction(contact, now)
+        self._handshakes[key] = _Handshake(contact, now)
         self._introduce(contact)
 
     def _use(self, contact: Contact, route: ControlAddress) -> None:
         key = self.key_of(contact)
         if key != contact.node_id:
             self._rivals.add(key)
-        self._found[key], route = contact, self._from_here(route)
+        self._found[key], route = contact, self._with_own_path(route)
         if self.open_links.route_of(key) != route:
             self.open_links.set_route(key, route)
         for kind, frame in self._waiting.pop(key, {}).items():

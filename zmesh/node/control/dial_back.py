@@ -11,17 +11,18 @@ from functools import partial
 from typing import Final
 
 from zmesh.base.backoff import Backoff
-from zmesh.base.config import PORTS_PER_NODE, MembershipSettings
-from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.config import PORTS_PER_NODE
+from zmesh.base.incidents import IncidentKind
 from zmesh.base.records import Contact, NodeRecord, RelayPart, relays_of
-from zmesh.node.control.connections import ControlLinks
+from zmesh.node.control.context import ControlContext
 from zmesh.node.control.dial_probes import DialResult, DirectChecks
 from zmesh.node.control.handshake import HandshakeClient
-from zmesh.node.control.membership import MAX_UNREACHED, MembershipDriver
+from zmesh.node.control.membership import MembershipDriver
+from zmesh.node.control.one_way import MAX_UNREACHED
 from zmesh.registry.protocol.handshake import MAX_DETAIL, MAX_HINTS, DialBack, HandshakeRequest, RelayQuestion
 from zmesh.transport.relay.thread import RelayThread
 
-LOOK_AGAIN: Final = Backoff(1.0, 10.0)  # for a direct way to a node that is reached through a relay
+DIRECT_RETRY: Final = Backoff(1.0, 10.0)  # for a direct way to a node that is reached through a relay
 CONNECT_S: Final = 2.5  # for a connection of such a look: nobody waits for it, and a first packet may be lost
 BUSY_TIMES: Final = 3  # then it is no busy node, but a proxy that accepts every connection
 
@@ -31,65 +32,61 @@ class DialBackService:
 
     def __init__(
         self,
-        *,
-        members: MembershipDriver,
-        links: ControlLinks,
-        introductions: HandshakeClient,
+        context: ControlContext,
+        membership: MembershipDriver,
+        handshakes: HandshakeClient,
         checks: DirectChecks,
         thread: RelayThread,
-        settings: MembershipSettings,
-        incidents: IncidentLog,
-        clock: Callable[[], float],
     ) -> None:
-        self._members = members
-        self._links = links
-        self._introductions = introductions
-        self._thread = thread
+        self._membership = membership
+        self._handshakes = handshakes
         self._checks = checks
-        self._settings = settings
-        self._incidents = incidents
-        self._clock = clock
-        self._looks: dict[str, tuple[float, int]] = {}  # by relayed node: the next look, and the number of looks
-        self._troubles: dict[str, tuple[int, str]] = {}  # the last nodes that cannot be dialled: incarnation, and why
+        self._thread = thread
+        self._links = context.links
+        self._settings = context.settings
+        self._incidents = context.incidents
+        self._clock = context.clock
+        self._direct_checks: dict[str, tuple[float, int]] = {}  # by relayed node: the next check, and the attempts
+        self._failures: dict[str, tuple[int, str]] = {}  # the last nodes that cannot be dialled: incarnation, and why
         self._busy: dict[str, int] = {}  # how many checks in a row were not answered in time
         self._offset = 0  # of this node's port for relaying, once it is open
 
     def answer(self, request: HandshakeRequest, reply: Callable[[DialBack], None]) -> None:
         """Answer the question of an admitted node, now or later."""
         contact = request.contact
-        offers = self._members.record.relay_part == RelayPart.OFFERS
-        if request.asking == RelayQuestion.RELAY:
+        offers = self._membership.record.relay_part == RelayPart.OFFERS
+        if request.question == RelayQuestion.RELAY:
             reply(DialBack(offers_relay=offers, offset=self._open_port() if offers else 0))
             return
 
-        def checked(finding: DialResult) -> None:
+        def checked(result: DialResult) -> None:
             times = self._busy.pop(contact.node_id, 0) + 1
-            if finding.may_be_busy and times < BUSY_TIMES and len(self._busy) < MAX_UNREACHED:
+            if result.may_be_busy and times < BUSY_TIMES and len(self._busy) < MAX_UNREACHED:
                 self._busy[contact.node_id] = times
                 reply(DialBack(offers_relay=offers))
                 return
-            self._troubles.pop(contact.node_id, None)
-            if finding.trouble:
-                self._members.doubt_way(contact)
-                self._troubles[contact.node_id] = contact.incarnation, finding.trouble
-            if len(self._troubles) > MAX_UNREACHED:
-                del self._troubles[next(iter(self._troubles))]
-            self._use(contact, finding)
-            hints = tuple(itertools.islice(self._relays_for(contact), MAX_HINTS)) if finding.trouble else ()
-            reply(DialBack(finding.trouble[:MAX_DETAIL], hints, offers))
+            self._failures.pop(contact.node_id, None)
+            if result.failure:
+                self._membership.suspect_unreachable(contact)
+                self._failures[contact.node_id] = contact.incarnation, result.failure
+            if len(self._failures) > MAX_UNREACHED:
+                del self._failures[next(iter(self._failures))]
+            self._use(contact, result)
+            hints = tuple(itertools.islice(self._relays_for(contact), MAX_HINTS)) if result.failure else ()
+            reply(DialBack(result.failure[:MAX_DETAIL], hints, offers))
 
         if not self._checks.check(contact, self._settings.probe_wait_s, checked):
             reply(DialBack(offers_relay=offers))
 
     def why_not_dialled(self, contact: Contact) -> str:
         """Cause and remedy, if this node has no way to one that lists relays, or has asked to be dialled; else ""."""
-        incarnation, trouble = self._troubles.get(contact.node_id, (0, ""))
-        own = self._members.record
+        incarnation, failure = self._failures.get(contact.node_id, (0, ""))
+        own = self._membership.record
         first = contact.introduction_port
         if incarnation != contact.incarnation:
             if not relays_of(contact):
                 return ""
-            trouble = "it has said so itself"
+            failure = "it has said so itself"
         if relays := [via.relay for via in relays_of(contact) if via.relay != own.node_id]:
             remedy = f"this node does not get through its relay {relays[0]}: let it reach all ten ports of that node"
         elif own.relay_part != RelayPart.OFFERS:
@@ -100,13 +97,13 @@ class DialBackService:
         else:
             remedy = "it uses no relay: start a member that both can reach"
         return (
-            f"{contact.node_id} reaches this node, but cannot be dialled back ({trouble}), and {remedy}. Or make its "
+            f"{contact.node_id} reaches this node, but cannot be dialled back ({failure}), and {remedy}. Or make its "
             f"ports {first} to {first + PORTS_PER_NODE - 1} reachable"
         )
 
     def _open_port(self) -> int:
         offset = self._thread.open_port()
-        own = self._members.record.node_id
+        own = self._membership.record.node_id
         self._offset = offset
         if not offset:
             reason = "this node cannot relay for others, since the ports 5 to 8 above its first one are in use"
@@ -115,35 +112,35 @@ class DialBackService:
 
     def _relays_for(self, contact: Contact) -> Iterator[Contact]:
         """The relays that this node can dial: first those that the node has already, and then this node's own."""
-        members = self._members.view.members
-        own = self._members.record
+        members = self._membership.view.members
+        own = self._membership.record
         used = [via.relay for via in (*relays_of(contact), *own.via)]
-        for node_id in dict.fromkeys(itertools.chain(used, (each.node_id for each in relaying(self._members)))):
+        for node_id in dict.fromkeys(itertools.chain(used, (each.node_id for each in relaying(self._membership)))):
             route = self._links.route_of(node_id)
-            is_direct = not self._members.view.is_small_mesh if route is None else not route.path.relay
+            is_direct = not self._membership.view.is_small_mesh if route is None else not route.path.relay
             if node_id in members and node_id not in (own.node_id, contact.node_id) and is_direct:
                 yield members[node_id].contact
 
-    def look(self, contact: Contact) -> None:
+    def find_direct_path(self, contact: Contact) -> None:
         """Look for a direct way to a node that lists relays."""
-        self._looks[contact.node_id] = self._clock() + CONNECT_S, 0
+        self._direct_checks[contact.node_id] = self._clock() + CONNECT_S, 0
         self._checks.check(contact, max(CONNECT_S, self._settings.probe_wait_s), partial(self._use, contact))
 
-    def _use(self, contact: Contact, finding: DialResult) -> None:
-        if finding.address is not None and relays_of(contact):
-            self._introductions.dial(*finding.address, persistent=False)
+    def _use(self, contact: Contact, result: DialResult) -> None:
+        if result.address is not None and relays_of(contact):
+            self._handshakes.dial(*result.address, persistent=False)
 
-    def review(self, now: float) -> None:
-        members = self._members.view.members
-        for node_id, (due, looks) in list(self._looks.items()):
+    def reconcile(self, now: float) -> None:
+        members = self._membership.view.members
+        for node_id, (due, attempts) in list(self._direct_checks.items()):
             route = self._links.route_of(node_id)
             member = members.get(node_id)
             if due > now:
                 continue
             if member is None or not relays_of(member.contact) or (route is not None and not route.path.relay):
-                del self._looks[node_id]
+                del self._direct_checks[node_id]
             elif self._checks.check(member.contact, CONNECT_S, partial(self._use, member.contact)):
-                self._looks[node_id] = now + CONNECT_S + LOOK_AGAIN.pause_s(looks + 1), looks + 1
+                self._direct_checks[node_id] = now + CONNECT_S + DIRECT_RETRY.pause_s(attempts + 1), attempts + 1
 
 
 def relaying(members: MembershipDriver) -> Iterator[NodeRecord]:

@@ -11,24 +11,22 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-import zmq
 from msgspec import Struct, field
 
 from zmesh.base.config import PORTS_PER_NODE
-from zmesh.base.incidents import IncidentLog
 from zmesh.base.records import MAX_HOSTS, Contact, addresses_of
 from zmesh.errors import ProtocolViolation
-from zmesh.node.control.connections import PortProbes, Reactor, Resolver, is_literal
+from zmesh.node.control.connections import PortProbes, Resolver, is_literal
+from zmesh.node.control.context import ControlContext
 from zmesh.node.control.handshake import DialFailure, HandshakeSockets
 from zmesh.registry.discovery.addresses import is_loopback
 from zmesh.registry.protocol.codec import decode_answer
 from zmesh.registry.protocol.handshake import DIAL_TIMEOUT_S, HandshakeRequest, Rejection, Welcome
 from zmesh.registry.protocol.messages import ProbeOutcome
-from zmesh.security import Identity
 from zmesh.transport.interfaces import ControlAddress, endpoint_of
 
 MAX_CHECKS: Final = 16  # at the same time
-LAST_LOOK_S: Final = 0.02  # after a deadline: this thread may have stood still, and not read the answers
+LATE_GRACE_S: Final = 0.02  # after a deadline: this thread may have stood still, and not read the answers
 SHOWN: Final = 3  # addresses in a sentence
 
 Address = tuple[str, int]
@@ -38,7 +36,7 @@ class DialResult(Struct, frozen=True):
     """Where the node has answered, or else why it has not."""
 
     address: Address | None
-    trouble: str = ""
+    failure: str = ""
     may_be_busy: bool = False  # something has accepted a connection there, and has not answered in time
 
 
@@ -47,7 +45,7 @@ class _DialCheck(Struct, eq=False):
     wait_s: float
     deadline: float
     callbacks: list[Callable[[DialResult], None]]
-    troubles: dict[Address, str] = field(default_factory=dict)  # of each address, if nothing more happens
+    errors: dict[Address, str] = field(default_factory=dict)  # of each address, if nothing more happens
     pending: set[Address] = field(default_factory=set)
     is_late: bool = False
 
@@ -55,24 +53,13 @@ class _DialCheck(Struct, eq=False):
 class DirectChecks:
     """The running checks, at most one for each node. For the control thread only."""
 
-    def __init__(
-        self,
-        context: zmq.Context[zmq.Socket[bytes]],
-        identity: Identity,
-        reactor: Reactor,
-        incidents: IncidentLog,
-        clock: Callable[[], float],
-        request: Callable[[], HandshakeRequest],
-        timeout_scale: float,
-    ) -> None:
-        self._reactor = reactor
-        self._clock = clock
+    def __init__(self, context: ControlContext, request: Callable[[], HandshakeRequest]) -> None:
+        self._reactor = context.reactor
+        self._clock = context.clock
         self._request = request
-        self._answer_s = DIAL_TIMEOUT_S * timeout_scale
-        self._dials = HandshakeSockets(
-            context, identity, reactor, incidents, request, self._answered, self._failed, _ignore
-        )
-        self._probes = PortProbes(reactor, clock, float("inf"), self._probed, MAX_CHECKS * MAX_HOSTS)
+        self._answer_s = DIAL_TIMEOUT_S * context.settings.timeout_scale
+        self._dials = HandshakeSockets(context, request, self._answered, self._failed, _ignore)
+        self._probes = PortProbes(context.reactor, context.clock, float("inf"), self._probed, MAX_CHECKS * MAX_HOSTS)
         self._resolver = Resolver()
         self._checks: dict[str, _DialCheck] = {}
         self._numbers = itertools.count(1)
@@ -89,9 +76,9 @@ class DirectChecks:
             callbacks = [*earlier.callbacks[-MAX_CHECKS:], done]
             self._close(earlier)
         check = self._checks[contact.node_id] = _DialCheck(contact, wait_s, self._clock() + wait_s, callbacks)
-        is_near = contact.machine == self._request().contact.machine
+        is_local = contact.machine == self._request().contact.machine
         addresses = addresses_of(contact)
-        for host, port in [each for each in addresses if is_near or not is_loopback(each[0])] or addresses:
+        for host, port in [each for each in addresses if is_local or not is_loopback(each[0])] or addresses:
             if is_literal(host):
                 self._probe(check, (host, port), 0)
             else:
@@ -109,15 +96,15 @@ class DirectChecks:
                 self._end(check, None)
             else:
                 check.is_late = True
-                check.deadline = now + LAST_LOOK_S
+                check.deadline = now + LATE_GRACE_S
 
     def close(self) -> None:
         for check in list(self._checks.values()):
             self._close(check)
 
-    def _expect(self, check: _DialCheck, address: Address, trouble: str, wait_s: float) -> None:
+    def _expect(self, check: _DialCheck, address: Address, error: str, wait_s: float) -> None:
         check.pending.add(address)
-        check.troubles[address] = trouble
+        check.errors[address] = error
         check.is_late, check.deadline = False, max(check.deadline, self._clock() + wait_s)
 
     def _look_up(self, check: _DialCheck, address: Address) -> None:
@@ -175,9 +162,9 @@ class DirectChecks:
             self._dials.close(dial)
             self._fail(check, address, failure.value)
 
-    def _fail(self, check: _DialCheck, address: Address, trouble: str) -> None:
+    def _fail(self, check: _DialCheck, address: Address, error: str) -> None:
         check.pending.discard(address)
-        check.troubles[address] = trouble
+        check.errors[address] = error
         if not any(each is check for each in self._of_dial.values()) and all(is_literal(h) for h, _ in check.pending):
             check.deadline = min(check.deadline, self._clock() + check.wait_s)
         self._end_if_hopeless(check)
@@ -188,11 +175,11 @@ class DirectChecks:
 
     def _end(self, check: _DialCheck, address: Address | None) -> None:
         self._close(check)
-        troubles = [f"at {endpoint_of(*each)} {trouble}" for each, trouble in check.troubles.items() if trouble]
-        trouble = ", ".join(troubles[:SHOWN]) or "it announces no address"
-        may_be_busy = DialFailure.SILENT.value in check.troubles.values()
+        errors = [f"at {endpoint_of(*each)} {error}" for each, error in check.errors.items() if error]
+        error = ", ".join(errors[:SHOWN]) or "it announces no address"
+        may_be_busy = DialFailure.SILENT.value in check.errors.values()
         for done in check.callbacks:
-            done(DialResult(None, trouble, may_be_busy) if address is None else DialResult(address))
+            done(DialResult(None, error, may_be_busy) if address is None else DialResult(address))
 
     def _close(self, check: _DialCheck) -> None:
         del self._checks[check.contact.node_id]

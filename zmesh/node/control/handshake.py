@@ -12,7 +12,6 @@ import enum
 import errno
 import logging
 import queue
-import random
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -23,14 +22,14 @@ import zmq
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from zmesh.base.config import Timings, parse_peer_address, timeout_scale_of
+from zmesh.base.config import parse_peer_address, timeout_scale_of
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.model import now_ms
 from zmesh.base.process.threads import start_thread
 from zmesh.base.records import Alive, Contact, addresses_of, relays_of
 from zmesh.errors import ConfigurationError, InvitationError, KeystoreError, ProtocolViolation
-from zmesh.node.control.admission import AllowList
-from zmesh.node.control.connections import Reactor, Resolver, client_socket, is_literal, report_no_more_files
+from zmesh.node.control.connections import Resolver, client_socket, is_literal, report_no_more_files
+from zmesh.node.control.context import ControlContext
 from zmesh.node.control.membership import MembershipDriver
 from zmesh.registry.protocol.codec import (
     CONTROL_VERSION,
@@ -102,7 +101,7 @@ _Address = tuple[str, int]
 FindAuthority = Callable[[], Authority | None]  # returns this machine's share in the authority, which may change
 
 REVOKED_KEYS: Final = "the keys of this machine were revoked: it needs new ones"
-REVIEW_S: Final = 0.05  # between checks whether waiting requests can be answered
+RETRY_WAITING_S: Final = 0.05  # between checks whether waiting requests can be answered
 MAX_WAITING: Final = 256
 RENEW_INTERVAL_S: Final = 10.0  # for one member: each renewal waits for the disk, and blocks this thread
 SAME_ENROLMENT_S: Final = 15.0  # as long as a machine waits for its answer
@@ -145,7 +144,7 @@ class HandshakeServer:
         self._waiting: list[_WaitingRequest] = []
         self._renewed_at: dict[str, float] = {}  # the times of the members' last renewals, by name
         self._enrolled: dict[Enrol, tuple[float, EnrolAnswer]] = {}  # the latest answers with their times, in order
-        self._review_at = 0.0
+        self._retry_at = 0.0
         self._router = router
         self._identity = identity
         self._verifier = verifier
@@ -173,7 +172,7 @@ class HandshakeServer:
 
     def next_deadline(self) -> float | None:
         """When ``handle_timeout`` is due, by the monotonic clock."""
-        return self._review_at if self._waiting else None
+        return self._retry_at if self._waiting else None
 
     def handle_timeout(self) -> None:
         """Try again to answer the waiting requests."""
@@ -185,7 +184,7 @@ class HandshakeServer:
                 self._send(each.routing_id, encode_answer(answer))
 
     def _wait(self, waiting: _WaitingRequest) -> None:
-        self._review_at = time.monotonic() + REVIEW_S
+        self._retry_at = time.monotonic() + RETRY_WAITING_S
         if len(self._waiting) < MAX_WAITING:
             self._waiting.append(waiting)
 
@@ -241,7 +240,7 @@ class HandshakeServer:
             welcome = replace(answer, seen_at=source)
             if request.rulings:
                 welcome = replace(welcome, digest=self._rulings.digest, rulings=self._lacking(request.rulings))
-            if not request.asking or self._answer_question is None:
+            if not request.question or self._answer_question is None:
                 return welcome
             self._answer_question(request, partial(self._send_late, routing_id, welcome))
             return None
@@ -358,7 +357,7 @@ class _Dealer(Struct):
 class _Dial(Struct):
     port: int
     path: NetworkPath = DIRECT
-    asking: RelayQuestion = RelayQuestion.NOTHING
+    question: RelayQuestion = RelayQuestion.NOTHING
     dealers: list[_Dealer] = field(default_factory=list)
 
 
@@ -375,10 +374,7 @@ class HandshakeSockets:
 
     def __init__(
         self,
-        context: zmq.Context[zmq.Socket[bytes]],
-        identity: Identity,
-        reactor: Reactor,
-        incidents: IncidentLog,
+        context: ControlContext,
         request: Callable[[], HandshakeRequest],
         on_answer: Callable[[int, _Address, bytes], None],
         on_failure: Callable[[int, _Address, DialFailure], None],
@@ -391,10 +387,10 @@ class HandshakeSockets:
         ``on_failure`` is called for each failed handshake. The dial stays open, and ZeroMQ may retry.
         ``on_unresolved(dial, reason)`` is called if the host's name has no address.
         """
-        self._context = context
-        self._identity = identity
-        self._reactor = reactor
-        self._incidents = incidents
+        self._context = context.zmq_context
+        self._identity = context.identity
+        self._reactor = context.reactor
+        self._incidents = context.incidents
         self._request = request
         self._on_answer = on_answer
         self._on_failure = on_failure
@@ -413,10 +409,15 @@ class HandshakeSockets:
         return [number for number, dial in self._dials.items() if any(each.is_connected for each in dial.dealers)]
 
     def open(
-        self, dial: int, host: str, port: int, path: NetworkPath = DIRECT, asking: RelayQuestion = RelayQuestion.NOTHING
+        self,
+        dial: int,
+        host: str,
+        port: int,
+        path: NetworkPath = DIRECT,
+        question: RelayQuestion = RelayQuestion.NOTHING,
     ) -> None:
         """Connect to the host, and send the request once connected."""
-        self._dials[dial] = _Dial(port, path, asking)
+        self._dials[dial] = _Dial(port, path, question)
         if path.relay or is_literal(host):
             self._connect(dial, host)
         else:
@@ -468,7 +469,7 @@ class HandshakeSockets:
         if dial not in self._dials:
             return
         try:
-            dealer.send(encode_handshake(replace(self._request(), asking=self._dials[dial].asking)), zmq.NOBLOCK)
+            dealer.send(encode_handshake(replace(self._request(), question=self._dials[dial].question)), zmq.NOBLOCK)
         except zmq.Again:
             return  # not connected yet
         self._reactor.unwatch(dealer)
@@ -529,50 +530,34 @@ class HandshakeClient:
 
     def __init__(
         self,
+        context: ControlContext,
+        membership: MembershipDriver,
         *,
-        context: zmq.Context[zmq.Socket[bytes]],
-        identity: Identity,
-        verifier: Verifier,
-        timings: Timings,
-        random: random.Random,
-        reactor: Reactor,
-        members: MembershipDriver,
-        allowed: AllowList,
-        incidents: IncidentLog,
-        clock: Callable[[], float],
         relays: RelayThread,
         welcomed: Callable[[Welcome], None],
-        look: Callable[[Contact], None],
+        find_direct_path: Callable[[Contact], None],
         is_informed: bool = True,
     ) -> None:
         """``is_informed`` means that this machine knows all revocations, because it was not offline.
 
-        ``look`` searches a direct way to a node that is dialled through its relays.
+        ``find_direct_path`` searches a direct way to a node that is dialled through its relays.
         """
         self._relays = relays
         self._welcomed = welcomed
-        self._look = look
-        self._admission_delay = AdmissionDelay(clock(), is_informed=is_informed)
+        self._find_direct_path = find_direct_path
+        self._admission_delay = AdmissionDelay(context.clock(), is_informed=is_informed)
         self._held: list[tuple[int, _Address, Welcome]] = []  # from nodes that may be revoked
-        self._mesh_id = identity.mesh_id
-        self._verifier = verifier
-        self._members = members
-        self.allowed = allowed
-        self._incidents = incidents
-        self._clock = clock
+        self._mesh_id = context.identity.mesh_id
+        self._verifier = context.verifier
+        self._membership = membership
+        self.allowed = context.allowed
+        self._incidents = context.incidents
+        self._clock = context.clock
+        timings = context.timings
         self._dialler = Dialler(
-            timings.redial_interval_s, timings.redial_interval_max_s, random, timeout_scale_of(timings)
+            timings.redial_interval_s, timings.redial_interval_max_s, context.random, timeout_scale_of(timings)
         )
-        self._dials = HandshakeSockets(
-            context,
-            identity,
-            reactor,
-            incidents,
-            self.request,
-            self._on_answer,
-            self._on_failure,
-            self._on_unresolved,
-        )
+        self._dials = HandshakeSockets(context, self.request, self._on_answer, self._on_failure, self._on_unresolved)
         self._hang_ups: dict[int, int] = {}  # by dial
         self._foreign: dict[str, None] = {}  # addresses that were just reported as belonging to another mesh
         self._to_ask_again: dict[tuple[str, int], None] = {}  # addresses of nodes that refused our incarnation
@@ -593,7 +578,7 @@ class HandshakeClient:
         return self._admission_delay.until if self._held else self._dialler.next_deadline()
 
     def handle_timeout(self) -> None:
-        self._review_held()
+        self._retry_held()
         connected = self._dials.connected()
         for dial in connected:
             self._dialler.explain(dial, DialFailure.SILENT.value)
@@ -602,9 +587,9 @@ class HandshakeClient:
     def _add_rulings_from(self, node_id: str) -> None:
         """Note that this node has all rulings that the other node has."""
         if self._admission_delay.add_rulings_from(self._clock(), node_id):
-            self._review_held()
+            self._retry_held()
 
-    def _review_held(self) -> None:
+    def _retry_held(self) -> None:
         held = self._held
         self._held = []
         for dial, address, welcome in held:
@@ -615,17 +600,17 @@ class HandshakeClient:
         """Connect to this node at all its addresses, or through all its relays."""
         addresses = addresses_of(contact)
         relays = relays_of(contact)
-        if contact.machine and contact.machine == self._members.record.machine:
+        if contact.machine and contact.machine == self._membership.record.machine:
             addresses.insert(0, (LOOPBACK, contact.introduction_port))
         elif relays:
             addresses = [relayed_address(contact, via) for via in relays]
-            self._look(contact)
-            self._members.try_relays(contact, [(*each, self._relays.path_to(each[0])) for each in addresses])
+            self._find_direct_path(contact)
+            self._membership.try_relays(contact, [(*each, self._relays.path_to(each[0])) for each in addresses])
         self._do(self._dialler.dial_node(self._clock(), contact, addresses))
 
-    def start_anew(self) -> None:
+    def reset(self) -> None:
         """Begin all dials again, because this node's network has changed."""
-        self._do(self._dialler.start_anew(self._clock()))
+        self._do(self._dialler.reset(self._clock()))
 
     def dial(self, host: str, port: int, *, persistent: bool) -> None:
         """Connect to the node at this address."""
@@ -646,22 +631,22 @@ class HandshakeClient:
     def accept(self, verified: VerifiedCertificate, request: HandshakeRequest) -> HandshakeMessage | None:
         """Answer a node that introduces itself with a valid certificate. None means to ask again in a moment."""
         contact = request.contact
-        refusal = self._members.refuses(contact)
+        refusal = self._membership.machine.refuses(contact)
         if refusal == "self":
             return Rejection("self", "this is the node that asks")
         if refusal:
             return self._reject(contact, refusal)
-        if request.rulings == self._members.rulings.digest:
+        if request.rulings == self._membership.rulings.digest:
             self._add_rulings_from(contact.node_id)
         if self._admission_delay.must_wait(self._clock(), contact.node_id):
             return None
         self.allowed.admit(verified, request.certificate)
         self.completed += 1
-        self._members.greeted_by(contact)
-        return Welcome(CONTROL_VERSION, self._members.record.certificate, self._members.own_contact)
+        self._membership.greeted_by(contact)
+        return Welcome(CONTROL_VERSION, self._membership.record.certificate, self._membership.own_contact)
 
     def _reject(self, contact: Contact, refusal: str) -> Rejection:
-        ended_in = self._members.ended_in(contact) if refusal == "superseded" else 0
+        ended_in = self._membership.machine.ended_in(contact) if refusal == "superseded" else 0
         why = HAS_ENDED if ended_in else _WHY[refusal]
         who = f"node {contact.node_id}" if ended_in else f"a second node that calls itself {contact.node_id}"
         self._incidents.report(IncidentKind(refusal), source=contact.node_id, reason=f"{who} was refused: {why}")
@@ -676,7 +661,7 @@ class HandshakeClient:
 
     def request(self) -> HandshakeRequest:
         """The message with which this node introduces itself."""
-        members = self._members
+        members = self._membership
         return HandshakeRequest(
             (CONTROL_VERSION,),
             self._mesh_id,
@@ -696,7 +681,7 @@ class HandshakeClient:
             self._refuse(dial, address, IncidentKind(violation.reason), str(violation))
             return
         if isinstance(answer, Welcome | Rejection) and answer.rulings:
-            self._members.learn_rulings(answer.rulings)
+            self._membership.learn_rulings(answer.rulings)
         if isinstance(answer, Welcome):
             self._on_welcome(dial, address, answer)
         elif isinstance(answer, Rejection) and answer.code == "self":
@@ -713,7 +698,7 @@ class HandshakeClient:
 
         If that start has ended, this node takes a greater incarnation. Otherwise another node with our name is running.
         """
-        if answer.incarnation and self._members.superseded(answer.incarnation):
+        if answer.incarnation and self._membership.superseded(answer.incarnation):
             if len(self._to_ask_again) < MAX_ASKED_AGAIN:
                 self._to_ask_again[address] = None
             self._do(self._dialler.rejected(self._clock(), dial, "renumbered", answer.detail))
@@ -728,7 +713,7 @@ class HandshakeClient:
         except CertificateRefused as refusal:
             self._refuse(dial, address, IncidentKind.REFUSED_CERTIFICATE, str(refusal), str(refusal.reason_code))
             return
-        refused = self._members.refuses(contact)
+        refused = self._membership.machine.refuses(contact)
         if welcome.digest and verified.name == contact.node_id:
             self._add_rulings_from(contact.node_id)
         if verified.name != contact.node_id:
@@ -736,7 +721,9 @@ class HandshakeClient:
             self._refuse(dial, address, IncidentKind.REFUSED_CERTIFICATE, reason)
         elif refused == "self":
             self._do(self._dialler.rejected(self._clock(), dial, "self", OWN_ADDRESS))
-        elif refused and self._members.ended_in(contact) == contact.incarnation:  # its goodbye overtook its welcome
+        elif (
+            refused and self._membership.machine.ended_in(contact) == contact.incarnation
+        ):  # its goodbye overtook its welcome
             self._do(self._dialler.rejected(self._clock(), dial, "", f"{contact.node_id} has left the mesh"))
         elif refused:
             self._refuse(dial, address, IncidentKind(refused), f"{contact.node_id}: {_WHY[refused]}", refused)
@@ -782,7 +769,7 @@ class HandshakeClient:
                 case DialSucceeded(contact, host, port):
                     self._succeed(contact, host, port)
                 case DialFailed(node_id, reason):
-                    self._members.introduction_failed(node_id, reason)
+                    self._membership.handshake_failed(node_id, reason)
                 case SeedUnanswered(host, port, reason):
                     where = endpoint(host, port)
                     if self._foreign.pop(where, "") is not None:
@@ -795,7 +782,7 @@ class HandshakeClient:
         # The control port is the one after the introduction port, at the address that answered (specification, section
         # 1).
         route = ControlAddress(host, port + 1, verified.curve_public, self._relays.path_to(host))
-        self._members.introduced(verified, certificate, contact, route)
+        self._membership.introduced(verified, certificate, contact, route)
 
 
 # -- enrolment: a new machine asks the creator of its invitation, before its node starts -------------------------------
@@ -804,7 +791,7 @@ POLL_MS: Final = 50  # how soon a resolved address is used, and an abandoned att
 PROBE_TIMEOUT_S: Final = 1.0  # a refusal takes one round trip; a longer silence is probably caused by a firewall
 NO_RULINGS: Final = 1  # the digest of a machine without any rulings
 SPARE_AFTER_S: Final = 0.5  # before further addresses are asked: another holder of the authority reports a refusal
-NOT_HERE: Final = ("no_authority",)  # after this answer, other addresses may still succeed
+TRY_ELSEWHERE: Final = ("no_authority",)  # after this answer, other addresses may still succeed
 
 
 def enrol(
@@ -966,7 +953,7 @@ class _EnrolmentAttempt:
             return answer
         if isinstance(answer, Rejection) and answer.code == "revoked":
             raise RevokedKeys(answer.detail)
-        if isinstance(answer, Rejection) and answer.code not in NOT_HERE and address in self._invitation.addresses:
+        if isinstance(answer, Rejection) and answer.code not in TRY_ELSEWHERE and address in self._invitation.addresses:
             raise InvitationError(answer.detail)
         if isinstance(answer, Rejection):
             self._why[address] = answer.detail

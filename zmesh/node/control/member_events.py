@@ -77,10 +77,10 @@ class MemberNotices:
         if kind in ENDS:
             self._members.pop(alive.node_id, None)
         elif kind is not MemberEventKind.SUSPECTED and (kind is not MemberEventKind.RECOVERED or member is None):
-            self._note(member, kind, alive, reason)
+            self._record_change(member, kind, alive, reason)
             return
         if member is not None and member.announced is not None:
-            self._give(kind, member.announced, reason, has_ended=has_ended)
+            self._send_notice(kind, member.announced, reason, has_ended=has_ended)
 
     def record(self, alive: Alive, data: bytes) -> None:
         """Handle the record for this statement. Raises ``ProtocolViolation`` if it belongs to another one."""
@@ -109,7 +109,7 @@ class MemberNotices:
             member.pending = None
             member.reason = ""
             member.announced = member.record
-            self._give(kind, member.announced, reason)
+            self._send_notice(kind, member.announced, reason)
         elif member.announced is not None and route != member.route:
             where = (
                 "at no address"
@@ -118,9 +118,9 @@ class MemberNotices:
                 if route.path.relay
                 else f"at {route.host}"
             )
-            self._give(MemberEventKind.CHANGED, member.announced, f"reached {where} now")
+            self._send_notice(MemberEventKind.CHANGED, member.announced, f"reached {where} now")
 
-    def _note(self, member: _KnownMember | None, kind: MemberEventKind, alive: Alive, reason: str) -> None:
+    def _record_change(self, member: _KnownMember | None, kind: MemberEventKind, alive: Alive, reason: str) -> None:
         if member is None:
             member = self._members[alive.node_id] = _KnownMember(alive)
         if member.alive.incarnation != alive.incarnation or member.alive.record_hash != alive.record_hash:
@@ -132,7 +132,7 @@ class MemberNotices:
             member.pending = kind
             member.reason = reason
 
-    def _give(self, kind: MemberEventKind, record: NodeRecord, reason: str, *, has_ended: bool = False) -> None:
+    def _send_notice(self, kind: MemberEventKind, record: NodeRecord, reason: str, *, has_ended: bool = False) -> None:
         node_id = record.node_id
         route = self._route_of(node_id)
         host = route.host if route is not None else ""

@@ -1,19 +1,17 @@
-"""Runs the membership protocol (``zmesh/core/membership``) over the control sockets.
+"""Runs the membership protocol (``zmesh.registry.protocol.membership``) over the control sockets.
 
-``MembershipDriver`` receives messages on one ROUTER, passes each to the protocol, and carries out its effects. It sends
-messages through ``PeerRoutes``, and reports changes to the rest of the process through ``MemberNotices``.
+``MembershipDriver`` receives messages on one ROUTER, passes each to the protocol, and carries out its effects.
+``Outgoing`` encodes what it sends.
 """
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import inf
-from typing import Final, TypeVar
+from typing import Final, Protocol
 
 import zmq
 
-from zmesh.base.config import PORTS_PER_NODE, Timings, membership_settings
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.model import now_ms
 from zmesh.base.process.timers import earliest
@@ -23,22 +21,22 @@ from zmesh.base.records import (
     MemberEventKind,
     NodeRecord,
     RelayPart,
-    addresses_of,
     contact_of,
     relays_of,
 )
-from zmesh.errors import KeystoreError, MessageTooLarge, ProtocolViolation
-from zmesh.node.control.admission import AdmittedNode, AllowList
+from zmesh.errors import MessageTooLarge, ProtocolViolation
+from zmesh.node.control.admission import AdmittedNode
 from zmesh.node.control.connections import (
     GOODBYE_LINGER_MS,
-    ControlLinks,
     PeerRoutes,
     PortProbes,
-    Reactor,
     receive_frames,
 )
+from zmesh.node.control.context import ControlContext
 from zmesh.node.control.member_events import ENDS, MemberNotices
-from zmesh.registry.control_events import ControlNotice, ExpelledNotice, IncarnationNotice, PolicyNotice, RolesNotice
+from zmesh.node.control.one_way import OneWayDetector
+from zmesh.node.control.rulings import MemberRulings, RulingEnforcer
+from zmesh.registry.control_events import ControlNotice, ExpelledNotice, IncarnationNotice
 from zmesh.registry.protocol.codec import decode_membership, encode_membership, encode_record
 from zmesh.registry.protocol.handshake import NO_ANSWER, OWN_ADDRESS
 from zmesh.registry.protocol.join_batching import NEWCOMER_S, DialOrder, JoinBatcher
@@ -63,176 +61,119 @@ from zmesh.registry.protocol.messages import (
     ViewUpdate,
 )
 from zmesh.registry.protocol.view import View
-from zmesh.security import CertificateRefused, Identity, VerifiedCertificate, Verifier
+from zmesh.security import CertificateRefused, VerifiedCertificate
 from zmesh.security.crypto.certificates import StatementSigner
-from zmesh.security.policy.signed import PolicyOrder
-from zmesh.security.protocol.rulings import Standing
 from zmesh.security.rulings_file import Rulings
-from zmesh.transport.interfaces import ControlAddress, NetworkPath, SharedPlaneState
+from zmesh.transport.interfaces import ControlAddress, NetworkPath
 from zmesh.transport.zeromq import has_input
 
-FRAMES_PER_TURN: Final = 1000  # after so many frames, timers get their turn
-READ_OUT_S: Final = 0.5  # after a node is cut off: by then, all that it had sent has been read and dropped
+FRAMES_PER_TICK: Final = 1000  # after so many frames, timers get their turn
+DRAIN_S: Final = 0.5  # after a node is cut off: by then, all that it had sent has been read and dropped
 CONTACT_INTERVAL_S: Final = 10.0  # how often contact with other nodes is recorded
-T = TypeVar("T")
-GONE_MS: Final = 60_000  # a node that gets no answer from this one leaves its view, and comes back, again and again
 LOST_AT_ONCE: Final = 8  # one that answers is enough
-SETTLE_S: Final = 5.0  # for a node that cannot be dialled to find a relay, before that is reported
-MAX_UNREACHED: Final = 256
-HEARD_MS: Final = 1500  # a node heard within this time is alive: an introduction takes longer than this to fail
 
 
-class MemberRulings:
-    """Implements ``RulingKeeper``: the authority's rulings for the membership protocol."""
+class MembershipListener(Protocol):
+    """What the ``MembershipDriver`` needs from the rest of the control thread. ``ControlLoop`` implements it."""
 
-    def __init__(self, rulings: Rulings, verifier: Verifier, own: str, incidents: IncidentLog) -> None:
-        self._rulings = rulings
-        self._verifier = verifier
-        self._own = own
-        self._incidents = incidents
-        self.revocation_of = verifier.revocation_of
-        self.data = rulings.data
-        self.role_changes = rulings.role_changes
-        self._is_stored = True
+    def notify(self, notice: ControlNotice) -> None:
+        """Pass a notice on to the rest of the process."""
 
-    @property
-    def digest(self) -> int:
-        return self._rulings.digest
+    def start_handshake(self, contact: Contact) -> None:
+        """Connect to a node at all its addresses."""
 
-    def merge(self, rulings: Iterable[bytes]) -> tuple[bytes, ...]:
-        """Merge and store rulings from other nodes. They take effect even if the disk fails."""
-        news = self._rulings.merge(rulings, self._refused)
-        if news:
-            self._store()
-        return news
+    def member_lost(self, node_id: str) -> None:
+        """Handle a member that has died or left."""
 
-    def _store(self) -> None:
-        try:
-            self._rulings.store()
-        except KeystoreError as error:
-            self._is_stored = False
-            reason = f"revocations, roles and the policy hold here only until a restart: {error}"
-            self._incidents.begin(IncidentKind.RULINGS_NOT_STORED, source=self._own, reason=reason)
-        else:
-            self._is_stored = True
-            self._incidents.end(IncidentKind.RULINGS_NOT_STORED, source=self._own)
+    def relayed_record_received(self, record: NodeRecord) -> None:
+        """Handle the record of a member that lists relays."""
 
-    def revoked(self) -> set[str]:
-        """The known names of revoked machines."""
-        return {each.name for each in self._rulings.in_force() if each.standing is Standing.REVOKED} - {""}
+    def open_handshakes(self) -> int:
+        """The number of open connections at the introduction port."""
 
-    def policy_in_force(self) -> PolicyOrder | None:
-        """The newest policy that this machine knows."""
-        return self._rulings.policy.order if self._rulings.policy is not None else None
-
-    def refresh(self) -> tuple[bytes, ...]:
-        """The rulings that other processes of this machine have stored since the last call.
-
-        Also stores those that the disk has refused before.
-        """
-        if self._is_stored:
-            return self._guard(self._rulings.refresh) or ()
-        before = set(self.data())
-        self._store()  # which reads the file first
-        return tuple(data for data in self.data() if data not in before)
-
-    def note_members(self, members: Iterable[Alive]) -> None:
-        """Record that these nodes are members now."""
-        certificates = {alive.node_id: alive.certificate for alive in members}
-        self._guard(lambda: self._rulings.note_members(certificates))
-
-    def _refused(self, violation: ProtocolViolation) -> None:
-        reason = f"a ruling was dropped: {violation}"
-        self._incidents.report(IncidentKind(violation.reason), source=self._own, reason=reason)
-
-    def _guard(self, action: Callable[[], T]) -> T | None:
-        try:
-            return action()
-        except KeystoreError as error:
-            reason = f"revocations could not be stored: {error}"
-            self._incidents.report(IncidentKind.RULINGS_NOT_STORED, source=self._own, reason=reason)
-            return None
+    def why_not_dialled(self, contact: Contact) -> str:
+        """Cause and remedy, if it is known why the node cannot be dialled; else ""."""
 
 
 class MembershipDriver:
-    """The members of the mesh, as this node sees them. For the control thread, unless a method says otherwise."""
+    """Connects the membership protocol, which does no I/O, with the sockets and the rest of the process.
+
+    Every input is a frame from a member, a completed handshake, a broken connection or a timer. The driver passes it to
+    ``machine``, and carries out the effects that come back: it sends messages through ``PeerRoutes``, probes ports,
+    keeps the ``AllowList`` in line with the view, and reports changes through ``MemberNotices``. ``RulingEnforcer``
+    applies new rulings, and ``OneWayDetector`` reports peers that cannot be dialled.
+
+    For the control thread, unless a method says otherwise.
+    """
 
     def __init__(
         self,
+        context: ControlContext,
+        listener: MembershipListener,
         *,
         record: NodeRecord,
-        timings: Timings,
-        random: random.Random,
-        router: zmq.Socket[bytes],
-        links: ControlLinks,
-        identity: Identity,
-        verifier: Verifier,
         rulings: Rulings,
-        allowed: AllowList,
-        incidents: IncidentLog,
-        reactor: Reactor,
-        clock: Callable[[], float],
-        plane_state: SharedPlaneState,
-        notify: Callable[[ControlNotice], None],
-        introduce: Callable[[Contact], None],
-        lost: Callable[[str], None],
-        at_the_door: Callable[[], int],
-        record_came: Callable[[NodeRecord], None] = lambda record: None,
-        why_not_dialled: Callable[[Contact], str] = lambda contact: "",
+        router: zmq.Socket[bytes],
     ) -> None:
-        """``introduce`` connects to a node at all its addresses. ``lost`` is called when a member has died or left.
+        """``router`` is the bound control socket, on which the other members' frames arrive."""
+        settings = context.settings
+        self._listener = listener
+        self._router = router
+        self._reactor = context.reactor
+        self._links = context.links
+        self._verifier = context.verifier
+        self._incidents = context.incidents
+        self._clock = context.clock
+        self.allowed = context.allowed
+        self.plane_state = context.plane_state
 
-        ``at_the_door`` counts the open connections of the introduction port.
-        """
-        settings = membership_settings(timings)
-        self._crowd = JoinBatcher(lambda: at_the_door() + len(self.machine.records.wants), settings.timeout_scale)
-        own = Alive(contact_of(record), 0, record.version, b"", record.certificate)
-        signer = StatementSigner(identity, verifier, now_ms)
         self.record = record
         self.heard_ms: dict[str, int] = {}  # time of the last frame, by the wall clock; read by other threads
         self.received = 0  # frames
-        self.rulings = MemberRulings(rulings, verifier, record.node_id, incidents)
-        self.machine = Membership(own, settings, signer, random, record=encode_record(record), rulings=self.rulings)
-        self.machine.state.is_excused = self._is_excused
-        allowed.when_expelled(self._expelled)
-        allowed.when_admitted(self._admitted)
-        self._router = router
-        self._reactor = reactor
-        self._links = links
-        self._verifier = verifier
-        self.allowed = allowed
-        self._incidents = incidents
-        self._clock = clock
-        self.plane_state = plane_state
-        self._notify = notify
-        self._lost = lost
-        self._introduce = introduce
-        self._tell_record = record_came
-        self._why_not_dialled = why_not_dialled
-        self._routes = PeerRoutes(links, allowed, clock, timings.redial_interval_s, introduce, self._incarnation_of)
-        self._outgoing = Outgoing(record.node_id, self._routes, incidents, clock)
-        self._notices = MemberNotices(
-            links.route_of, allowed.fingerprint_of, notify, lambda: not self.view.is_small_mesh, lambda: len(self.view)
-        )
-        self._probes = PortProbes(reactor, clock, settings.probe_wait_s, self._port_probed)
+        self.strangers: dict[str, float] = {}  # since when nodes have been admitted without being members
+        self.needs_reconcile = True  # whether ``reconcile`` is needed within a second
         self._senders: dict[int, str] = {}  # the senders' names, by the file descriptors of their connections
-        self._goodbye_ms: dict[str, int] = {}  # when nodes have last left; forgotten with ``heard_ms``
-        self._unreached: dict[str, tuple[float, Contact]] = {}  # see ``doubt_way``; since when
-        self.strangers: dict[str, float] = {}  # the times since when nodes have been admitted without being members
         self._forget_after_s = settings.forget_after_s
         self._returning: dict[str, float] = {}  # when frames from expelled names are accepted again
         self._confirmed_ms = 0  # when a neighbour last reported the same view as this node's
-        self.has_news = True  # whether ``review`` is needed within a second
-        self._contact_at = clock()
-        self._first_word = DialOrder()
-        self._was_near = True  # at any time since the last review: only then do notices wait for routes
-        self._noted_view = 0  # the digest of the view whose members were recorded last
-        self._revoked = self.rulings.revoked()
-        self._told_policy = self.rulings.policy_in_force()  # the process has read this one itself
-        self._told_roles = self.rulings.role_changes()  # and these
-        self.applied_digest = self.rulings.digest  # of the rulings that the process was told of; read by other threads
+        self._contact_at = self._clock()  # when ``_record_contact`` is due
+        self._was_small = True  # at any time since the last ``reconcile``: only then do notices wait for routes
+        self._recorded_view = 0  # the digest of the view whose members were recorded last
 
-    # -- questions ---------------------------------------------------------------------------------------------------
+        own = Alive(contact_of(record), 0, record.version, b"", record.certificate)
+        signer = StatementSigner(context.identity, context.verifier, now_ms)
+        self.rulings = MemberRulings(rulings, context.verifier, record.node_id, context.incidents)
+        self.machine = Membership(
+            own, settings, signer, context.random, record=encode_record(record), rulings=self.rulings
+        )
+        self.machine.state.is_excused = self._is_excused
+        self.enforcer = RulingEnforcer(context, self.rulings, listener.notify)
+        self._routes = PeerRoutes(
+            context.links,
+            context.allowed,
+            context.clock,
+            context.timings.redial_interval_s,
+            listener.start_handshake,
+            self._incarnation_of,
+        )
+        self._outgoing = Outgoing(record.node_id, self._routes, context.incidents, context.clock)
+        self._notices = MemberNotices(
+            context.links.route_of,
+            context.allowed.fingerprint_of,
+            listener.notify,
+            lambda: not self.view.is_small_mesh,
+            lambda: len(self.view),
+        )
+        self._probes = PortProbes(context.reactor, context.clock, settings.probe_wait_s, self._port_probed)
+        self._one_way = OneWayDetector(context, self.heard_ms, listener.why_not_dialled)
+        self._join_batcher = JoinBatcher(
+            lambda: listener.open_handshakes() + len(self.machine.records.wants), settings.timeout_scale
+        )
+        self._dial_order = DialOrder()
+        self.allowed.when_expelled(self._expelled)
+        self.allowed.when_admitted(self._admitted)
+
+    # -- queries -----------------------------------------------------------------------------------------------------
 
     @property
     def view(self) -> View:
@@ -259,7 +200,9 @@ class MembershipDriver:
 
     def awaited(self) -> set[str]:
         """See ``ControlPlaneApi.awaited``. Safe on any thread."""
-        return self._notices.awaited().union(self.machine.hosts(), self._crowd.held() if len(self.view) == 1 else ())
+        return self._notices.awaited().union(
+            self.machine.hosts(), self._join_batcher.held() if len(self.view) == 1 else ()
+        )
 
     def records(self) -> Iterator[NodeRecord]:
         """The records of the other members, as far as they have arrived."""
@@ -270,19 +213,11 @@ class MembershipDriver:
         record = self._notices.record_of(node_id) if self.record.via else None
         return record is not None and record.relay_part == RelayPart.UNKNOWN
 
-    def refuses(self, contact: Contact) -> str:
-        """See ``Membership.refuses``."""
-        return self.machine.refuses(contact)
-
-    def ended_in(self, contact: Contact) -> int:
-        """See ``Membership.ended_in``."""
-        return self.machine.ended_in(contact)
-
     # -- messages from members ---------------------------------------------------------------------------------------
 
     def handle_frames(self) -> None:
         """Receive the waiting frames of members."""
-        for _ in range(FRAMES_PER_TURN):
+        for _ in range(FRAMES_PER_TICK):
             if not has_input(self._router):
                 self._reactor.drained(self._router)
                 return
@@ -314,37 +249,37 @@ class MembershipDriver:
             return
         self._outgoing.knows_us(sender)
         if type(message) is Heartbeat:
-            self._note_heartbeat(sender, message)
+            self._record_heartbeat(sender, message)
         else:
-            self.has_news = True
-            if self._waits_in_crowd(sender, message):
+            self.needs_reconcile = True
+            if self._is_held_for_batch(sender, message):
                 return
         if effects := self.machine.receive(self._clock(), sender, message):
-            self.has_news = True
+            self.needs_reconcile = True
             self._do(effects)
 
-    def _note_heartbeat(self, sender: str, heartbeat: Heartbeat) -> None:
+    def _record_heartbeat(self, sender: str, heartbeat: Heartbeat) -> None:
         self.plane_state.loads[sender] = heartbeat.loads
         if heartbeat.digest == self.machine.view.digest:
             self._confirmed_ms = self.heard_ms[sender]
         if heartbeat.wants_answer:
-            self.has_news = True
-            self._doubt_relay(sender)
+            self.needs_reconcile = True
+            self._recheck_relay(sender)
 
-    def _waits_in_crowd(self, sender: str, message: MembershipMessage) -> bool:
+    def _is_held_for_batch(self, sender: str, message: MembershipMessage) -> bool:
         alive = message.alive if isinstance(message, Hello | ViewRequest) else None
         if isinstance(message, Hello | ViewRequest) and alive and self._asks_to_join(alive, message):
-            is_held = alive.node_id == sender and self._crowd.holds(self._clock(), sender, message)
+            is_held = alive.node_id == sender and self._join_batcher.holds(self._clock(), sender, message)
             if is_held:
                 self._do(self.machine.expect(self._clock(), alive))
             return is_held
         if alive is not None or isinstance(message, Proposal):  # it has a view, or says goodbye
-            self._crowd.forget(sender)
+            self._join_batcher.forget(sender)
         return False
 
     def _asks_to_join(self, alive: Alive, message: Hello | ViewRequest) -> bool:
         if isinstance(message, Hello):
-            return message.size == 0 and self.machine.state.is_news(alive)
+            return message.size == 0 and self.machine.state.is_new(alive)
         return self.machine.is_alone(alive, message.digest)
 
     def connection_closed(self, descriptor: int) -> None:
@@ -366,20 +301,20 @@ class MembershipDriver:
         """The same without the protocol's deadline."""
         if self.machine.left:
             return inf
-        return earliest(self._probes.next_deadline(), self._crowd.due, *self._returning.values())
+        return earliest(self._probes.next_deadline(), self._join_batcher.due, *self._returning.values())
 
     def handle_timeout(self) -> None:
         now = self._clock()
         self._probes.handle_timeout()
         for node_id in [node_id for node_id, at in self._returning.items() if at <= now]:
             del self._returning[node_id], self.plane_state.expelled[node_id]
-        if self._crowd.due <= now and (requests := self._crowd.release(now)):
+        if self._join_batcher.due <= now and (requests := self._join_batcher.release(now)):
             self._do(self.machine.admit(self._clock(), requests))
         if (due := self.machine.next_deadline()) is not None and due <= now:
-            self._note_data_traffic()
+            self._report_data_traffic()
             self._do(self.machine.handle_timeout(self._clock()))
 
-    def _note_data_traffic(self) -> None:
+    def _report_data_traffic(self) -> None:
         """Tell the protocol which nodes the data plane has heard, before it suspects any."""
         plane_state = self.plane_state
         members = self.machine.view.members
@@ -390,41 +325,38 @@ class MembershipDriver:
             self.heard_ms.update(dict.fromkeys(heard, now_ms()))
             self._do(self.machine.heard(self._clock(), heard))
 
-    def review(self, now: float) -> None:
+    def reconcile(self, now: float) -> None:
         """Retry missing routes, and close connections that are idle or lead to nodes that are long gone."""
-        self.has_news = False
+        self.needs_reconcile = False
         self.refresh_rulings()
         view = self.machine.view
-        is_news = view.is_small_mesh and view.digest != self._noted_view  # in a wide mesh this would be every second
-        if self._contact_at <= now or is_news:
-            self._note_contact(now)
-        was_near = self._was_near
-        self._was_near = view.is_small_mesh
-        for alive in self._notices.without_route() if was_near or view.is_small_mesh else ():
+        is_new = view.is_small_mesh and view.digest != self._recorded_view  # in a wide mesh this would be every second
+        if self._contact_at <= now or is_new:
+            self._record_contact(now)
+        was_small = self._was_small
+        self._was_small = view.is_small_mesh
+        for alive in self._notices.without_route() if was_small or view.is_small_mesh else ():
             if view.is_small_mesh:
-                self.has_news = True
+                self.needs_reconcile = True
                 self._routes.find(alive.contact, is_member=True)
             self._notices.settle(alive.node_id)
-        self._routes.review(self.machine.state.settings.timeout_scale)
-        self._review_unreached(now)
-        for node_id in self._incidents.sources(IncidentKind.ONE_SIDED):
-            if node_id not in view.members and self.heard_ms.get(node_id, 0) < now_ms() - GONE_MS:
-                self._incidents.end(IncidentKind.ONE_SIDED, source=node_id)
+        self._routes.close_idle(self.machine.state.settings.timeout_scale)
+        self._one_way.reconcile(now, view.members)
         for node_id in [node_id for node_id, at in self.strangers.items() if now - at >= self._forget_after_s]:
             del self.strangers[node_id]
             self._routes.forget(node_id)
             self.allowed.forget(node_id)
-            self._goodbye_ms.pop(node_id, None)
+            self._one_way.forget(node_id)
             self.heard_ms.pop(node_id, None)
             self.plane_state.loads.pop(node_id, None)
 
-    def _note_contact(self, now: float) -> None:
+    def _record_contact(self, now: float) -> None:
         """Record that this machine is in contact with the mesh, if there are other members."""
         view = self.machine.view
         if len(view) > 1:
             self._contact_at = now + CONTACT_INTERVAL_S
-            self.rulings.note_members(view.members.values() if view.digest != self._noted_view else ())
-            self._noted_view = view.digest
+            self.rulings.note_members(view.members.values() if view.digest != self._recorded_view else ())
+            self._recorded_view = view.digest
 
     # -- introductions, and events of this node ----------------------------------------------------------------------
 
@@ -432,15 +364,15 @@ class MembershipDriver:
         """Handle a node that has introduced itself to us and was accepted."""
         member = self.view.members.get(contact.node_id)
         if member is None or member.incarnation < contact.incarnation:
-            self._crowd.introduced(self._clock(), contact.node_id)
-        self._routes.greeted_by(contact, is_in_crowd=self._crowd.is_there)
+            self._join_batcher.introduced(self._clock(), contact.node_id)
+        self._routes.greeted_by(contact, is_in_burst=self._join_batcher.is_active)
         self._notices.settle(contact.node_id)
-        self._meet(contact, is_in_crowd=self._crowd.is_there)
+        self._meet(contact, is_in_burst=self._join_batcher.is_active)
 
-    def _meet(self, contact: Contact, *, is_in_crowd: bool = False) -> None:
+    def _meet(self, contact: Contact, *, is_in_burst: bool = False) -> None:
         if contact.node_id not in self.machine.view.members:
             self.strangers[contact.node_id] = self._clock()
-        self._do(self.machine.meet(self._clock(), contact, is_in_crowd=is_in_crowd))
+        self._do(self.machine.meet(self._clock(), contact, is_in_burst=is_in_burst))
 
     def introduced(
         self, verified: VerifiedCertificate, certificate: bytes, contact: Contact, route: ControlAddress
@@ -448,26 +380,24 @@ class MembershipDriver:
         """Handle a node to which we have introduced ourselves, and which answered at ``route``."""
         self.allowed.admit(verified, certificate)
         self._routes.met(contact, route)
-        if route.path.relay:  # which leads to all its ports; in a wide mesh, no control connection may follow
-            self._unreached.pop(contact.node_id, None)
-        self._incidents.end(IncidentKind.ONE_SIDED, source=contact.node_id)
+        self._one_way.answered(contact.node_id, route)
         self._notices.settle(contact.node_id)
         self._meet(contact)
 
-    def try_relays(self, contact: Contact, ways: Sequence[tuple[str, int, NetworkPath]]) -> None:
+    def try_relays(self, contact: Contact, paths: Sequence[tuple[str, int, NetworkPath]]) -> None:
         """Let a member that was relayed before not wait for an introduction, which takes many round trips."""
         member = self.view.members.get(contact.node_id)
         own = self.record.node_id
         current = self._links.connected_route(contact.node_id)
-        if member is None or member.contact != contact or (current and current.host in [path[0] for path in ways]):
+        if member is None or member.contact != contact or (current and current.host in [path[0] for path in paths]):
             return
-        for host, port, path in ways:
+        for host, port, path in paths:
             relay = self._links.connected_route(path.relay)
             if path.relay == own or (relay is not None and not relay.path.relay):
                 self._routes.try_relay(contact, host, port, path)
                 return
 
-    def introduction_failed(self, node_id: str, reason: str) -> None:
+    def handshake_failed(self, node_id: str, reason: str) -> None:
         """Handle a node that has not answered at any of its addresses."""
         tried = self._routes.failed(node_id)
         self._notices.unreachable(node_id)
@@ -477,39 +407,18 @@ class MembershipDriver:
         if tried is None or not is_current or reason not in (NO_ANSWER, OWN_ADDRESS):
             return
         if reason == OWN_ADDRESS or relays_of(tried):  # it has had no time to find a relay, or to return to its own
-            self.doubt_way(tried)
+            self.suspect_unreachable(tried)
         else:
             self.cannot_dial(tried)
 
-    def doubt_way(self, contact: Contact) -> None:
-        """Report a node that cannot be dialled now, unless there is a way to it within ``SETTLE_S``."""
-        if len(self._unreached) < MAX_UNREACHED:
-            self._unreached.setdefault(contact.node_id, (self._clock(), contact))
-            self.has_news = True
-
-    def _review_unreached(self, now: float) -> None:
-        for node_id, (since, contact) in list(self._unreached.items()):
-            if self._links.connected_route(node_id) is not None:
-                del self._unreached[node_id]
-            elif now - since > SETTLE_S * self.machine.state.settings.timeout_scale:
-                del self._unreached[node_id]
-                self.cannot_dial(contact)
+    def suspect_unreachable(self, contact: Contact) -> None:
+        """Report a node that cannot be dialled now, unless a path to it appears within a grace period."""
+        if self._one_way.suspect(contact):
+            self.needs_reconcile = True
 
     def cannot_dial(self, contact: Contact) -> None:
-        """Report a node to which there is no way, if it is heard, and not only by the last frames before a goodbye."""
-        node_id = contact.node_id
-        first = contact.introduction_port
-        if self.heard_ms.get(node_id, 0) < now_ms() - HEARD_MS:
-            return
-        if self._goodbye_ms.get(node_id, 0) > now_ms() - 2 * HEARD_MS:  # its next start may have no relay yet
-            return
-        host = next((host for host, _ in addresses_of(contact)), "any address")
-        reason = self._why_not_dialled(contact) or (
-            f"{node_id} reaches this node, but does not answer at {host}: open its ports {first} to "
-            f"{first + PORTS_PER_NODE - 1} in the firewall of its machine. If it is behind a NAT and runs an earlier "
-            "version of zmesh, update it"
-        )
-        self._incidents.begin(IncidentKind.ONE_SIDED, source=node_id, reason=reason)
+        """Report a node that cannot be dialled, without a grace period."""
+        self._one_way.report(contact)
 
     def reconnect(self, *, is_hidden: bool) -> None:
         """Replace all connections after a change of this node's network, and look for lost members at once."""
@@ -518,9 +427,9 @@ class MembershipDriver:
             self._notices.settle(node_id)
             member = state.member(node_id)
             if member is not None and member.contact.machine != self.record.machine:
-                self._routes.doubt(member.contact)
+                self._routes.find_again(member.contact)
         for alive in list(state.lost.values())[-LOST_AT_ONCE:]:
-            self._introduce(alive.contact)
+            self._listener.start_handshake(alive.contact)
 
     def superseded(self, above: int) -> bool:
         """Handle a refused introduction: the mesh remembers a later start of this node, with the incarnation ``above``.
@@ -534,12 +443,12 @@ class MembershipDriver:
         """Handle a connection of either plane that broke or could not be established."""
         is_slow = self._links.is_shaking_hands(node_id)  # an introduction would only add to its work
         if not is_slow:
-            self._routes.unreached(node_id)
+            self._routes.connection_failed(node_id)
         member = self.machine.view.members.get(node_id)
-        near = self.machine.view.is_small_mesh  # in a wide mesh, all nodes would connect at once, mostly in vain
+        is_small = self.machine.view.is_small_mesh  # in a wide mesh, all nodes would connect at once, mostly in vain
         may_have_other_route = member is not None and len(member.contact.hosts) > 1 and not is_slow
-        if member is not None and node_id != self.record.node_id and (near or may_have_other_route):
-            self._routes.doubt(member.contact)
+        if member is not None and node_id != self.record.node_id and (is_small or may_have_other_route):
+            self._routes.find_again(member.contact)
         self._do(self.machine.disconnected(self._clock(), node_id))
 
     def find(self, node_id: str) -> None:
@@ -566,13 +475,13 @@ class MembershipDriver:
 
     def refresh_rulings(self) -> None:
         """Announce rulings that another process of this machine has stored."""
-        if news := self.rulings.refresh():
-            self._do(self.machine.ruled(self._clock(), news))
+        if new_rulings := self.rulings.refresh():
+            self._do(self.machine.ruled(self._clock(), new_rulings))
 
     def learn_rulings(self, rulings: Iterable[bytes]) -> None:
         """Merge rulings that a node sent in an introduction."""
-        if news := self.rulings.merge(rulings):
-            self._do(self.machine.ruled(self._clock(), news))
+        if new_rulings := self.rulings.merge(rulings):
+            self._do(self.machine.ruled(self._clock(), new_rulings))
 
     def _admitted(self, node: AdmittedNode) -> None:
         """Accept frames from a name again that was readmitted or now has other keys.
@@ -580,34 +489,7 @@ class MembershipDriver:
         Old connections are drained first.
         """
         if node.node_id in self.plane_state.expelled:
-            self._returning[node.node_id] = self._clock() + READ_OUT_S
-
-    def _tell_reinstated(self) -> None:
-        """Report reinstated machines. Later changes of the same machine are reported again."""
-        before = self._revoked
-        self._revoked = self.rulings.revoked()
-        for name in sorted(before - self._revoked):
-            self._incidents.report(IncidentKind.REINSTATED, source=name, reason=f"{name} may be in the mesh again")
-            self._incidents.settle(IncidentKind.REVOKED, name)
-        for name in self._revoked - before:
-            self._incidents.settle(IncidentKind.REINSTATED, name)
-
-    def _expel_revoked(self) -> None:
-        for admitted in self.allowed.all():
-            if reason := self._verifier.revocation_of(admitted.certificate):
-                self.allowed.expel(admitted.node_id, reason)
-
-    def _tell_policy(self) -> None:
-        """Report a new policy, before any node that has sent it is admitted."""
-        order = self.rulings.policy_in_force()
-        if order != self._told_policy and order is not None:
-            self._told_policy = order
-            self._notify(PolicyNotice(order))
-
-    def _tell_roles(self) -> None:
-        if (changes := self.rulings.role_changes()) != self._told_roles:
-            self._told_roles = changes
-            self._notify(RolesNotice(changes))
+            self._returning[node.node_id] = self._clock() + DRAIN_S
 
     def _expelled(self, node: AdmittedNode, reason: str) -> None:
         """Cut off a revoked node. The ruling, which may still be on its way there, tells it why."""
@@ -618,15 +500,15 @@ class MembershipDriver:
         self._links.close(node_id, GOODBYE_LINGER_MS)
         self._routes.forget(node_id)
         self.strangers.pop(node_id, None)
-        self._goodbye_ms.pop(node_id, None)
+        self._one_way.forget(node_id)
         self.heard_ms.pop(node_id, None)
         self.plane_state.loads.pop(node_id, None)
-        self._notify(ExpelledNotice(node_id, reason))
+        self._listener.notify(ExpelledNotice(node_id, reason))
         self._incidents.report(IncidentKind.REVOKED, source=node_id, reason=reason)
 
     def leave(self) -> None:
         """Say goodbye to the mesh."""
-        self._note_contact(self._clock())  # otherwise the next program would wait as if this machine had been offline
+        self._record_contact(self._clock())  # otherwise the next program would wait as if this machine had been offline
         self._do(self.machine.leave(self._clock()))
 
     def close(self) -> None:
@@ -643,14 +525,14 @@ class MembershipDriver:
 
     def _do(self, effects: Sequence[MembershipEffect]) -> None:
         members = self.machine.view.members
-        self._first_word.follow(members)
+        self._dial_order.follow(members)
         for effect in effects:
             match effect:
                 case NotifyMember():
-                    self.has_news = True
+                    self.needs_reconcile = True
                     self._member_changed(effect)
                 case NotifyRecord():
-                    self._record_came(effect.alive, effect.record)
+                    self._record_received(effect.alive, effect.record)
                 case SendToAll(to_all, message):
                     for to in to_all:
                         self._outgoing.send(to, message, is_member=to.node_id in members)
@@ -659,73 +541,67 @@ class MembershipDriver:
                 case ProbePort(to):
                     self._probe_port(to)
                 case _:
-                    self._do_seldom(effect)
+                    self._do_rare(effect)
 
-    def _do_seldom(self, effect: MembershipEffect) -> None:
+    def _do_rare(self, effect: MembershipEffect) -> None:
         match effect:
             case ReportIncident():
                 self._incidents.report(effect.kind, source=effect.source, reason=effect.reason)
             case BumpIncarnation(above):
-                self._notify(IncarnationNotice(above))
+                self._listener.notify(IncarnationNotice(above))
             case RulingsChanged():
-                self._tell_reinstated()
-                self._expel_revoked()
-                self._tell_roles()
-                self._tell_policy()
-                self.applied_digest = self.rulings.digest
+                self.enforcer.apply()
 
     def _probe_port(self, to: Contact) -> None:
         route = self._links.route_of(to.node_id)
         if route is not None:
             self._probes.probe(to.node_id, route)
-        self._doubt_relay(to.node_id)
+        self._recheck_relay(to.node_id)
 
-    def _doubt_relay(self, node_id: str) -> None:
+    def _recheck_relay(self, node_id: str) -> None:
         """One of two nodes does not hear the other. That may be the fault of a relay, so dial through all of them."""
         route = self._links.route_of(node_id)
         member = self.machine.view.members.get(node_id)
         if route is not None and route.path.relay and member is not None and len(relays_of(member.contact)) > 1:
-            self._routes.doubt(member.contact)
+            self._routes.find_again(member.contact)
 
     def _member_changed(self, change: NotifyMember) -> None:
         kind = change.kind
         alive = change.alive
-        self._was_near |= self.machine.view.is_small_mesh
+        self._was_small |= self.machine.view.is_small_mesh
         node_id = alive.node_id
         if kind not in ENDS:
             is_new = self.strangers.pop(node_id, None) is None and not self.allowed.by_name(node_id)
             if is_new and kind is MemberEventKind.JOINED:
-                self._outgoing.joined(node_id, self._first_word.wait_s(self.machine.own, alive))
+                self._outgoing.joined(node_id, self._dial_order.wait_s(self.machine.own, alive))
             try:
                 self.allowed.admit_by_statement(alive, self._verifier, now_ms())
             except CertificateRefused as refusal:
                 self._incidents.report(IncidentKind.REFUSED_CERTIFICATE, source=node_id, reason=str(refusal))
             self._routes.settled(node_id)
-            self._crowd.forget(node_id)
+            self._join_batcher.forget(node_id)
             if self.machine.view.is_small_mesh:
                 self._routes.find(alive.contact, is_member=True)
             else:
-                self._routes.note(alive.contact)
+                self._routes.find_if_cheap(alive.contact)
         self._notices.member(kind, alive, change.reason, has_ended=change.has_ended)
         if kind in ENDS:
             self.strangers[node_id] = self._clock()
             self._outgoing.knows_us(node_id)
             self._routes.lost(node_id)
-            if kind is MemberEventKind.LEFT:
-                self._goodbye_ms[node_id] = now_ms()
-            if change.has_ended:
-                self._incidents.end(IncidentKind.ONE_SIDED, source=node_id)
-            self._lost(node_id)
+            self._one_way.member_gone(node_id, has_left=kind is MemberEventKind.LEFT, has_ended=change.has_ended)
+            self._listener.member_lost(node_id)
 
-    def _record_came(self, alive: Alive, record: bytes) -> None:
+    def _record_received(self, alive: Alive, record: bytes) -> None:
         try:
             self._notices.record(alive, record)
         except ProtocolViolation as violation:
             reason = f"the record of {alive.node_id} was dropped: {violation}"
             self._incidents.report(IncidentKind(violation.reason), source=alive.node_id, reason=reason)
         else:
-            if (known := self._notices.record_of(alive.node_id)) is not None and known.via:
-                self._tell_record(known)
+            known = self._notices.record_of(alive.node_id)
+            if known is not None and known.via:
+                self._listener.relayed_record_received(known)
 
 
 DISTINCT: Final = 64  # waiting frames of one kind for a connection; of the kinds below, only the newest waits

@@ -1,4 +1,4 @@
-"""Finds out whether peers can dial this node, and carries out the decisions of ``RelayChoice``.
+"""Finds out whether peers can dial this node, and carries out the decisions of ``RelaySelector``.
 
 For the control thread. docs/design/21-relays.md explains it, and ``peer_reach.py`` has the peers' side.
 """
@@ -6,21 +6,19 @@ For the control thread. docs/design/21-relays.md explains it, and ``peer_reach.p
 from __future__ import annotations
 
 import itertools
-import random
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
-import zmq
 from msgspec import Struct
 
-from zmesh.base.config import PORTS_PER_NODE, MembershipSettings
-from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.config import PORTS_PER_NODE
+from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import now_ms
 from zmesh.base.process.timers import earliest
 from zmesh.base.records import Contact, NodeRecord, RelayAddress, contact_of
 from zmesh.errors import ProtocolViolation
-from zmesh.node.control.connections import ControlLinks, Reactor
+from zmesh.node.control.context import ControlContext
 from zmesh.node.control.dial_back import relaying
 from zmesh.node.control.handshake import HandshakeClient, HandshakeSockets
 from zmesh.node.control.membership import MembershipDriver
@@ -34,10 +32,9 @@ from zmesh.registry.protocol.relay_selection import (
     OpenTunnel,
     PeerCannotDial,
     Reconnect,
-    RelayChoice,
     RelayEffect,
+    RelaySelector,
 )
-from zmesh.security import Identity
 from zmesh.transport.relay.thread import RelayThread, TunnelState
 
 BEHIND_NAT_S: Final = 0.1  # of silence after an introduction, if the peer has seen an address that this node lacks
@@ -52,7 +49,7 @@ MAX_WATCHED: Final = 64
 
 class _Question(Struct):
     contact: Contact
-    asking: RelayQuestion
+    kind: RelayQuestion
     since: float
     done: Callable[[Welcome | None, bool], None]  # the answer, and whether it came directly
     dial: int = 0  # 0: there is no route yet
@@ -64,70 +61,61 @@ class NatTraversal:
 
     def __init__(
         self,
-        *,
-        context: zmq.Context[zmq.Socket[bytes]],
-        identity: Identity,
-        reactor: Reactor,
-        members: MembershipDriver,
-        links: ControlLinks,
-        introductions: HandshakeClient,
+        context: ControlContext,
+        membership: MembershipDriver,
+        handshakes: HandshakeClient,
         thread: RelayThread,
-        settings: MembershipSettings,
-        incidents: IncidentLog,
-        random: random.Random,
-        clock: Callable[[], float],
         announce: Callable[[tuple[RelayAddress, ...]], None],
     ) -> None:
-        self._members = members
-        self._links = links
-        self._introductions = introductions
+        """``announce`` puts relays into this node's record."""
+        self._membership = membership
+        self._handshakes = handshakes
         self._thread = thread
-        self._settings = settings
-        self._incidents = incidents
-        self._random = random
-        self._clock = clock
         self._announce = announce
-        self._choice = RelayChoice(identity.node_id, settings.timeout_scale)
-        self._dials = HandshakeSockets(
-            context, identity, reactor, incidents, introductions.request, self._answered, self._failed, self._failed
-        )
+        self._links = context.links
+        self._settings = context.settings
+        self._incidents = context.incidents
+        self._random = context.random
+        self._clock = context.clock
+        self._selector = RelaySelector(context.identity.node_id, context.settings.timeout_scale)
+        self._dials = HandshakeSockets(context, handshakes.request, self._answered, self._failed, self._failed)
         self._numbers = itertools.count(1)
         self._questions: list[_Question] = []
         self._watched: dict[str, tuple[float, int, Contact]] = {}  # when to look whether it was heard since that time
         self._unheard: dict[str, tuple[int, Contact]] = {}  # those of them that were not, and are no members here
         # A node that joins from behind a NAT, and announces no other address, need not wait until dialling it fails.
-        self._in_a_hurry = ""  # the peer that is then asked to relay
+        self._preferred_relay = ""  # the peer that is then asked to relay
         self._moved_until = 0.0  # the same for one that has just come to such a network
         self._known_relays: set[str] = set()  # that relay for other members, and were asked or are about to be
 
     def awaited(self) -> set[str]:
         """The relays whose first line may be there in a moment. Safe on any thread."""
-        return self._choice.awaited(self._clock())
+        return self._selector.awaited(self._clock())
 
     def welcomed(self, welcome: Welcome) -> None:
         """Handle a node that has answered an introduction. It should be heard soon, unless it has nothing to say."""
         contact = welcome.contact
-        own = self._members.record
-        view = self._members.view
+        own = self._membership.record
+        view = self._membership.view
         if contact.machine == own.machine or len(self._watched) >= MAX_WATCHED:
             return
         if contact.node_id not in view.members or contact.node_id in view.neighbours(own.node_id):
             is_behind_nat = bool(welcome.seen_at) and welcome.seen_at not in own.hosts and not own.via
             wait_s = (BEHIND_NAT_S if is_behind_nat else SILENT_S) * self._settings.timeout_scale
-            wait_s += self._members.machine.interval_s if contact.node_id in view.members else 0.0
+            wait_s += self._membership.machine.interval_s if contact.node_id in view.members else 0.0
             self._watched.setdefault(contact.node_id, (self._clock() + wait_s, now_ms(), contact))
             has_moved = self._clock() < self._moved_until
             if is_behind_nat and (len(view) == 1 or has_moved) and set(own.hosts) <= set(usable_addresses()):
                 if len(view) == 1:
-                    self._in_a_hurry = contact.node_id
-                elif any(each.node_id == contact.node_id for each in relaying(self._members)):
+                    self._preferred_relay = contact.node_id
+                elif any(each.node_id == contact.node_id for each in relaying(self._membership)):
                     self._moved_until = 0.0
-                    self._do(self._choice.follow(self._clock(), contact))
+                    self._do(self._selector.follow(self._clock(), contact))
 
-    def record_came(self, record: NodeRecord) -> None:
+    def record_received(self, record: NodeRecord) -> None:
         """Handle the record of a member. Its relays may be unable to dial this node too."""
-        view = self._members.view
-        own = self._members.record
+        view = self._membership.view
+        own = self._membership.record
         for via in record.via:
             relay = view.members.get(via.relay)
             if relay is None:
@@ -135,9 +123,9 @@ class NatTraversal:
             if relay.contact.machine == own.machine:
                 # A server's firewall or mapping often has only the ports of its first node, and a client is in a hurry.
                 if own.client and record.machine != own.machine:
-                    self._do(self._choice.follow(self._clock(), relay.contact))
+                    self._do(self._selector.follow(self._clock(), relay.contact))
             elif record.machine == own.machine and not own.via:
-                self._do(self._choice.follow(self._clock(), relay.contact))
+                self._do(self._selector.follow(self._clock(), relay.contact))
             elif not view.is_small_mesh and via.relay not in self._known_relays:  # it may not be a neighbour
                 self._known_relays.add(via.relay)
                 due = self._clock() + self._random.uniform(0.0, SPREAD_S * len(view))
@@ -147,23 +135,23 @@ class NatTraversal:
         is_up = state.is_up
         is_busy = state.is_busy
         failure = state.failure
-        self._do(self._choice.tunnel_changed(self._clock(), relay, is_up=is_up, is_busy=is_busy, failure=failure))
+        self._do(self._selector.tunnel_changed(self._clock(), relay, is_up=is_up, is_busy=is_busy, failure=failure))
 
     def revoked(self, node_id: str) -> None:
-        self._do(self._choice.revoked(node_id))
+        self._do(self._selector.revoked(node_id))
 
-    def start_anew(self, *, has_moved: bool) -> None:
+    def reset(self, *, has_moved: bool) -> None:
         """Handle a new incarnation of this node, or a change of its network."""
         self._known_relays.clear()
         if has_moved:
             self._moved_until = self._clock() + MOVED_S
         for question in self._questions[:]:
             self._end(question, None)
-        self._do([*([Reconnect()] if has_moved else []), *self._choice.start_anew(self._clock())])
+        self._do([*([Reconnect()] if has_moved else []), *self._selector.reset(self._clock())])
 
     def ask_to_dial(self, node_id: str, done: Callable[[DialBack | None], None]) -> None:
         """Ask a member to dial this node now. ``done`` gets None if it does not answer, or cannot by its version."""
-        if (member := self._members.view.members.get(node_id)) is None:
+        if (member := self._membership.view.members.get(node_id)) is None:
             done(None)
         else:
             self._ask(
@@ -186,64 +174,64 @@ class NatTraversal:
         for node_id, (due, since_ms, contact) in list(self._watched.items()):
             if due <= now:
                 del self._watched[node_id]
-                if self._members.heard_ms.get(node_id, 0) < since_ms:
+                if self._membership.heard_ms.get(node_id, 0) < since_ms:
                     if node_id in self._unheard or len(self._unheard) < MAX_WATCHED:
                         self._unheard[node_id] = since_ms, contact
-                    if node_id == self._in_a_hurry:
-                        self._in_a_hurry = ""
-                        self._do(self._choice.follow(now, contact))
-                    self._do(self._choice.doubt(now, contact))
+                    if node_id == self._preferred_relay:
+                        self._preferred_relay = ""
+                        self._do(self._selector.follow(now, contact))
+                    self._do(self._selector.suspect_unreachable(now, contact))
         for question in self._questions[:]:
             if not question.dial and now - question.since < UNCONNECTED_S * self._settings.timeout_scale:
                 self._send(question)
             elif not question.dial or self._due(question) <= now:
                 self._end(question, None)
 
-    def review(self, now: float) -> bool:
+    def reconcile(self, now: float) -> bool:
         """Ask neighbours that can be dialled, and are silent. Returns whether this is needed again in a second."""
-        machine = self._members.machine
-        own = self._members.record
+        machine = self._membership.machine
+        own = self._membership.record
         for contact in machine.silent_for(SILENT_S * self._settings.timeout_scale + machine.interval_s):
             if contact.machine != own.machine and self._links.connected_route(contact.node_id) is not None:
-                self._do(self._choice.doubt(now, contact))
+                self._do(self._selector.suspect_unreachable(now, contact))
         members = machine.view.members
         for node_id, (since_ms, contact) in list(self._unheard.items()):
-            is_heard = self._members.heard_ms.get(node_id, 0) >= since_ms
-            if is_heard or node_id in members or node_id not in self._members.strangers:
+            is_heard = self._membership.heard_ms.get(node_id, 0) >= since_ms
+            if is_heard or node_id in members or node_id not in self._membership.strangers:
                 del self._unheard[node_id]
-            elif self._links.connected_route(node_id) is not None or self._choice.is_active:
-                self._do(self._choice.doubt(now, contact))
-        if self._choice.is_active:
-            self._do(self._choice.review(now, members if len(members) > 1 else (), self._candidates()))
+            elif self._links.connected_route(node_id) is not None or self._selector.is_active:
+                self._do(self._selector.suspect_unreachable(now, contact))
+        if self._selector.is_active:
+            self._do(self._selector.reconcile(now, members if len(members) > 1 else (), self._candidates()))
         for node_id in self._incidents.sources(IncidentKind.NOT_DIALLED):
             is_gone = node_id not in members and self._links.connected_route(node_id) is None
             if is_gone or self._is_heard(node_id):
                 self._incidents.end(IncidentKind.NOT_DIALLED, source=node_id)
-        return self._choice.is_active
+        return self._selector.is_active
 
     def close(self) -> None:
         self._dials.close_all()
 
     def _is_heard(self, node_id: str) -> bool:
-        return now_ms() - self._members.heard_ms.get(node_id, 0) < 2000 * self._members.machine.interval_s + 1000
+        return now_ms() - self._membership.heard_ms.get(node_id, 0) < 2000 * self._membership.machine.interval_s + 1000
 
     def _candidates(self) -> Iterator[Contact]:
-        own = self._members.record.machine
-        return (contact_of(each) for each in relaying(self._members) if each.machine != own)
+        own = self._membership.record.machine
+        return (contact_of(each) for each in relaying(self._membership) if each.machine != own)
 
     # -- questions -----------------------------------------------------------------------------------------------------
 
-    def _ask(self, contact: Contact, asking: RelayQuestion, done: Callable[[Welcome | None, bool], None]) -> None:
-        question = _Question(contact, asking, self._clock(), done)
+    def _ask(self, contact: Contact, kind: RelayQuestion, done: Callable[[Welcome | None, bool], None]) -> None:
+        question = _Question(contact, kind, self._clock(), done)
         self._questions.append(question)
         if self._links.connected_route(contact.node_id) is None:  # it may answer at another address by now
-            self._introductions.introduce(contact)
+            self._handshakes.introduce(contact)
         self._send(question)
 
     def _send(self, question: _Question) -> None:
         if (route := self._links.route_of(question.contact.node_id)) is not None:
             question.dial, question.since, question.is_direct = next(self._numbers), self._clock(), not route.path.relay
-            self._dials.open(question.dial, route.host, route.port - 1, route.path, question.asking)
+            self._dials.open(question.dial, route.host, route.port - 1, route.path, question.kind)
 
     def _answered(self, dial: int, _address: tuple[str, int], frame: bytes) -> None:
         try:
@@ -263,37 +251,37 @@ class NatTraversal:
         self._dials.close(question.dial)
         question.done(welcome, question.is_direct)
 
-    def _tell_choice(self, node_id: str, welcome: Welcome | None, is_direct: bool) -> None:
+    def _forward_answer(self, node_id: str, welcome: Welcome | None, is_direct: bool) -> None:
         if welcome is None:
-            self._choice.unanswered(node_id)
+            self._selector.unanswered(node_id)
         else:
-            self._do(self._choice.answered(self._clock(), welcome.contact, welcome.dial_back, is_direct=is_direct))
+            self._do(self._selector.answered(self._clock(), welcome.contact, welcome.dial_back, is_direct=is_direct))
 
     # -- effects -------------------------------------------------------------------------------------------------------
 
     def _do(self, effects: list[RelayEffect]) -> None:
         for effect in effects:
             match effect:
-                case AskDialBack(contact, asking):
-                    self._ask(contact, asking, partial(self._tell_choice, contact.node_id))
+                case AskDialBack(contact, kind):
+                    self._ask(contact, kind, partial(self._forward_answer, contact.node_id))
                 case OpenTunnel(relay, offset):
-                    self._thread.open_tunnel(relay, offset, self._members.record.incarnation)
+                    self._thread.open_tunnel(relay, offset, self._membership.record.incarnation)
                 case CloseTunnel(relay):
                     self._thread.close_tunnel(relay)
                 case Reconnect():
-                    self._introductions.start_anew()
-                    self._members.reconnect(is_hidden=self._choice.is_active)
+                    self._handshakes.reset()
+                    self._membership.reconnect(is_hidden=self._selector.is_active)
                 case AnnounceRelays(via):
                     self._announce(via)
                     for _, stranger in list(self._unheard.values()):  # no view brings them the new contact
-                        self._introductions.introduce(stranger)
+                        self._handshakes.introduce(stranger)
                 case PeerCannotDial():
                     self._report(effect)
 
     def _report(self, unreached: PeerCannotDial) -> None:
         node_id = unreached.node_id
         answer = unreached.answer
-        first = self._members.record.introduction_port
+        first = self._membership.record.introduction_port
         route = self._links.route_of(unreached.relay.relay) if unreached.relay is not None else None
         open_ports = (
             f"let it reach the ports {first} to {first + PORTS_PER_NODE - 1} of this machine, with --advertise "
@@ -301,24 +289,28 @@ class NatTraversal:
         )
         if answer is None:
             # In a crowd, a node is silent for other reasons, and an earlier version cannot say which.
-            if self._members.view.is_small_mesh and len(self._members.view) > 1 and not self._members.record.via:
+            if (
+                self._membership.view.is_small_mesh
+                and len(self._membership.view) > 1
+                and not self._membership.record.via
+            ):
                 return
             reason = (
                 f"{node_id} answers this node, but does not dial back. It runs a version of zmesh that cannot reach "
                 f"a node behind a NAT or a firewall: update it, or {open_ports}"
             )
-            if len(self._members.view) == 1:
+            if len(self._membership.view) == 1:
                 reason += ". To join those that are up to date, give the address of one with --bootstrap"
         elif unreached.relay is not None and route is not None:
             relay = unreached.relay.relay
             port = route.port - 1 + unreached.relay.offset
             reason = (
-                f"{node_id} cannot dial back ({answer.trouble}), and the relay of {relay} cannot be used "
+                f"{node_id} cannot dial back ({answer.failure}), and the relay of {relay} cannot be used "
                 f"({unreached.failure}): open port {port} in the firewall of its machine"
             )
         else:
             reason = (
-                f"{node_id} cannot dial back ({answer.trouble}), and there is no relay that both can reach: start "
+                f"{node_id} cannot dial back ({answer.failure}), and there is no relay that both can reach: start "
                 f"a member without --no-relay, or {open_ports}"
             )
         if not self._is_heard(node_id):

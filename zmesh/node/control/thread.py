@@ -28,12 +28,13 @@ from zmesh.base.incidents import Incident, IncidentKind, IncidentLog
 from zmesh.base.model import now_ms
 from zmesh.base.process.memory import RETURN_S, return_freed_memory
 from zmesh.base.process.timers import IDLE_INTERVAL_S, earliest, idle_interval_s
-from zmesh.base.records import NodeRecord, RecordChanges, RelayAddress, addresses_of, contact_of
+from zmesh.base.records import Contact, NodeRecord, RecordChanges, RelayAddress, addresses_of, contact_of
 from zmesh.base.statistics import ControlStatistics
 from zmesh.errors import check
 from zmesh.messaging.mailboxes import mailbox
 from zmesh.node.control.admission import AdmittedNode, AllowList, ListenerMonitor, ZapHandler
 from zmesh.node.control.connections import ControlLinks, Reactor
+from zmesh.node.control.context import ControlContext
 from zmesh.node.control.dial_back import DialBackService
 from zmesh.node.control.dial_probes import DirectChecks
 from zmesh.node.control.handshake import FindAuthority, HandshakeClient, HandshakeServer
@@ -169,7 +170,11 @@ class ControlPlane:
         if self.loop is None:
             return 0
         members = self.loop.membership
-        return members.applied_digest if node_id == self._identity.node_id else members.machine.rulings_of(node_id)
+        return (
+            members.enforcer.applied_digest
+            if node_id == self._identity.node_id
+            else members.machine.rulings_of(node_id)
+        )
 
     def find(self, node_id: str) -> None:
         """Find a route to a member. A notice reports the address at which it answered."""
@@ -183,9 +188,9 @@ class ControlPlane:
         """See ``zmesh.node.environment.ControlPlaneApi``."""
         answer: Future[DialBack | None] = Future()
         answer.set_running_or_notify_cancel()  # so that it takes a late result
-        self.call(lambda loop: loop.own_reach.ask_to_dial(node_id, answer.set_result))
-        told = await asyncio.wrap_future(answer)
-        return None if told is None else told.trouble
+        self.call(lambda loop: loop.nat_traversal.ask_to_dial(node_id, answer.set_result))
+        dial_back = await asyncio.wrap_future(answer)
+        return None if dial_back is None else dial_back.failure
 
     async def port_forwards(self, record: NodeRecord) -> Sequence[str]:
         """See ``zmesh.node.environment.ControlPlaneApi``."""
@@ -227,7 +232,7 @@ class ControlPlane:
         loop = self.loop
         if loop is None:
             return set()
-        awaited = loop.membership.awaited() | loop.introductions.answering() | loop.own_reach.awaited()
+        awaited = loop.membership.awaited() | loop.handshakes.answering() | loop.nat_traversal.awaited()
         return awaited.difference(self._incidents.sources(IncidentKind.NOT_DIALLED))
 
     def problems(self) -> list[Incident]:
@@ -243,8 +248,8 @@ class ControlPlane:
             frames_unsent=loop.links.unsent if loop is not None else 0,
             keys_accepted=self.zap.accepted,
             keys_refused=self.zap.refused,
-            dials_opened=loop.introductions.opened if loop is not None else 0,
-            introductions=loop.introductions.completed if loop is not None else 0,
+            dials_opened=loop.handshakes.opened if loop is not None else 0,
+            introductions=loop.handshakes.completed if loop is not None else 0,
             enrolments=loop.server.enrolments if loop is not None else 0,
             incidents=dict(Counter(self._incidents.counts()) + Counter(self.relays.incidents.counts())),
             members=len(loop.membership.view) if loop is not None else 0,
@@ -257,10 +262,10 @@ class ControlPlane:
             loop.call(lambda: action(loop))
 
 
-STOOD_STILL_S: Final = 3.0  # after so much silence, other nodes have begun to suspect this one
+STALL_S: Final = 3.0  # after so much silence, other nodes have begun to suspect this one
 
-LEAST_USE: Final = 0.05  # the smallest share of a processor that a computing thread gets, even on a busy machine
-MEASURE_S: Final = STOOD_STILL_S * LEAST_USE  # between two readings of the processor time, which ask each thread
+MIN_CPU_SHARE: Final = 0.05  # the smallest share of a processor that a computing thread gets, even on a busy machine
+MEASURE_S: Final = STALL_S * MIN_CPU_SHARE  # between two readings of the processor time, which ask each thread
 
 
 class ControlStallDetector:
@@ -285,10 +290,10 @@ class ControlStallDetector:
     def end(self, waited_s: float) -> None:
         """Mark the end of the turn. It should have taken ``waited_s`` seconds, and little more."""
         late_s = time.monotonic() - self._began - waited_s
-        if late_s < STOOD_STILL_S:
+        if late_s < STALL_S:
             return
         others = "other nodes may have considered this one dead"
-        if _time_of_others() - self._used_s < late_s * LEAST_USE:
+        if _time_of_others() - self._used_s < late_s * MIN_CPU_SHARE:
             reason = f"this process was stopped, or had no processor time, for {late_s:.0f} s: {others}"
             self._incidents.report(IncidentKind.STOOD_STILL, source=self._node_id, reason=reason)
             return
@@ -318,22 +323,22 @@ class BlockedLoopDetector:
         idle_interval_s: float = IDLE_INTERVAL_S,
     ) -> None:
         """``least_wait_s`` is that of ``Timings``: on a machine that stalls, only a handler is sure to be at fault."""
-        self._least_wait_s = least_wait_s
+        self._min_wait_s = least_wait_s
         self._idle_interval_s = idle_interval_s
         self._loop = asyncio._get_running_loop()  # None where the control plane runs alone
         self._incidents = incidents
         self._plane_state = plane_state
         self._loop_thread = loop_thread
-        self._turns = self._still_pulses = 0
+        self._ticks = self._still_checks = 0
         self._line = ""  # of the present block, once it is reported
         self._free_s: dict[str, float] = {}  # by line: the time since it blocked
 
-    def review(self) -> None:
+    def check(self) -> None:
         """Compare the loop's turns with those at the last call. Call this at each pulse."""
-        turns = self._plane_state.loop_ticks
-        self._still_pulses = self._still_pulses + 1 if turns == self._turns else 0
-        self._turns = turns
-        if self._still_pulses < BLOCKED_CHECKS:
+        ticks = self._plane_state.loop_ticks
+        self._still_checks = self._still_checks + 1 if ticks == self._ticks else 0
+        self._ticks = ticks
+        if self._still_checks < BLOCKED_CHECKS:
             self._line = ""
         elif not self._line:
             self._report()
@@ -347,7 +352,7 @@ class BlockedLoopDetector:
     def _report(self) -> None:
         what = "handler"
         line = _handler_line(self._loop_thread)
-        if not line and self._loop is not None and self._still_pulses * self._idle_interval_s >= self._least_wait_s:
+        if not line and self._loop is not None and self._still_checks * self._idle_interval_s >= self._min_wait_s:
             task = asyncio.current_task(self._loop)
             what = "line" if task is None else f"line of the task {task.get_name()!r}"
             line = _calling_line(self._loop_thread)
@@ -400,14 +405,14 @@ def _shown(frame: FrameType) -> str:
 
 GOODBYE_S: Final = 0.5  # how long goodbyes wait for connections that are not established yet
 AFTER_ERROR_S: Final = 0.02  # what has failed may be due again at once, and must not keep a processor busy
-REVIEW_INTERVAL_S: Final = 1.0  # for unknown clients, and for connections that are not established
+RECONCILE_INTERVAL_S: Final = 1.0  # for unknown clients, and for connections that are not established
 EARLY_SHARE: Final = 0.11  # of a pulse: so much earlier or later it is done with a heartbeat, which saves a wake-up
 
 
 class ControlLoop:
     """Owns the control thread's sockets. Only ``call`` and the counters may be used from other threads."""
 
-    _process_tidy_at: ClassVar[float] = 0.0  # the nodes of a process share the caches and the heap
+    _process_clear_at: ClassVar[float] = 0.0  # the nodes of a process share the caches and the heap
 
     def __init__(
         self,
@@ -431,6 +436,7 @@ class ControlLoop:
     ) -> None:
         self._bound = bound
         self._notify = notify
+        self._relays = relays
         self.zap = zap
         self._incidents = incidents
         self._reactor = Reactor()
@@ -442,44 +448,39 @@ class ControlLoop:
             lambda node_id: self.membership.disconnected(node_id),
             incidents,
         )
-        self.membership = MembershipDriver(
-            record=record,
+        shared = ControlContext(
+            zmq_context=context,
+            identity=identity,
+            verifier=verifier,
             timings=timings,
+            settings=membership_settings(timings),
             random=random,
-            router=bound.control,
+            clock=time.monotonic,
+            reactor=self._reactor,
             links=self.links,
-            identity=identity,
-            verifier=verifier,
-            rulings=rulings,
             allowed=allowed,
             incidents=incidents,
-            reactor=self._reactor,
-            clock=time.monotonic,
             plane_state=plane_state,
-            notify=notify,
-            introduce=lambda contact: self.introductions.introduce(contact),
-            lost=lambda node_id: self.introductions.lost(node_id),
-            at_the_door=lambda: self.listeners[0].connections,
-            record_came=lambda record: self.own_reach.record_came(record),
-            why_not_dialled=lambda contact: self.peer_reach.why_not_dialled(contact),
         )
-        self.introductions = HandshakeClient(
-            context=context,
-            identity=identity,
-            verifier=verifier,
-            timings=timings,
-            random=random,
-            reactor=self._reactor,
-            members=self.membership,
-            allowed=allowed,
-            incidents=incidents,
-            clock=time.monotonic,
+        self.membership: MembershipDriver = MembershipDriver(
+            shared, self, record=record, rulings=rulings, router=bound.control
+        )
+        self.handshakes: HandshakeClient = HandshakeClient(
+            shared,
+            self.membership,
             relays=relays,
-            welcomed=lambda welcome: self.own_reach.welcomed(welcome),
-            look=lambda contact: self.peer_reach.look(contact),
+            welcomed=lambda welcome: self.nat_traversal.welcomed(welcome),
+            find_direct_path=lambda contact: self.dial_back.find_direct_path(contact),
             is_informed=is_informed,
         )
-        self._add_reach(context, identity, timings, relays, random)
+        self._checks = DirectChecks(shared, self.handshakes.request)
+        self.nat_traversal: NatTraversal = NatTraversal(
+            shared, self.membership, self.handshakes, relays, self._announce_relays
+        )
+        self.dial_back: DialBackService = DialBackService(
+            shared, self.membership, self.handshakes, self._checks, relays
+        )
+        self._attach_relays(record)
         self.server = HandshakeServer(
             bound.introduction,
             identity,
@@ -487,10 +488,10 @@ class ControlLoop:
             authority,
             incidents,
             now_ms,
-            self.introductions.accept,
+            self.handshakes.accept,
             rulings,
             lambda: self.membership.view.members,
-            self.peer_reach.answer,
+            self.dial_back.answer,
         )
         # Of the four ports, only connections to the control port show whether a node is alive.
         closed = (_ignore, self.membership.connection_closed, _ignore, _ignore)
@@ -499,69 +500,46 @@ class ControlLoop:
             for number, monitor in enumerate(bound.monitors)
         ]
         allowed.when_expelled(self._cut)
-        self._standstill = ControlStallDetector(incidents, identity.node_id, threading.get_ident())
+        self._stall_detector = ControlStallDetector(incidents, identity.node_id, threading.get_ident())
         self._idle_interval_s = idle_interval_s(timings.heartbeat_interval_s)
-        self._handler_watch = BlockedLoopDetector(
+        self._blocked_loop_detector = BlockedLoopDetector(
             incidents, plane_state, threading.get_ident(), timings.least_wait_s, self._idle_interval_s
         )
-        self._review_at = self._pulse_at = 0.0
-        self._has_news = True  # since the last review: anything but heartbeats that change nothing
-        self._tidy_at = time.monotonic() + RETURN_S
+        self._reconcile_at = self._idle_check_at = 0.0
+        self._needs_reconcile = True  # since the last review: anything but heartbeats that change nothing
+        self._clear_at = time.monotonic() + RETURN_S
         self._ends_at = float("inf")
-        self._says_goodbye = False
+        self._is_graceful = False
 
-    def _add_reach(
-        self,
-        context: zmq.Context[zmq.Socket[bytes]],
-        identity: Identity,
-        timings: Timings,
-        relays: RelayThread,
-        random: random.Random,
-    ) -> None:
-        """Create the parts for nodes that cannot be dialled."""
-        settings = membership_settings(timings)
-        reactor = self._reactor
-        record = self.membership.record
-        self._relays = relays
-        self._checks = DirectChecks(
-            context,
-            identity,
-            reactor,
-            self._incidents,
-            time.monotonic,
-            self.introductions.request,
-            settings.timeout_scale,
-        )
-        self.own_reach = NatTraversal(
-            context=context,
-            identity=identity,
-            reactor=reactor,
-            members=self.membership,
-            links=self.links,
-            introductions=self.introductions,
-            thread=relays,
-            settings=settings,
-            incidents=self._incidents,
-            random=random,
-            clock=time.monotonic,
-            announce=self._announce_relays,
-        )
-        self.peer_reach = DialBackService(
-            members=self.membership,
-            links=self.links,
-            introductions=self.introductions,
-            checks=self._checks,
-            thread=relays,
-            settings=settings,
-            incidents=self._incidents,
-            clock=time.monotonic,
-        )
-        tls_offset = record.tls_port and record.tls_port - record.introduction_port
-        relays.attach(
+    # -- ``MembershipListener`` --------------------------------------------------------------------------------------
+
+    def notify(self, notice: ControlNotice) -> None:
+        self._notify(notice)
+
+    def start_handshake(self, contact: Contact) -> None:
+        self.handshakes.introduce(contact)
+
+    def member_lost(self, node_id: str) -> None:
+        self.handshakes.lost(node_id)
+
+    def relayed_record_received(self, record: NodeRecord) -> None:
+        self.nat_traversal.record_received(record)
+
+    def open_handshakes(self) -> int:
+        return self.listeners[0].connections
+
+    def why_not_dialled(self, contact: Contact) -> str:
+        return self.dial_back.why_not_dialled(contact)
+
+    # -- relays ------------------------------------------------------------------------------------------------------
+
+    def _attach_relays(self, record: NodeRecord) -> None:
+        tls_offset = record.tls_port - record.introduction_port if record.tls_port else 0
+        self._relays.attach(
             OwnPorts(bound_host(self._bound.control), self._bound.base_port, tls_offset),
             self.membership.allowed.name_of,
             self._route_to,
-            lambda relay, state: self.call(partial(self.own_reach.tunnel_changed, relay, state)),
+            lambda relay, state: self.call(partial(self.nat_traversal.tunnel_changed, relay, state)),
         )
 
     def _announce_relays(self, via: tuple[RelayAddress, ...]) -> None:
@@ -575,15 +553,17 @@ class ControlLoop:
             self.call(partial(self.membership.find, node_id))
         return route
 
+    # -- the loop ----------------------------------------------------------------------------------------------------
+
     def run(self) -> None:
         """Run the control thread until ``stop``, or until ZeroMQ's context is terminated."""
         try:
             while not self._has_ended():
-                self._standstill.begin()
+                self._stall_detector.begin()
                 if not self._guarded(self._handle_timeouts):
                     time.sleep(AFTER_ERROR_S)
                 try:
-                    self._standstill.end(self._wait())
+                    self._stall_detector.end(self._wait())
                 except zmq.ContextTerminated:  # which waits until the sockets are closed
                     return
                 except Exception as error:  # noqa: BLE001 - without this thread the node would be dead to all others
@@ -602,7 +582,7 @@ class ControlLoop:
         """Make ``run`` return. With ``goodbye``, tell the other nodes first."""
         self._ends_at = time.monotonic()
         if goodbye:
-            self._says_goodbye = True
+            self._is_graceful = True
             self._ends_at += GOODBYE_S
             self.links.drop_waiting()
             self.membership.leave()
@@ -611,29 +591,29 @@ class ControlLoop:
         before = self.membership.record
         self.membership.update_record(before.changed(**changes))
         if "incarnation" in changes:
-            self.introductions.ask_again()
+            self.handshakes.ask_again()
         hosts = self.membership.record.hosts
         is_online_again = all(map(is_loopback, before.hosts)) and not all(map(is_loopback, hosts))
         has_moved = is_online_again or not set(before.hosts).issubset(hosts)
         if has_moved or "incarnation" in changes:
-            self.own_reach.start_anew(has_moved=has_moved)
+            self.nat_traversal.reset(has_moved=has_moved)
 
     def dial(self, addresses: Sequence[tuple[str, int]], persistent: bool) -> None:
         """Connect to the nodes at these addresses."""
         for host, port in addresses:
-            self.introductions.dial(host, port, persistent=persistent)
+            self.handshakes.dial(host, port, persistent=persistent)
 
     def forget(self, addresses: Sequence[tuple[str, int]]) -> None:
         """Stop connecting to these addresses."""
         for host, port in addresses:
-            self.introductions.forget(host, port)
+            self.handshakes.forget(host, port)
 
     def _has_ended(self) -> bool:
         return self._ends_at < float("inf") and (not self.links.has_waiting or self._ends_at <= time.monotonic())
 
     def _cut(self, node: AdmittedNode, _reason: str) -> None:
         self._relays.expel(node.node_id)
-        self.call(partial(self.own_reach.revoked, node.node_id))  # later, since it may change this node's record
+        self.call(partial(self.nat_traversal.revoked, node.node_id))  # later, since it may change this node's record
         addresses = self.zap.take_addresses_of(node.curve_public)
         for listener in self.listeners[1:]:  # connections to the introduction port last only for one request
             listener.cut(addresses)
@@ -671,12 +651,12 @@ class ControlLoop:
         heartbeats = [members.handle_frames]
         due = earliest(
             members.own_deadline(),
-            self.introductions.next_deadline(),
+            self.handshakes.next_deadline(),
             self.server.next_deadline(),
             self._checks.next_deadline(),
-            self.own_reach.next_deadline(),
-            self._review_at if self._has_news or members.has_news else None,
-            self._pulse_at + self._idle_interval_s * EARLY_SHARE,
+            self.nat_traversal.next_deadline(),
+            self._reconcile_at if self._needs_reconcile or members.needs_reconcile else None,
+            self._idle_check_at + self._idle_interval_s * EARLY_SHARE,
             self._ends_at,
         )
         while True:
@@ -684,10 +664,10 @@ class ControlLoop:
             until = due if beat_at is None or due < beat_at else beat_at
             actions = self._reactor.wait(max(0.0, until - time.monotonic()))
             if actions and actions != heartbeats:
-                self._has_news = True
+                self._needs_reconcile = True
             for action in actions:
                 self._guarded(action)
-            if actions != heartbeats or members.has_news or time.monotonic() >= until:
+            if actions != heartbeats or members.needs_reconcile or time.monotonic() >= until:
                 return max(0.0, until - began)
 
     def _handle_timeouts(self) -> None:
@@ -696,55 +676,55 @@ class ControlLoop:
         is_awake = due is None or due <= now
         if is_awake:
             self.membership.handle_timeout()
-        due = self.introductions.next_deadline()
+        due = self.handshakes.next_deadline()
         if due is not None and due <= now:
-            self._has_news = True
-            self.introductions.handle_timeout()
+            self._needs_reconcile = True
+            self.handshakes.handle_timeout()
         due = self.server.next_deadline()
         if due is not None and due <= now:
             self.server.handle_timeout()
         self._checks.handle_timeout()
-        self.own_reach.handle_timeout()
-        is_pulse = now >= self._pulse_at + self._idle_interval_s * (-EARLY_SHARE if is_awake else EARLY_SHARE)
-        if is_pulse:
-            self._pulse_at = now + self._idle_interval_s
-        if now >= self._review_at if self._has_news or self.membership.has_news else is_pulse:
-            self._review(now)
-        if is_pulse:
-            self._handler_watch.review()
-            if self._tidy_at <= now:
-                self._tidy()
+        self.nat_traversal.handle_timeout()
+        is_idle_check = now >= self._idle_check_at + self._idle_interval_s * (-EARLY_SHARE if is_awake else EARLY_SHARE)
+        if is_idle_check:
+            self._idle_check_at = now + self._idle_interval_s
+        if now >= self._reconcile_at if self._needs_reconcile or self.membership.needs_reconcile else is_idle_check:
+            self._reconcile(now)
+        if is_idle_check:
+            self._blocked_loop_detector.check()
+            if self._clear_at <= now:
+                self._clear_caches()
 
-    def _review(self, now: float) -> None:
+    def _reconcile(self, now: float) -> None:
         """Runs once a second while something happens or is open, and else at each pulse."""
-        self._review_at = now + REVIEW_INTERVAL_S
+        self._reconcile_at = now + RECONCILE_INTERVAL_S
         is_hidden = False
         if self.membership.next_deadline() is not None:
-            self.membership.review(now)
-            self.peer_reach.review(now)
-            is_hidden = self.own_reach.review(now)
+            self.membership.reconcile(now)
+            self.dial_back.reconcile(now)
+            is_hidden = self.nat_traversal.reconcile(now)
         self.zap.reconcile()
-        are_all_up = self.links.review()
+        are_all_up = self.links.reconcile()
         for listener in self.listeners:
             listener.reconcile()
         self._incidents.flush_nameless()
         is_unfinished = any(each.unfinished for each in self.listeners)
-        self._has_news = self.zap.is_waiting or not are_all_up or is_unfinished or is_hidden
+        self._needs_reconcile = self.zap.is_waiting or not are_all_up or is_unfinished or is_hidden
 
-    def _tidy(self) -> None:
+    def _clear_caches(self) -> None:
         """Statements come from several nodes within seconds. The caches would keep those of all changes ever since."""
-        if (now := time.monotonic()) >= ControlLoop._process_tidy_at:
-            ControlLoop._process_tidy_at = now + RETURN_S  # at once, as the next lines let other threads run
+        if (now := time.monotonic()) >= ControlLoop._process_clear_at:
+            ControlLoop._process_clear_at = now + RETURN_S  # at once, as the next lines let other threads run
             remembered_alive.cache_clear()
             remembered_record.cache_clear()
             check_signature.cache_clear()
-            ControlLoop._process_tidy_at = now + return_freed_memory()
-        self._tidy_at = ControlLoop._process_tidy_at
+            ControlLoop._process_clear_at = now + return_freed_memory()
+        self._clear_at = ControlLoop._process_clear_at
 
     def close(self) -> None:
-        self.links.close_all(flush=self._says_goodbye)
-        self.introductions.close()
-        self.own_reach.close()
+        self.links.close_all(flush=self._is_graceful)
+        self.handshakes.close()
+        self.nat_traversal.close()
         self._checks.close()
         self.membership.close()
         for monitor in self._bound.monitors:

@@ -181,11 +181,11 @@ async def watch_addresses(interval_s: float = _WATCH_INTERVAL_S) -> AsyncGenerat
 
     Where the system announces no changes, this polls.
     """
-    with closing(InterfaceChanges()) as news:
+    with closing(InterfaceChanges()) as changes:
         known = (usable_addresses(), connected_addresses())
         while True:
             await asyncio.sleep(interval_s * (1 - _SETTLE_SHARE))
-            await news.wait(interval_s * _QUIET_INTERVALS)
+            await changes.wait(interval_s * _QUIET_INTERVALS)
             await asyncio.sleep(interval_s * _SETTLE_SHARE)
             current = (usable_addresses(), connected_addresses())
             if current != known:
@@ -286,15 +286,15 @@ class AnnouncementTracker:
         self,
         mesh_id: str,
         node_id: str,
-        way: str,
+        method: str,
         found: Callable[[DiscoveredNode], None],
         nearby: Callable[[Announcement], None],
         gone: Callable[[DiscoveredNode], None] = lambda _: None,
     ) -> None:
-        """``way`` is for the log. ``gone`` gets a node that ``found`` got, when it is no longer announced."""
+        """``method`` is for the log. ``gone`` gets a node that ``found`` got, when it is no longer announced."""
         self._mesh_id = mesh_id
         self._node_id = node_id
-        self._way = way
+        self._method = method
         self._found = found
         self._nearby = nearby
         self._gone = gone
@@ -313,12 +313,12 @@ class AnnouncementTracker:
             return
         if seen.mesh_id != self._mesh_id:
             stranger = replace(seen, hosts=hosts)
-            if _is_news(self._strangers, name, stranger):
+            if _store_if_new(self._strangers, name, stranger):
                 self._nearby(stranger)
             return
-        node = DiscoveredNode(hosts, seen.port, f"{self._way}: {seen.node_id}")
+        node = DiscoveredNode(hosts, seen.port, f"{self._method}: {seen.node_id}")
         before = self._known.get(name)
-        if _is_news(self._known, name, (node, seen.incarnation)):
+        if _store_if_new(self._known, name, (node, seen.incarnation)):
             if before is not None:
                 self._gone(before[0])
             self._found(node)
@@ -336,7 +336,7 @@ class AnnouncementTracker:
         self._strangers.clear()
 
 
-def _is_news(known: dict[str, T], name: str, report: T) -> bool:
+def _store_if_new(known: dict[str, T], name: str, report: T) -> bool:
     if known.get(name) == report or (name not in known and len(known) >= MAX_KNOWN):
         return False
     known[name] = report

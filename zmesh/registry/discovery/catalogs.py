@@ -41,8 +41,8 @@ LEASE_S: Final = 15.0
 RENEW_S: Final = 5.0  # so that two renewals may fail
 ANSWER_S: Final = 5.0  # for each request to a server
 RETRY: Final = Backoff(1.0, 8.0)  # after a failure
-MOST_UNLISTED: Final = 3  # entries in a row that no listing has shown, before the user is told
-GOODBYE_S: Final = 2.0  # to remove the entry when the node leaves
+MAX_UNLISTED: Final = 3  # entries in a row that no listing has shown, before the user is told
+WITHDRAW_TIMEOUT_S: Final = 2.0  # to remove the entry when the node leaves
 
 Listing = Mapping[str, Announcement]  # by the name of the entry
 
@@ -104,13 +104,13 @@ class CatalogDiscovery:
         self._listed: frozenset[str] = frozenset()
         self._has_answered = asyncio.Event()
         self._is_stale = asyncio.Event()  # set when this node's announcement has changed
-        self._troubles: dict[str, str] = {}  # by operation: why it fails
+        self._errors: dict[str, str] = {}  # by operation: why it fails
         self._works: set[str] = set()  # the operations that succeeded last time
-        self._is_told = False  # whether the user knows of the trouble, until everything works again
+        self._is_reported = False  # whether the user knows of the trouble, until everything works again
         self._unlisted = 0  # entries that were written since a listing has had this node
         self._tasks = tasks
-        self._following: asyncio.Task[None] | None = None
-        self._staying: asyncio.Task[None] | None = None
+        self._listings_task: asyncio.Task[None] | None = None
+        self._entry_task: asyncio.Task[None] | None = None
         self._is_stopped = False
 
     @property
@@ -118,8 +118,8 @@ class CatalogDiscovery:
         """The state in one line, for the user."""
         if self._is_stopped:
             return "stopped"
-        if self._troubles:
-            return f"failed: {next(iter(self._troubles.values()))}"
+        if self._errors:
+            return f"failed: {next(iter(self._errors.values()))}"
         if not self._has_answered.is_set():
             return "asking"
         others = f"{len(self._announcements)} other node{'' if len(self._announcements) == 1 else 's'} listed"
@@ -127,21 +127,23 @@ class CatalogDiscovery:
 
     async def start(self) -> None:
         """Start both tasks, without waiting."""
-        self._follow_anew()
+        self._restart_listings()
         if self._describe is not None:
-            self._staying = self._tasks.supervise(f"entry in {self._name}", partial(self._stay, self._describe))
+            self._entry_task = self._tasks.supervise(
+                f"entry in {self._name}", partial(self._keep_registered, self._describe)
+            )
 
     async def stop(self) -> None:
-        """Remove the entry, and stop. Idempotent. If the server does not answer, this takes ``GOODBYE_S``."""
+        """Remove the entry, and stop. Idempotent. If the server does not answer, this takes ``WITHDRAW_TIMEOUT_S``."""
         if self._is_stopped:
             return
         self._is_stopped = True
-        wait_s = max(GOODBYE_S, self._least_wait_s)
+        wait_s = max(WITHDRAW_TIMEOUT_S, self._least_wait_s)
         try:
-            if self._staying is not None:
+            if self._entry_task is not None:
                 # Wait for a running request: a cancelled one may still take effect, and leave the entry behind.
                 async with asyncio.timeout(wait_s), self._writing:
-                    self._staying.cancel()
+                    self._entry_task.cancel()
                     await self._catalog.withdraw(wait_s)
         except (NetworkError, TimeoutError) as error:
             logger.info("%s did not remove this node's entry, which expires by itself: %s", self._name, error)
@@ -153,24 +155,24 @@ class CatalogDiscovery:
         """Update the entry, because the result of ``describe`` has changed."""
         self._is_stale.set()
 
-    async def look(self) -> bool:
+    async def wait_for_listing(self) -> bool:
         """Wait until the catalog has answered or failed. Returns whether other nodes of this mesh are listed."""
         await self._has_answered.wait()
         return bool(self._announcements)
 
     # -- this node's entry ---------------------------------------------------------------------------------------------
 
-    async def _stay(self, describe: Callable[[], Announcement]) -> None:
+    async def _keep_registered(self, describe: Callable[[], Announcement]) -> None:
         failures = 0
         while True:
             self._is_stale.clear()
             try:
                 await self._renew(describe())
             except NetworkError as error:
-                self._note_trouble("entry", error)
+                self._record_failure("entry", error)
                 failures += 1
             else:
-                self._note_success("entry")
+                self._record_success("entry")
                 failures = 0
             with suppress(TimeoutError):
                 async with asyncio.timeout(RETRY.pause_s(failures) if failures else RENEW_S):
@@ -181,32 +183,32 @@ class CatalogDiscovery:
             if own == self._registered and self._is_listed:  # otherwise, the entry may have been deleted
                 if await self._catalog.renew():
                     return
-                self._follow_anew()  # the server has lost its data, and may not notify those who wait for changes
+                self._restart_listings()  # the server has lost its data, and may not notify those who wait for changes
             await self._catalog.register(own)
             self._registered = own
-            self._unlisted = 0 if self._is_listed or "listing" in self._troubles else self._unlisted + 1
-            if self._unlisted >= MOST_UNLISTED:
+            self._unlisted = 0 if self._is_listed or "listing" in self._errors else self._unlisted + 1
+            if self._unlisted >= MAX_UNLISTED:
                 raise Refused(f"it accepts this node's entry, and does not list it: {self._catalog.advice_if_hidden}")
 
     # -- other nodes ---------------------------------------------------------------------------------------------------
 
-    def _follow_anew(self) -> None:
-        if self._following is not None:
-            self._following.cancel()
-        self._following = self._tasks.supervise(f"listings of {self._name}", self._follow)
+    def _restart_listings(self) -> None:
+        if self._listings_task is not None:
+            self._listings_task.cancel()
+        self._listings_task = self._tasks.supervise(f"listings of {self._name}", self._listings_loop)
 
-    async def _follow(self) -> None:
+    async def _listings_loop(self) -> None:
         failures = 0
         while True:
             try:
                 async with aclosing(self._catalog.listings()) as listings:
                     async for listing in listings:
                         failures = 0
-                        self._note_success("listing")
+                        self._record_success("listing")
                         self._compare(listing)
                         self._has_answered.set()
             except NetworkError as error:
-                self._note_trouble("listing", error)
+                self._record_failure("listing", error)
             self._has_answered.set()
             failures += 1
             await asyncio.sleep(RETRY.pause_s(failures))
@@ -219,17 +221,17 @@ class CatalogDiscovery:
             self._announcements.consider(name, seen)
         self._is_listed = self._own in {(seen.mesh_id, seen.node_id) for seen in listing.values()}
 
-    def _note_success(self, what: str) -> None:
-        self._troubles.pop(what, None)
+    def _record_success(self, what: str) -> None:
+        self._errors.pop(what, None)
         self._works.add(what)
         if len(self._works) > (self._describe is not None):  # listings, and this node's entry if it has one
-            self._is_told = False
+            self._is_reported = False
 
-    def _note_trouble(self, what: str, error: NetworkError) -> None:
-        self._troubles[what] = str(error)
+    def _record_failure(self, what: str, error: NetworkError) -> None:
+        self._errors[what] = str(error)
         self._works.discard(what)
-        if not self._is_told:
-            self._is_told = True
+        if not self._is_reported:
+            self._is_reported = True
             self._failed(f"cannot get the nodes from {self._name}, trying again: {error}")
 
 
@@ -245,23 +247,23 @@ class EtcdCatalog:
     advice_if_hidden = "check that all its addresses belong to one etcd, and that nothing deletes keys below zmesh/"
 
     def __init__(self, address: EtcdAddress, least_wait_s: float = 0.0) -> None:
-        self._gateway = EtcdClient(address, asyncio.get_running_loop().time, least_wait_s=least_wait_s)
+        self._client = EtcdClient(address, asyncio.get_running_loop().time, least_wait_s=least_wait_s)
         self._answer_s = max(ANSWER_S, least_wait_s)
         self._lease = 0
 
     async def register(self, own: Announcement) -> None:
         # The previous lease ends without the key.
-        self._lease = (await self._gateway.grant_lease(LEASE_S, self._answer_s)).ID
+        self._lease = (await self._client.grant_lease(LEASE_S, self._answer_s)).ID
         key = PREFIX + f"{own.mesh_id}/{own.node_id}".encode()
-        question = PutRequest(key, msgspec.json.encode(own), self._lease)
-        await self._gateway.ask("/v3/kv/put", question, PutResponse, self._answer_s)
+        request = PutRequest(key, msgspec.json.encode(own), self._lease)
+        await self._client.ask("/v3/kv/put", request, PutResponse, self._answer_s)
 
     async def renew(self) -> bool:
-        return bool(await self._gateway.renew_leases([self._lease], self._answer_s))
+        return bool(await self._client.renew_leases([self._lease], self._answer_s))
 
     async def withdraw(self, timeout_s: float) -> None:
         if self._lease:
-            await self._gateway.revoke_lease(self._lease, timeout_s)
+            await self._client.revoke_lease(self._lease, timeout_s)
 
     async def listings(self) -> AsyncGenerator[Listing, None]:
         """See ``ServiceCatalog``.
@@ -270,20 +272,20 @@ class EtcdCatalog:
 
         Its revisions may then start again from 1.
         """
-        question = RangeRequest(PREFIX, end_of(PREFIX))
+        request = RangeRequest(PREFIX, end_of(PREFIX))
         while True:
-            found = await self._gateway.ask("/v3/kv/range", question, RangeResponse, self._answer_s)
+            found = await self._client.ask("/v3/kv/range", request, RangeResponse, self._answer_s)
             listing = {item.key.decode(errors="replace"): seen for item in found.kvs if (seen := _announced(item))}
             yield listing
-            endpoint = self._gateway.endpoint
+            endpoint = self._client.endpoint
             try:
                 async with aclosing(self._changes(endpoint, listing, found.header.revision + 1)) as changes:
                     async for changed in changes:
                         yield changed
             except MemberUnavailable:
-                self._gateway.give_up(endpoint)
+                self._client.give_up(endpoint)
             except Refused:
-                self._gateway.forget_token()  # etcd gives the same answer here if the token has expired
+                self._client.forget_token()  # etcd gives the same answer here if the token has expired
             except RevisionGone:
                 pass
             await asyncio.sleep(WATCH_RETRY_S)
@@ -292,20 +294,20 @@ class EtcdCatalog:
         self, endpoint: str, listing: dict[str, Announcement], since: int
     ) -> AsyncGenerator[Listing, None]:
         create = WatchCreateRequest(PREFIX, end_of(PREFIX), since)
-        async with aclosing(self._gateway.changes(endpoint, create)) as changes:
-            async for news in changes:
-                for event in news.events:
+        async with aclosing(self._client.changes(endpoint, create)) as changes:
+            async for response in changes:
+                for event in response.events:
                     name = event.kv.key.decode(errors="replace")
                     seen = _announced(event.kv) if event.type != DELETED else None
                     if seen is None:
                         listing.pop(name, None)
                     else:
                         listing[name] = seen
-                if news.events:
+                if response.events:
                     yield listing
 
     async def close(self) -> None:
-        await self._gateway.close(PeerLost("this node has left the mesh"))
+        await self._client.close(PeerLost("this node has left the mesh"))
 
 
 def _announced(item: EtcdKeyValue) -> Announcement | None:

@@ -107,8 +107,8 @@ class ConsulCatalog:
         last = b""
         while True:
             query = {"passing": "true", "index": str(index), "wait": f"{WAIT_S:.0f}s"}
-            patience_s = WAIT_S * 17 / 16 + self._answer_s if index else self._answer_s
-            headers, data = await self._ask("GET", f"health/service/{SERVICE}", patience_s, query)
+            timeout_s = WAIT_S * 17 / 16 + self._answer_s if index else self._answer_s
+            headers, data = await self._ask("GET", f"health/service/{SERVICE}", timeout_s, query)
             index = index_after(index, headers.get("X-Consul-Index", ""))
             if data != last:
                 last = data
@@ -168,9 +168,9 @@ def failure_of(url: str, status: int, data: bytes) -> NetworkError:
     return PeerError(f"{url} says: {status} {text}")
 
 
-def index_after(before: int, told: str) -> int:
+def index_after(before: int, header: str) -> int:
     """The index for the next query: 0, which requests everything, if the server has started to count anew."""
-    index = int(told) if told.isascii() and told.isdigit() and len(told) <= MAX_DIGITS else 0
+    index = int(header) if header.isascii() and header.isdigit() and len(header) <= MAX_DIGITS else 0
     return index if index >= before else 0
 
 
@@ -180,8 +180,8 @@ def meta_of(own: Announcement) -> dict[str, str]:
     while len(" ".join(hosts)) > MAX_META_CHARACTERS:
         hosts.pop()
     fields = zip(own.__struct_encode_fields__, msgspec.structs.astuple(own), strict=True)
-    said = {name: str(value) for name, value in fields if name not in ("hosts", "port")}
-    return said | {"hosts": " ".join(hosts)}
+    meta = {name: str(value) for name, value in fields if name not in ("hosts", "port")}
+    return meta | {"hosts": " ".join(hosts)}
 
 
 def entries_in(url: str, data: bytes) -> Listing:
@@ -192,10 +192,10 @@ def entries_in(url: str, data: bytes) -> Listing:
         raise PeerError(f"{url} is not a Consul: {data[:MAX_SHOWN]!r} ({error})") from None
     found: dict[str, Announcement] = {}
     for service in (instance.service for instance in instances):
-        said = dict(service.meta or {})
+        meta = dict(service.meta or {})
         try:
             found[service.name] = msgspec.convert(
-                said | {"hosts": said.get("hosts", "").split(), "port": service.port}, Announcement, strict=False
+                meta | {"hosts": meta.get("hosts", "").split(), "port": service.port}, Announcement, strict=False
             )
         except msgspec.ValidationError as error:
             logger.info(

@@ -66,7 +66,7 @@ class DnsDiscovery:
         self._gone = gone
         self._failed = failed
         self._known: frozenset[DiscoveredNode] = frozenset()
-        self._trouble = ""
+        self._error = ""
         self._has_answered = asyncio.Event()
         self._tasks = tasks
         self._is_stopped = False
@@ -76,15 +76,15 @@ class DnsDiscovery:
         """The state in one line, for the user."""
         if self._is_stopped:
             return "stopped"
-        if self._trouble:
-            return f"failed: {self._trouble}"
+        if self._error:
+            return f"failed: {self._error}"
         if not self._has_answered.is_set():
             return "asking"
         return f"{len(self._known)} address{'' if len(self._known) == 1 else 'es'}"
 
     async def start(self) -> None:
         """Start the look-ups, without waiting."""
-        self._tasks.supervise(f"look-ups of {self._name}", self._follow)
+        self._tasks.supervise(f"look-ups of {self._name}", self._refresh_loop)
 
     async def stop(self) -> None:
         """Stop the look-ups. Idempotent."""
@@ -94,38 +94,38 @@ class DnsDiscovery:
     def update(self) -> None:
         """Nothing to do: a node has no entry of its own in the DNS."""
 
-    async def look(self) -> bool:
+    async def wait_for_listing(self) -> bool:
         """Wait until the first look-up ends. Returns whether there are several addresses, since one may be our own."""
         await self._has_answered.wait()
         return len(self._known) > 1
 
-    async def _follow(self) -> None:
+    async def _refresh_loop(self) -> None:
         retry_s = 0.0
         while True:
             try:
-                places, pause_s = await self._look_up()
+                nodes, pause_s = await self._look_up()
             except PeerError as error:
-                self._note_trouble(str(error))
+                self._record_failure(str(error))
                 pause_s = retry_s = RETRY.longer(retry_s)
             else:
-                self._trouble = ""
+                self._error = ""
                 retry_s = 0.0
-                self._compare(places)
+                self._compare(nodes)
             self._has_answered.set()
             await asyncio.sleep(pause_s)
 
-    def _compare(self, places: frozenset[DiscoveredNode]) -> None:
+    def _compare(self, nodes: frozenset[DiscoveredNode]) -> None:
         before = self._known
-        self._known = places
-        for place in before - places:
-            self._gone(place)
-        for place in places - before:
-            self._found(place)
+        self._known = nodes
+        for node in before - nodes:
+            self._gone(node)
+        for node in nodes - before:
+            self._found(node)
 
-    def _note_trouble(self, reason: str) -> None:
-        is_news = not self._trouble
-        self._trouble = reason
-        if is_news:
+    def _record_failure(self, reason: str) -> None:
+        is_first = not self._error
+        self._error = reason
+        if is_first:
             self._failed(f"{self._name}: {reason}; it is looked up again from time to time")
 
     # -- queries -------------------------------------------------------------------------------------------------------
@@ -165,14 +165,14 @@ class DnsDiscovery:
 
     async def _services(self, resolver: dns.asyncresolver.Resolver, name: str, timeout_s: float) -> Records:
         answer = await ask_servers(resolver, name, dns.rdatatype.SRV, timeout_s)
-        looking = [self._place(resolver, answer, str(record.target), record.port) for record in answer]
-        found = await asyncio.gather(*looking, return_exceptions=True)
-        places = frozenset(place for place in found if isinstance(place, DiscoveredNode))
-        if not places:  # otherwise, some records are just out of date
+        lookups = [self._node_of(resolver, answer, str(record.target), record.port) for record in answer]
+        found = await asyncio.gather(*lookups, return_exceptions=True)
+        nodes = frozenset(node for node in found if isinstance(node, DiscoveredNode))
+        if not nodes:  # otherwise, some records are just out of date
             raise next(error for error in found if isinstance(error, BaseException))
-        return places, _seconds(answer)
+        return nodes, _seconds(answer)
 
-    async def _place(
+    async def _node_of(
         self, resolver: dns.asyncresolver.Resolver, answer: dns.resolver.Answer, target: str, port: int
     ) -> DiscoveredNode:
         """The address of the node in an SRV record. Most servers include it in their answer."""
@@ -183,19 +183,19 @@ class DnsDiscovery:
 
     async def _addresses(self, resolver: dns.asyncresolver.Resolver, name: str) -> Records:
         answers = await _addresses(resolver, name)
-        places = {DiscoveredNode((str(each),), self._address.port, self._name) for answer in answers for each in answer}
-        return frozenset(places), min(map(_seconds, answers))
+        nodes = {DiscoveredNode((str(each),), self._address.port, self._name) for answer in answers for each in answer}
+        return frozenset(nodes), min(map(_seconds, answers))
 
 
 async def _addresses(resolver: dns.asyncresolver.Resolver, name: str) -> list[dns.resolver.Answer]:
     """The answers with IPv4 and IPv6 addresses, or with one of them. Raises ``PeerError`` if there is none."""
     kinds = (dns.rdatatype.A, dns.rdatatype.AAAA)
-    said = await asyncio.gather(
+    results = await asyncio.gather(
         *(ask_servers(resolver, name, kind, ANSWER_S) for kind in kinds), return_exceptions=True
     )
-    answers = [answer for answer in said if isinstance(answer, dns.resolver.Answer)]
+    answers = [answer for answer in results if isinstance(answer, dns.resolver.Answer)]
     if not answers:
-        raise next(answer for answer in said if isinstance(answer, BaseException))
+        raise next(answer for answer in results if isinstance(answer, BaseException))
     return answers
 
 
@@ -206,14 +206,14 @@ async def ask_servers(
 
     Each server gets a head start on the next. So one that is down costs that much, and not the whole ``timeout_s``.
     """
-    asking: list[asyncio.Task[dns.resolver.Answer]] = []
-    for place, server in enumerate(resolver.nameservers):
+    queries: list[asyncio.Task[dns.resolver.Answer]] = []
+    for node, server in enumerate(resolver.nameservers):
         single = copy.copy(resolver)
         single.nameservers = [server]
-        asking.append(asyncio.create_task(_ask_one(single, name, kind, timeout_s, place * HEAD_START_S)))
+        queries.append(asyncio.create_task(_ask_one(single, name, kind, timeout_s, node * HEAD_START_S)))
     failure = PeerError("this machine names no DNS server")
     try:
-        for answer in asyncio.as_completed(asking):
+        for answer in asyncio.as_completed(queries):
             try:
                 return await answer
             except NoSuchName:
@@ -222,9 +222,9 @@ async def ask_servers(
                 failure = error
         raise failure
     finally:
-        for task in asking:
+        for task in queries:
             task.cancel()
-        await asyncio.gather(*asking, return_exceptions=True)
+        await asyncio.gather(*queries, return_exceptions=True)
 
 
 async def _ask_one(

@@ -44,7 +44,7 @@ __all__ = ["SERVICE_TYPE", "MdnsDiscovery"]
 SERVICE_TYPE = "_zmesh._tcp.local."
 TXT_VERSION = b"1"
 ASK_AGAIN = Backoff(8.0, 3600.0)  # after the first four queries, which the browser sends within some seconds
-REVIEW_INTERVAL_S = 10.0  # between two checks whether this mesh is still alone
+ALONE_CHECK_S = 10.0  # between two checks whether this mesh is still alone
 RESOLVE_TIMEOUT_MS = 3000.0  # for the rest of an announcement that arrived in parts
 MAX_DIGITS = 19
 
@@ -101,7 +101,7 @@ class MdnsDiscovery:
         self._resolving: set[str] = set()
         self._tasks = tasks
         self._announcing: asyncio.Task[Any] | None = None
-        self._asking: asyncio.Task[Any] | None = None
+        self._query_task: asyncio.Task[Any] | None = None
         self._changing = asyncio.Lock()  # ``start``, ``update_hosts`` and ``stop`` exclude one another
         self._state = "not started"
 
@@ -125,7 +125,7 @@ class MdnsDiscovery:
                 await self._attempt(self._open)
             else:
                 await self._attempt(self._move)
-                self._ask_anew(FIRST_PAUSE_S)
+                self._restart_queries(FIRST_PAUSE_S)
 
     async def update_pairing_port(self, port: int) -> None:
         """Announce to other meshes the port at which a machine can ask to join this one; 0 for none."""
@@ -163,7 +163,7 @@ class MdnsDiscovery:
         self._announce(await self._zeroconf.async_register_service(self._info, cooperating_responders=True))
         self._browser = AsyncServiceBrowser(self._zeroconf.zeroconf, SERVICE_TYPE, handlers=[self._on_change])
         self._tasks.supervise("mDNS announcement", self._watch_alone)
-        self._ask_anew(ASK_AGAIN.first_s)
+        self._restart_queries(ASK_AGAIN.first_s)
         self._state = f"announcing on {', '.join(interfaces)}"
 
     async def _move(self) -> None:
@@ -235,7 +235,7 @@ class MdnsDiscovery:
     async def _watch_alone(self) -> None:
         """Update the announcement when another machine has joined this mesh."""
         while self._info is None or self._info.properties[b"alone"] == b"1":
-            await asyncio.sleep(REVIEW_INTERVAL_S)
+            await asyncio.sleep(ALONE_CHECK_S)
             if not self._is_alone():
                 await self.update_pairing_port(self._pairing_port)
 
@@ -245,13 +245,13 @@ class MdnsDiscovery:
             self._announcing.cancel()
         self._announcing = asyncio.ensure_future(repetitions)  # it is a task of zeroconf already
 
-    def _ask_anew(self, pause_s: float) -> None:
+    def _restart_queries(self, pause_s: float) -> None:
         """Query other nodes, after this pause and then after growing ones."""
-        if self._asking is not None:
-            self._asking.cancel()
-        self._asking = self._tasks.supervise("mDNS queries", lambda: self._keep_asking(pause_s))
+        if self._query_task is not None:
+            self._query_task.cancel()
+        self._query_task = self._tasks.supervise("mDNS queries", lambda: self._query_loop(pause_s))
 
-    async def _keep_asking(self, pause_s: float) -> None:
+    async def _query_loop(self, pause_s: float) -> None:
         while True:
             await asyncio.sleep(pause_s)
             pause_s = ASK_AGAIN.longer(pause_s)

@@ -52,13 +52,13 @@ class DiscoveryMethod(Protocol):
     def update(self) -> None:
         """Update this node's entry, because its announcement has changed."""
 
-    async def look(self) -> bool:
+    async def wait_for_listing(self) -> bool:
         """Wait until the first answer or failure. Returns whether there are other nodes."""
 
 
 AT_ONCE: Final = 8  # nodes that are dialled together
 SETTLE_S: Final = 2.0  # how long the nodes that have answered need to introduce the others
-REVIEW_S: Final = 15.0  # between two searches for listed nodes that are not members, as after a long partition
+RESCAN_S: Final = 15.0  # between two searches for listed nodes that are not members, as after a long partition
 # A node of the same machine names all members at once. A program that has ended by this time saves the start of mDNS,
 # and the quarter of a second that its goodbye takes.
 MDNS_DELAY_S: Final = 0.5
@@ -82,19 +82,19 @@ class Candidates:
         self._members = members
         self._listed: dict[DiscoveredNode, None] = {}
         self._dialled: dict[DiscoveredNode, None] = {}
-        self._has_news = asyncio.Event()
+        self._changed = asyncio.Event()
 
     def add(self, node: DiscoveredNode) -> None:
         self._listed[node] = None
-        self._has_news.set()
+        self._changed.set()
 
     def remove(self, node: DiscoveredNode) -> None:
         """Stop dialling a node that is gone, since it would take the place of others."""
         self._listed.pop(node, None)
         if node in self._dialled:
             del self._dialled[node]
-            wanted = {address for each in self._dialled for address in _addresses(each)}
-            self._forget([address for address in _addresses(node) if address not in wanted])
+            still_dialled = {address for each in self._dialled for address in _addresses(each)}
+            self._forget([address for address in _addresses(node) if address not in still_dialled])
 
     def dial(self, node: DiscoveredNode) -> None:
         self._dialled[node] = None
@@ -107,17 +107,17 @@ class Candidates:
         while True:
             if self._members() and (clock() > is_new_until or len(self._dialled) >= AT_ONCE):
                 await asyncio.sleep(SETTLE_S)  # a node that has just joined dials the present members by itself
-            self._has_news.clear()
+            self._changed.clear()
             members = self._members()
             strangers = [
                 node for node in self._listed if node not in self._dialled and members.isdisjoint(_addresses(node))
             ]
             for node in random.sample(strangers, min(AT_ONCE, len(strangers))):
                 self.dial(node)
-            wait_s = SETTLE_S if len(strangers) > AT_ONCE else REVIEW_S
+            wait_s = SETTLE_S if len(strangers) > AT_ONCE else RESCAN_S
             with suppress(TimeoutError):
                 async with asyncio.timeout(wait_s if len(self._listed) > len(self._dialled) else None):
-                    await self._has_news.wait()
+                    await self._changed.wait()
 
 
 def _addresses(node: DiscoveredNode) -> Addresses:
@@ -174,10 +174,10 @@ class Discovery:
         self._is_mdns_delayed = mdns and delays_mdns
         self._methods = {without_secrets(address): self._make_method(address, registers) for address in discover}
 
-    def _failed(self, way: str, reason: str) -> None:
+    def _failed(self, method_name: str, reason: str) -> None:
         """The problem ends when ``states`` no longer shows it. A way calls this only with news, so each is told."""
-        self._incidents.end(IncidentKind.DISCOVERY_FAILED, source=way)
-        self._incidents.begin(IncidentKind.DISCOVERY_FAILED, source=way, reason=reason)
+        self._incidents.end(IncidentKind.DISCOVERY_FAILED, source=method_name)
+        self._incidents.begin(IncidentKind.DISCOVERY_FAILED, source=method_name, reason=reason)
 
     def _make_mdns(self) -> MdnsDiscovery:
         load("zmesh.registry.discovery.mdns")  # slow to import, and not every node needs it
@@ -261,14 +261,14 @@ class Discovery:
 
     async def wait_for_listing(self) -> bool:
         """Wait until a way has found other nodes, or all have answered or failed. Returns whether there are others."""
-        looking = [asyncio.ensure_future(method.look()) for method in self._methods.values()]
+        waits = [asyncio.ensure_future(method.wait_for_listing()) for method in self._methods.values()]
         try:
-            for found in asyncio.as_completed(looking):
+            for found in asyncio.as_completed(waits):
                 if await found:
                     return True
             return False
         finally:
-            for task in looking:
+            for task in waits:
                 task.cancel()
 
     async def update_pairing_port(self, port: int) -> None:

@@ -18,7 +18,7 @@ from zmesh.registry.protocol.view import MembershipState
 from zmesh.registry.protocol.view_change import Proposals
 
 WINDOW: Final = 20  # heartbeats over which losses are counted
-WINDOW_LEAST: Final = 10  # fewer heartbeats do not allow a judgement
+MIN_WINDOW: Final = 10  # fewer heartbeats do not allow a judgement
 RECENT: Final = 8  # heartbeats; if two of them are lost, the detector waits longer
 LOSSY_SHARE: Final = 0.5  # at or above this share of lost heartbeats, the neighbour is accused as lossy
 NONE_YET: Final = -3  # no heartbeat follows this number: those that ask for an answer have -1
@@ -59,14 +59,14 @@ class Neighbour:
         self.is_lossy = False
         self.rulings = -1  # the digest in its heartbeats if that needs no action; else no valid digest
         self.probe: ProbeOutcome | None = None
-        self.count_anew()
+        self.reset_loss_count()
 
     @property
     def may_be_replaced(self) -> bool:
         """Whether what comes under its name may be from a successor whose clock was set back."""
         return self.older_heard_at >= self.heard_at
 
-    def count_anew(self) -> None:
+    def reset_loss_count(self) -> None:
         """Reset the count of lost heartbeats."""
         self.first = self.number = NONE_YET  # numbers of the first heartbeat counted, and of the latest
         self.lost: tuple[int, ...] = ()  # numbers of the latest lost heartbeats
@@ -93,7 +93,7 @@ class Neighbour:
     @property
     def lost_share(self) -> float:
         """The share of its latest heartbeats that were lost."""
-        return self._lost_of(WINDOW) / self.seen if self.lost and self.seen >= WINDOW_LEAST else 0.0
+        return self._lost_of(WINDOW) / self.seen if self.lost and self.seen >= MIN_WINDOW else 0.0
 
     @property
     def has_gaps(self) -> bool:
@@ -103,12 +103,12 @@ class Neighbour:
     @property
     def is_sound(self) -> bool:
         """Whether enough heartbeats were counted, and most of them arrived."""
-        return self.seen >= WINDOW_LEAST and self.lost_share < LOSSY_SHARE
+        return self.seen >= MIN_WINDOW and self.lost_share < LOSSY_SHARE
 
 
 SOUND_SHARE: Final = 0.25  # at or below this share of lost heartbeats, the accusation of being lossy is withdrawn
-MAX_DOUBT: Final = 4
-DOUBTERS: Final = 4  # with fewer neighbours, a silent majority does not mean that this node's own line is down
+MAX_LOCAL_HEALTH: Final = 4
+MIN_FOR_MAJORITY: Final = 4  # with fewer neighbours, a silent majority does not mean that this node's own line is down
 
 
 class FailureDetector:
@@ -118,9 +118,9 @@ class FailureDetector:
         self.state = state
         self._proposals = proposals
         self._neighbours: dict[str, Neighbour] = {}
-        self.pace = self._pace()
+        self.timings = self._current_timings()
         self.contacts: tuple[Contact, ...] = ()  # of all neighbours
-        self.self_doubt = 0
+        self.local_health = 0
         self.steady_since = FOREVER  # since when most neighbours have been heard
         self.due = FOREVER
 
@@ -133,7 +133,7 @@ class FailureDetector:
     def __len__(self) -> int:
         return len(self._neighbours)
 
-    def _pace(self) -> HeartbeatTimings:
+    def _current_timings(self) -> HeartbeatTimings:
         settings = self.state.settings
         return settings.near if self.state.view.is_small_mesh else settings.wide
 
@@ -142,7 +142,7 @@ class FailureDetector:
         state = self.state
         before = self._neighbours
         self._neighbours = {}
-        self.pace = self._pace()
+        self.timings = self._current_timings()
         for node_id in state.view.neighbours(state.own.node_id):
             alive = state.view.members[node_id]
             neighbour = before.get(node_id)
@@ -163,9 +163,9 @@ class FailureDetector:
         """Do not count a time as silence in which this process itself did not run."""
         now = self.state.now
         for neighbour in self._neighbours.values():
-            is_long = late_s >= self.pace.suspect_after_s
+            is_long = late_s >= self.timings.suspect_after_s
             neighbour.heard_at = now if is_long else min(now, neighbour.heard_at + late_s)
-        self.self_doubt = min(self.self_doubt + 1, MAX_DOUBT)
+        self.local_health = min(self.local_health + 1, MAX_LOCAL_HEALTH)
 
     # -- signs of life -------------------------------------------------------------------------------------------------
 
@@ -182,7 +182,7 @@ class FailureDetector:
         if neighbour.is_accused and not neighbour.is_lossy:
             neighbour.is_accused = False
             self._proposals.withdraw(neighbour.alive.node_id)
-            self.self_doubt = min(self.self_doubt + 1, MAX_DOUBT)
+            self.local_health = min(self.local_health + 1, MAX_LOCAL_HEALTH)
 
     def heard_on_data_plane(self, node_id: str) -> None:
         """Note data-plane traffic from the neighbour, which may have been read long after it was sent.
@@ -216,7 +216,7 @@ class FailureDetector:
             neighbour.probe = None
             self.ask(neighbour)
 
-    def note_goodbye(self, left: Left) -> None:
+    def record_leave(self, left: Left) -> None:
         """Note the neighbour's goodbye, so that it is not accused of being silent."""
         neighbour = self._neighbours.get(left.node_id)
         if neighbour is not None and neighbour.alive.incarnation == left.incarnation:
@@ -233,7 +233,7 @@ class FailureDetector:
         neighbour = self._neighbours.get(node_id)
         if neighbour is None or neighbour.is_suspect or neighbour.is_disconnected or neighbour.is_accused:
             return False
-        return self.state.now - neighbour.heard_at <= 1.3 * self.pace.interval_s
+        return self.state.now - neighbour.heard_at <= 1.3 * self.timings.interval_s
 
     def ask(self, neighbour: Neighbour) -> None:
         """Ask the process for an answer, and probe its port.
@@ -242,21 +242,21 @@ class FailureDetector:
         closes its sockets one after the other, and the port may be among the last.
         """
         state = self.state
-        neighbour.ask_at = state.now + self.pace.interval_s if neighbour.is_disconnected else FOREVER
+        neighbour.ask_at = state.now + self.timings.interval_s if neighbour.is_disconnected else FOREVER
         state.send_to(neighbour.alive.contact, Heartbeat(state.own.incarnation, -1, state.view.digest, True))
         state.effects.append(ProbePort(neighbour.alive.contact))
 
-    def shorten_patience(self, node_id: str) -> None:
+    def shorten_timeout(self, node_id: str) -> None:
         """Give a neighbour less time, because a steward asks about it and this node does not hear it either."""
         neighbour = self._neighbours.get(node_id)
         if neighbour is not None and not neighbour.is_accused:
             if not neighbour.is_suspect:
                 self._suspect(neighbour)
             now = self.state.now
-            is_overdue = now - neighbour.heard_at > self.pace.suspect_after_s - self.pace.interval_s / 2
+            is_overdue = now - neighbour.heard_at > self.timings.suspect_after_s - self.timings.interval_s / 2
             if is_overdue and neighbour.probe is not ProbeOutcome.OPEN:
                 neighbour.heard_at = min(
-                    neighbour.heard_at, now - self.pace.accuse_after_s + self.state.settings.probe_wait_s
+                    neighbour.heard_at, now - self.timings.accuse_after_s + self.state.settings.probe_wait_s
                 )
             self.due = now
 
@@ -265,17 +265,17 @@ class FailureDetector:
     def handle_timeout(self) -> None:
         """Suspect and accuse neighbours that have been silent for too long."""
         silent = self._count_silent()
-        patience = self._timeout_factor(silent)
+        factor = self._timeout_factor(silent)
         for neighbour in list(self._neighbours.values()):
-            self._review(neighbour, patience)
+            self._check(neighbour, factor)
         self.due = self._next_due(silent)
 
     def after_heartbeat(self) -> None:
         """Once per own heartbeat: reduce the self-doubt if all neighbours are heard, and check for losses."""
         quiet_due = self._quiet_due()
         silent = self._count_silent() if quiet_due is None else 0
-        if silent == 0 and self.self_doubt:
-            self.self_doubt -= 1
+        if silent == 0 and self.local_health:
+            self.local_health -= 1
         if not self._neighbours or 2 * silent > len(self._neighbours):
             self.steady_since = FOREVER
         elif self.steady_since == FOREVER:
@@ -283,7 +283,7 @@ class FailureDetector:
         if (
             not self.state.view.is_small_mesh
         ):  # in a near view one accuser may be enough, and losses do not justify that
-            self.review_losses()
+            self.check_losses()
         self.due = self._next_due(silent) if quiet_due is None else quiet_due
 
     def postpone(self) -> None:
@@ -297,36 +297,36 @@ class FailureDetector:
         ]
         if not heard_at or len(heard_at) < len(self._neighbours):
             return None
-        due = min(heard_at) + self.pace.suspect_after_s
+        due = min(heard_at) + self.timings.suspect_after_s
         return due if due >= self.state.now else None
 
     def _count_silent(self) -> int:
-        before = self.state.now - self.pace.suspect_after_s
+        before = self.state.now - self.timings.suspect_after_s
         return sum(1 for neighbour in self._neighbours.values() if neighbour.heard_at < before)
 
     def _timeout_factor(self, silent: int) -> float:
-        patience = 1.0 + 0.25 * self.self_doubt
-        if len(self._neighbours) >= DOUBTERS and 2 * silent > len(self._neighbours):
-            patience *= 2.0
-        return patience
+        factor = 1.0 + 0.25 * self.local_health
+        if len(self._neighbours) >= MIN_FOR_MAJORITY and 2 * silent > len(self._neighbours):
+            factor *= 2.0
+        return factor
 
-    def _accuse_at(self, neighbour: Neighbour, patience: float) -> float:
+    def _accuse_at(self, neighbour: Neighbour, factor: float) -> float:
         if neighbour.probe is ProbeOutcome.REFUSED:
             return self.state.now
         if neighbour.probe is ProbeOutcome.OPEN and not neighbour.may_be_replaced:
-            return neighbour.heard_at + max(self.state.settings.frozen_after_s, self.pace.accuse_after_s) * patience
+            return neighbour.heard_at + max(self.state.settings.frozen_after_s, self.timings.accuse_after_s) * factor
         if neighbour.has_gaps:
-            patience *= 2.0  # its heartbeats are more likely lost than not sent; if that continues, it counts as lossy
-        return neighbour.heard_at + self.pace.accuse_after_s * patience
+            factor *= 2.0  # its heartbeats are more likely lost than not sent; if that continues, it counts as lossy
+        return neighbour.heard_at + self.timings.accuse_after_s * factor
 
-    def _review(self, neighbour: Neighbour, patience: float) -> None:
+    def _check(self, neighbour: Neighbour, factor: float) -> None:
         now = self.state.now
-        if not neighbour.is_suspect and neighbour.heard_at + self.pace.suspect_after_s <= now:
+        if not neighbour.is_suspect and neighbour.heard_at + self.timings.suspect_after_s <= now:
             self._suspect(neighbour)
         elif neighbour.ask_at <= now and not neighbour.is_accused:
             self.ask(neighbour)
         is_asked = neighbour.is_suspect or neighbour.is_disconnected
-        if is_asked and not neighbour.is_accused and self._accuse_at(neighbour, patience) <= now:
+        if is_asked and not neighbour.is_accused and self._accuse_at(neighbour, factor) <= now:
             self._accuse(
                 neighbour,
                 AccusationReason.ENDED if neighbour.probe is ProbeOutcome.REFUSED else AccusationReason.SILENT,
@@ -335,10 +335,10 @@ class FailureDetector:
     def _suspect(self, neighbour: Neighbour) -> None:
         neighbour.is_suspect = True
         if self.state.view.is_small_mesh:
-            self._tell(neighbour)
+            self._report_suspected(neighbour)
         self.ask(neighbour)
 
-    def _tell(self, neighbour: Neighbour) -> None:
+    def _report_suspected(self, neighbour: Neighbour) -> None:
         """Report that the member is suspected.
 
         In a wide view only accused members are reported: heartbeats are rare there, and a lost one means little.
@@ -347,31 +347,31 @@ class FailureDetector:
             neighbour.is_reported = True
             if neighbour.probe is ProbeOutcome.REFUSED:
                 reason = "its process has ended"
-            elif neighbour.heard_at + self.pace.suspect_after_s > self.state.now:
+            elif neighbour.heard_at + self.timings.suspect_after_s > self.state.now:
                 reason = "other nodes hear nothing from it"
             else:
                 reason = f"nothing heard for {self.state.now - neighbour.heard_at:.1f} s"
             self.state.effects.append(NotifyMember(MemberEventKind.SUSPECTED, neighbour.alive, reason))
 
-    def _accuse(self, neighbour: Neighbour, charge: AccusationReason) -> None:
+    def _accuse(self, neighbour: Neighbour, reason: AccusationReason) -> None:
         neighbour.is_accused = True
-        if charge is not AccusationReason.LOSSY:
-            self._tell(neighbour)
+        if reason is not AccusationReason.LOSSY:
+            self._report_suspected(neighbour)
         if not self.state.is_excused(neighbour.alive.node_id):
-            self._proposals.accuse(neighbour.alive, charge)
+            self._proposals.accuse(neighbour.alive, reason)
 
     def _refuted(self, neighbour: Neighbour) -> None:
         """Reset a neighbour that has stated a new life, which voids all accusations."""
         if neighbour.is_accused and not neighbour.is_lossy:
-            self.self_doubt = min(self.self_doubt + 1, MAX_DOUBT)
+            self.local_health = min(self.local_health + 1, MAX_LOCAL_HEALTH)
         neighbour.is_accused = neighbour.is_lossy = neighbour.is_suspect = neighbour.is_disconnected = False
         self._clear(neighbour, neighbour.alive, "it states that it lives")
         neighbour.heard_at = self.state.now
-        neighbour.count_anew()
+        neighbour.reset_loss_count()
 
-    def review_losses(self) -> None:
+    def check_losses(self) -> None:
         lossy = [neighbour for neighbour in self._neighbours.values() if neighbour.lost_share >= LOSSY_SHARE]
-        if 2 * len(lossy) > len(self._neighbours) >= DOUBTERS:
+        if 2 * len(lossy) > len(self._neighbours) >= MIN_FOR_MAJORITY:
             return  # most neighbours lose heartbeats, so the cause is this node's own line
         for neighbour in self._neighbours.values():
             if neighbour.is_lossy and neighbour.lost_share <= SOUND_SHARE:
@@ -383,12 +383,12 @@ class FailureDetector:
                 self._accuse(neighbour, AccusationReason.LOSSY)
 
     def _next_due(self, silent: int) -> float:
-        patience = self._timeout_factor(silent)
-        suspect_after_s = self.pace.suspect_after_s
+        factor = self._timeout_factor(silent)
+        suspect_after_s = self.timings.suspect_after_s
         due = FOREVER
         for neighbour in self._neighbours.values():
             if neighbour.is_accused:
                 continue
-            at = self._accuse_at(neighbour, patience) if neighbour.is_suspect else neighbour.heard_at + suspect_after_s
+            at = self._accuse_at(neighbour, factor) if neighbour.is_suspect else neighbour.heard_at + suspect_after_s
             due = min(due, at, neighbour.ask_at)
         return due

@@ -20,9 +20,9 @@ from zmesh.base.records import (
     Label,
     MachineId,
     Name,
+    ReasonCode,
     RulingData,
     Unsigned,
-    Word,
 )
 from zmesh.errors import check
 
@@ -53,7 +53,7 @@ class DialBack(Struct, array_like=True, frozen=True):
     """The answer to such a question."""
 
     # why the dialler cannot be dialled; "" if it can, and None if that was not tried
-    trouble: Annotated[str, Meta(max_length=MAX_DETAIL)] | None = None
+    failure: Annotated[str, Meta(max_length=MAX_DETAIL)] | None = None
     relays: Annotated[tuple[Contact, ...], Meta(max_length=MAX_HINTS)] = ()  # others that the answering node can dial
     offers_relay: bool = False
     offset: Annotated[int, Meta(ge=0, le=9)] = 0  # its open port for relaying, counted from its first one; 0 for none
@@ -68,7 +68,7 @@ class HandshakeRequest(Struct, array_like=True, frozen=True, tag=16):
     certificate: CertificateChain
     contact: Contact
     rulings: Unsigned = 0  # digest of the rulings that the dialler knows
-    asking: Count = 0  # an ``RelayQuestion``
+    question: Count = 0  # an ``RelayQuestion``
 
 
 class Welcome(Struct, array_like=True, frozen=True, tag=17):
@@ -86,7 +86,7 @@ class Welcome(Struct, array_like=True, frozen=True, tag=17):
 class Rejection(Struct, array_like=True, frozen=True, tag=18):
     """Refuse the dialler."""
 
-    code: Word
+    code: ReasonCode
     detail: Annotated[str, Meta(max_length=MAX_DETAIL)]
     # for "superseded": the incarnation in which that node ended; 0 while a node of that name lives
     incarnation: Count = 0
@@ -200,7 +200,7 @@ MAX_SEEDS = 256
 NO_ANSWER = "no answer"
 OWN_ADDRESS = "this node has the same address"
 # refusals that end without any action by this node
-PASSING = frozenset(("expired", "not_yet_valid", "duplicate_name", "superseded", "revoked"))
+TRANSIENT_REFUSALS = frozenset(("expired", "not_yet_valid", "duplicate_name", "superseded", "revoked"))
 
 _Key = str | tuple[str, int]  # a node's name, or a seed's address
 
@@ -255,8 +255,8 @@ class Dialler:
     def dial_node(self, now: float, contact: Contact, hosts: Sequence[str | tuple[str, int]]) -> list[DialEffect]:
         """Dial the node at all these hosts, some with another port. This replaces a running dial at other ones."""
         self._begin(now)
-        places = ((host, contact.introduction_port) if isinstance(host, str) else host for host in hosts)
-        addresses = tuple(dict.fromkeys(places))[:MAX_DIALS]
+        targets = ((host, contact.introduction_port) if isinstance(host, str) else host for host in hosts)
+        addresses = tuple(dict.fromkeys(targets))[:MAX_DIALS]
         previous = self._targets.get(contact.node_id)
         if previous is None or previous.addresses != addresses:
             if previous is not None:
@@ -306,7 +306,7 @@ class Dialler:
             target.is_persistent = False
             self._finish(target, "")
         elif target is not None:
-            if code in PASSING and isinstance(target.key, tuple):
+            if code in TRANSIENT_REFUSALS and isinstance(target.key, tuple):
                 target.is_persistent = True
                 target.failures = 0
             self._fail_dial(target, dial, reason)
@@ -328,7 +328,7 @@ class Dialler:
                 self._retry_later(target)
         return self._end()
 
-    def start_anew(self, now: float) -> list[DialEffect]:
+    def reset(self, now: float) -> list[DialEffect]:
         """Process a change of this node's network: begin all running and planned dials again, at once."""
         self._begin(now)
         for target in self._targets.values():

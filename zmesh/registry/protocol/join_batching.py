@@ -14,25 +14,25 @@ from typing import Final
 from zmesh.base.records import Alive
 from zmesh.registry.protocol.messages import MembershipMessage
 from zmesh.registry.protocol.view import MAX_MEMBERS
-from zmesh.registry.protocol.view_change import CROWD
+from zmesh.registry.protocol.view_change import BURST_SIZE
 
-LOOK_S: Final = 0.1  # between two looks whether all have arrived
+CHECK_INTERVAL_S: Final = 0.1  # between two looks whether all have arrived
 QUIET_EACH_S: Final = 0.005  # for each request that waits: the larger the crowd, the likelier is a straggler
-LONGEST_QUIET_S: Final = 2.0
+MAX_QUIET_S: Final = 2.0
 FEW_MISSING_S: Final = 1.0  # without an arrival, while only a few are on their way: they may never come
 MANY_MISSING_S: Final = 8.0  # the same while many are
-LONGEST_S: Final = 30.0  # of one request's wait, however many keep coming
+MAX_WAIT_S: Final = 30.0  # of one request's wait, however many keep coming
 
 
 class JoinBatcher:
     """The newcomers at this node. Times are in seconds."""
 
-    def __init__(self, under_way: Callable[[], int], timeout_scale: float = 1.0) -> None:
-        """``under_way`` counts the records that are being fetched, and the connections at the introduction port.
+    def __init__(self, in_progress: Callable[[], int], timeout_scale: float = 1.0) -> None:
+        """``in_progress`` counts the records that are being fetched, and the connections at the introduction port.
 
         Anybody can open the latter. So they prolong a wait, but only nodes with certificates begin one.
         """
-        self._under_way = under_way
+        self._in_progress = in_progress
         self._timeout_scale = timeout_scale
         self._expected: dict[str, float] = {}  # nodes that were introduced and have not asked yet, the oldest first
         self._waiting: dict[str, MembershipMessage] = {}  # the latest request of each
@@ -40,9 +40,9 @@ class JoinBatcher:
         self.due = inf
 
     @property
-    def is_there(self) -> bool:
+    def is_active(self) -> bool:
         """Whether more than a few nodes are joining here."""
-        return bool(self._waiting) or len(self._expected) > CROWD
+        return bool(self._waiting) or len(self._expected) > BURST_SIZE
 
     def held(self) -> list[str]:
         """The nodes whose requests wait. Safe on any thread."""
@@ -58,13 +58,13 @@ class JoinBatcher:
     def holds(self, now: float, node_id: str, request: MembershipMessage) -> bool:
         """Whether this request to join must wait for ``release``."""
         self._forget_late(now)
-        is_held = self.is_there and len(self._waiting) < MAX_MEMBERS
+        is_held = self.is_active and len(self._waiting) < MAX_MEMBERS
         is_new = self._expected.pop(node_id, None) is not None
         if not is_held or not (is_new or node_id in self._waiting):
             return False  # one that asks again has waited for an earlier crowd
         if not self._waiting:
             self._first_at = now
-            self.due = now + LOOK_S
+            self.due = now + CHECK_INTERVAL_S
         if is_new:
             self._last_at = now
         self._waiting[node_id] = request
@@ -77,12 +77,12 @@ class JoinBatcher:
 
     def release(self, now: float) -> dict[str, MembershipMessage]:
         """The requests that wait, by their senders, if their wait is over. Call this at ``due``."""
-        missing = len(self._expected) + self._under_way()
-        quiet_s = min(QUIET_EACH_S * len(self._waiting), LONGEST_QUIET_S)
+        missing = len(self._expected) + self._in_progress()
+        quiet_s = min(QUIET_EACH_S * len(self._waiting), MAX_QUIET_S)
         if missing:
-            quiet_s = max(quiet_s, (MANY_MISSING_S if missing > CROWD else FEW_MISSING_S) * self._timeout_scale)
-        if self._waiting and now < min(self._last_at + quiet_s, self._first_at + LONGEST_S * self._timeout_scale):
-            self.due = now + LOOK_S
+            quiet_s = max(quiet_s, (MANY_MISSING_S if missing > BURST_SIZE else FEW_MISSING_S) * self._timeout_scale)
+        if self._waiting and now < min(self._last_at + quiet_s, self._first_at + MAX_WAIT_S * self._timeout_scale):
+            self.due = now + CHECK_INTERVAL_S
             return {}
         waiting = self._waiting
         self._waiting = {}
@@ -92,7 +92,7 @@ class JoinBatcher:
 
     def _forget_late(self, now: float) -> None:
         """Forget nodes that never ask, such as those of another part of the mesh."""
-        before = now - LONGEST_S * self._timeout_scale
+        before = now - MAX_WAIT_S * self._timeout_scale
         while self._expected and next(iter(self._expected.values())) < before:
             del self._expected[next(iter(self._expected))]
 
@@ -112,20 +112,20 @@ class DialOrder:
     def __init__(self) -> None:
         self._members: Mapping[str, Alive] = {}
         self._has_joined = False
-        self._fellows: int | None = None  # counted when needed
+        self._started_together: int | None = None  # counted when needed
 
     def follow(self, members: Mapping[str, Alive]) -> None:
         """Note the present view. A node that comes from one of at most half its size has just joined."""
         if members is not self._members:
             self._has_joined = len(members) >= 2 * len(self._members)
             self._members = members
-            self._fellows = None
+            self._started_together = None
 
     def wait_s(self, own: Alive, new: Alive) -> float:
         """Even the one that begins waits: those that have started with it need time to get the view."""
         if not self._has_joined and (own.incarnation, own.node_id) < (new.incarnation, new.node_id):
             return NEWCOMER_S
-        if self._fellows is None:
+        if self._started_together is None:
             started = (alive.incarnation for alive in self._members.values())
-            self._fellows = sum(abs(at_ms - own.incarnation) < TOGETHER_MS for at_ms in started) - 1
-        return min(PER_FELLOW_S * self._fellows, NEWCOMER_S)
+            self._started_together = sum(abs(at_ms - own.incarnation) < TOGETHER_MS for at_ms in started) - 1
+        return min(PER_FELLOW_S * self._started_together, NEWCOMER_S)

@@ -40,7 +40,7 @@ from zmesh.registry.protocol.messages import (
 from zmesh.registry.protocol.ruling_gossip import NoRulings, RulingExchange, RulingKeeper
 from zmesh.registry.protocol.self_state import HeartbeatSender, SelfState
 from zmesh.registry.protocol.view import MembershipState, RecordStore, View, ViewExchange, ViewStore, record_hash_of
-from zmesh.registry.protocol.view_change import LAST_TURN, Proposals, ViewLeader
+from zmesh.registry.protocol.view_change import LAST_RANK, Proposals, ViewLeader
 
 if TYPE_CHECKING:
     import random
@@ -54,9 +54,9 @@ class Membership:
 
     # The parts. Tests replace them, to show that each rule is needed.
     state_type: ClassVar[type[MembershipState]] = MembershipState
-    steward_type: ClassVar[type[ViewLeader]] = ViewLeader
+    leader_type: ClassVar[type[ViewLeader]] = ViewLeader
     detector_type: ClassVar[type[FailureDetector]] = FailureDetector
-    own_membership_type: ClassVar[type[SelfState]] = SelfState
+    self_state_type: ClassVar[type[SelfState]] = SelfState
     records_type: ClassVar[type[RecordStore]] = RecordStore
     rulings_type: ClassVar[type[RulingExchange]] = RulingExchange
 
@@ -78,20 +78,18 @@ class Membership:
         own = signed(replace(own, record_hash=record_hash_of(record) or own.record_hash), signer)
         store = store or ViewStore(settings.near_size)
         self.state = self.state_type(own, settings, signer, store, random, rulings.revocation_of)
-        self._steward = self.steward_type(self.state, self._can_refute)
-        self._proposals = Proposals(self.state, self._steward)
+        self._leader = self.leader_type(self.state, self._can_refute)
+        self._proposals = Proposals(self.state, self._leader)
         self._detector = self.detector_type(self.state, self._proposals)
         self.exchange = ViewExchange(self.state)
         self.records = self.records_type(self.state, record)
-        self._own_membership = self.own_membership_type(self.state, self._proposals, self._detector)
-        self._merger = ViewMerger(self.state, self._detector, self._own_membership)
+        self._self_state = self.self_state_type(self.state, self._proposals, self._detector)
+        self._merger = ViewMerger(self.state, self._detector, self._self_state)
         self._rulings = self.rulings_type(self.state, self._detector, rulings, lambda drop: self._install([], drop, ""))
-        self._heartbeats = HeartbeatSender(
-            self.state, self._detector, self._own_membership, lambda: self._rulings.digest
-        )
+        self._heartbeats = HeartbeatSender(self.state, self._detector, self._self_state, lambda: self._rulings.digest)
         self.greetings = RateLimit(GREET_INTERVAL_S)
         self._due = -FOREVER
-        self._rest_due = -FOREVER  # of everything but heartbeats and the detector
+        self._rare_due = -FOREVER  # of everything but heartbeats and the detector
         self.excused_at = -FOREVER
         self.left = False
 
@@ -113,11 +111,11 @@ class Membership:
     @property
     def is_out(self) -> bool:
         """Whether this node knows that the others have removed it."""
-        return self._own_membership.is_out
+        return self._self_state.is_out
 
     def hosts(self) -> list[str]:
         """The nodes that this one, which is alone, has asked to let it in. Safe on any thread."""
-        seeds = list(self._own_membership.seeds) if len(self.state.view) == 1 else []
+        seeds = list(self._self_state.seeds) if len(self.state.view) == 1 else []
         return [name for name in seeds if name not in self.state.gone]
 
     def suspects(self) -> list[str]:
@@ -132,11 +130,11 @@ class Membership:
     @property
     def interval_s(self) -> float:
         """Between two heartbeats, at the present size of the mesh."""
-        return self._detector.pace.interval_s
+        return self._detector.timings.interval_s
 
     def has_asked_above(self, incarnation: int) -> bool:
         """Whether this node has asked its driver for a higher incarnation than this."""
-        return self._own_membership.renumbering.has_asked_above(incarnation)
+        return self._self_state.bumper.has_asked_above(incarnation)
 
     def refuses(self, contact: Contact) -> str:
         """Why a node with this contact must not be introduced: "self", "duplicate_name", "superseded"; else ""."""
@@ -174,11 +172,11 @@ class Membership:
                 neighbour.number = message.number
                 if self._due < self._heartbeats.due:  # else the node would wake to find that nobody is silent
                     self._detector.postpone()
-                    self._due = min(self._heartbeats.due, self._detector.due, self._rest_due)
+                    self._due = min(self._heartbeats.due, self._detector.due, self._rare_due)
                 return ()
         self.begin(now)
         if not self.left:
-            self._note_life(sender, message)
+            self._record_sign_of_life(sender, message)
             self.HANDLERS[type(message)](self, sender, message)
         return self._end()
 
@@ -187,25 +185,25 @@ class Membership:
         self.begin(now)
         if self._heartbeats.due == FOREVER and not self.left:
             self._heartbeats.due = now
-            self._own_membership.start()
+            self._self_state.start()
         if not self.left:
             self._do_due()
         return self._end()
 
-    def meet(self, now: float, contact: Contact, *, is_in_crowd: bool = False) -> Sequence[MembershipEffect]:
+    def meet(self, now: float, contact: Contact, *, is_in_burst: bool = False) -> Sequence[MembershipEffect]:
         """Add a node that was introduced: it can be written to, and its certificate is valid."""
         self.begin(now)
         self._rulings.admitted(contact.node_id)
         if not self.left:
-            self._own_membership.meet(contact, is_in_crowd=is_in_crowd)
+            self._self_state.meet(contact, is_in_burst=is_in_burst)
         return self._end()
 
     def expect(self, now: float, alive: Alive) -> Sequence[MembershipEffect]:
         """Fetch the record of a newcomer whose request to join is held back: all members will ask for it here."""
         self.begin(now)
-        if not self.left and self.state.is_news(alive) and self.state.verifies(alive):
+        if not self.left and self.state.is_new(alive) and self.state.verifies(alive):
             self.state.meet(alive.contact)
-            self._own_membership.seeds.pop(alive.node_id, None)  # this node admits it, and must not ask it for the same
+            self._self_state.seeds.pop(alive.node_id, None)  # this node admits it, and must not ask it for the same
             self.records.expect(alive, alive.node_id)
         return self._end()
 
@@ -242,14 +240,14 @@ class Membership:
         """Process a refused introduction: this node's name ended in the incarnation ``above``."""
         self.begin(now)
         if not self.left:
-            self._own_membership.renumbering.refused(above)
+            self._self_state.bumper.refused(above)
         return self._end()
 
-    def ruled(self, now: float, news: tuple[bytes, ...]) -> Sequence[MembershipEffect]:
+    def ruled(self, now: float, rulings: tuple[bytes, ...]) -> Sequence[MembershipEffect]:
         """Send rulings to the other nodes that were made on this machine, or received by another node on it."""
         self.begin(now)
         if not self.left:
-            self._rulings.spread(news)
+            self._rulings.spread(rulings)
         return self._end()
 
     def rulings_of(self, node_id: str) -> int:
@@ -274,7 +272,7 @@ class Membership:
         if record is not None:
             self.records.put_own(record)
         check(contact is None or contact.incarnation >= own.incarnation, "an incarnation never goes back")
-        self._own_membership.restate(
+        self._self_state.restate(
             version=own.version + 1,
             contact=own.contact if contact is None else contact,
             record_hash=own.record_hash if record is None else record_hash_of(record),
@@ -293,13 +291,13 @@ class Membership:
         if not self.left:
             left = signed(Left(state.own.node_id, state.own.incarnation), state.signer)
             leaders = [name for name in state.view.leaders() if name != state.own.node_id]
-            for turn, leader in enumerate(leaders):
-                state.send(leader, Proposal(turn, (left,)))
+            for rank, leader in enumerate(leaders):
+                state.send(leader, Proposal(rank, (left,)))
             for neighbour in self._detector:
                 if neighbour.alive.node_id not in leaders:
-                    state.send_to(neighbour.alive.contact, Proposal(LAST_TURN, (left,)))
+                    state.send_to(neighbour.alive.contact, Proposal(LAST_RANK, (left,)))
             if len(state.view) == 1:  # others may be about to admit this node
-                for contact in self._own_membership.seeds.values():
+                for contact in self._self_state.seeds.values():
                     state.send_to(contact, Proposal(0, (left,)))
         self.left = True
         return self._end()
@@ -313,7 +311,7 @@ class Membership:
 
     # -- messages: docs/spec/06-membership.md, section 3 ------------------------------------------------------------
 
-    def _note_life(self, sender: str, message: MembershipMessage) -> None:
+    def _record_sign_of_life(self, sender: str, message: MembershipMessage) -> None:
         neighbour: Neighbour | None = self._detector.get(sender)
         if neighbour is None:
             return
@@ -331,7 +329,7 @@ class Membership:
     def on_heartbeat(self, sender: str, message: Heartbeat) -> None:
         state = self.state
         if sender in state.gone and sender not in state.view.members:
-            self._merger.tell_removed(sender)
+            self._merger.notify_removed(sender)
             return
         if message.wants_answer:
             state.send(sender, HeartbeatAnswer(state.own.incarnation, state.view.digest))
@@ -355,7 +353,7 @@ class Membership:
         if member is not None and member.order >= alive.order:
             self._greet(member, message)
         elif not outlives(alive, state.gone.get(sender)):
-            self._merger.tell_removed(sender)
+            self._merger.notify_removed(sender)
         elif message.size > 0:
             self.exchange.process_digest(sender, message.digest)
         else:
@@ -378,37 +376,37 @@ class Membership:
         """The sender need not be a member here: a joiner may be a steward before it has received the view."""
         for statement in message.statements:
             if isinstance(statement, Left) and self.state.verifies(statement):
-                self._detector.note_goodbye(statement)
+                self._detector.record_leave(statement)
             elif isinstance(statement, Left):
                 self._proposals.withdraw_newcomer(statement)
             elif isinstance(statement, Alive) and sender in self.state.view.members:
                 self.records.expect(statement, sender)
-        self._steward.take(sender, message.turn, message.statements)
+        self._leader.take(sender, message.rank, message.statements)
 
     def _on_suspect_query(self, sender: str, message: SuspectQuery) -> None:
         state = self.state
         own = self.state.own
         if message.node_id == own.node_id:
             self._heartbeats.answer_accusation(
-                sender, Refutation(own.node_id, own.incarnation, own.life, message.charge)
+                sender, Refutation(own.node_id, own.incarnation, own.life, message.reason)
             )
-        elif self._can_refute(message.node_id, message.charge):
-            state.send(sender, Refutation(message.node_id, message.incarnation, message.life, message.charge))
+        elif self._can_refute(message.node_id, message.reason):
+            state.send(sender, Refutation(message.node_id, message.incarnation, message.life, message.reason))
 
-    def _can_refute(self, node_id: str, charge: AccusationReason) -> bool:
+    def _can_refute(self, node_id: str, reason: AccusationReason) -> bool:
         """Whether this node, as an observer, can refute that charge. If not, it investigates."""
         neighbour = self._detector.get(node_id)
         if neighbour is None:
             return False
-        if charge is AccusationReason.LOSSY:
+        if reason is AccusationReason.LOSSY:
             return neighbour.is_sound
         if not self._detector.has_heard_from(node_id):
-            self._detector.shorten_patience(node_id)
+            self._detector.shorten_timeout(node_id)
             return False
         return True
 
     def _on_refutation(self, sender: str, message: Refutation) -> None:
-        self._steward.refute(sender, message)
+        self._leader.refute(sender, message)
 
     def _on_view_notice(self, sender: str, message: ViewNotice) -> None:
         self.exchange.process_notice(sender, message.digest)
@@ -440,7 +438,7 @@ class Membership:
         if put or drop:
             self._install(put, drop, sender, message)
         else:
-            self.exchange.note_no_news(sender, message.digest)
+            self.exchange.handle_stale_view(sender, message.digest)
 
     def _on_join_refusal(self, sender: str, message: JoinRefusal) -> None:
         state = self.state
@@ -459,7 +457,7 @@ class Membership:
     def _on_records(self, _sender: str, message: Records) -> None:
         self.records.on_records(message)
 
-    def _on_ruling_news(self, sender: str, message: RulingUpdate) -> None:
+    def _on_ruling_update(self, sender: str, message: RulingUpdate) -> None:
         self._rulings.received(sender, message)
 
     HANDLERS: ClassVar[dict[type, Callable[[Membership, str, Any], None]]] = {
@@ -475,7 +473,7 @@ class Membership:
         JoinRefusal: _on_join_refusal,
         RecordRequest: _on_record_request,
         Records: _on_records,
-        RulingUpdate: _on_ruling_news,
+        RulingUpdate: _on_ruling_update,
     }
 
     # -- before and after every input --------------------------------------------------------------------------------
@@ -487,61 +485,61 @@ class Membership:
         state.now = now
         state.effects = []
         late_s = now - max(self._due, self.excused_at)  # a delay is excused once, however many messages follow
-        if late_s > self._detector.pace.interval_s and late_s != FOREVER:
+        if late_s > self._detector.timings.interval_s and late_s != FOREVER:
             self.excused_at = now
             self._detector.ignore_silence(late_s)
-            self._steward.restart()
+            self._leader.restart()
             self._heartbeats.due = now
 
     def _end(self) -> Sequence[MembershipEffect]:
         self._proposals.flush()
         self.records.flush()
-        self._rest_due = min(self._proposals.due, self._steward.due, self._own_membership.due, self.records.due)
-        self._due = -FOREVER if self.left else min(self._heartbeats.due, self._detector.due, self._rest_due)
+        self._rare_due = min(self._proposals.due, self._leader.due, self._self_state.due, self.records.due)
+        self._due = -FOREVER if self.left else min(self._heartbeats.due, self._detector.due, self._rare_due)
         return self.state.effects
 
     def _do_due(self) -> None:
         now = self.state.now
         if self._detector.due <= now:
             self._detector.handle_timeout()
-        if self._rest_due <= now:
-            self._do_rest()
+        if self._rare_due <= now:
+            self._do_rare()
         if self._heartbeats.due <= now:
             self._heartbeats.beat()
 
-    def _do_rest(self) -> None:
+    def _do_rare(self) -> None:
         """Do the work that is seldom due."""
         now = self.state.now
         if self._proposals.due <= now:
             self._proposals.handle_timeout()
         self._proposals.flush()
-        if self._steward.due <= now:
-            put, drop = self._steward.decide()
+        if self._leader.due <= now:
+            put, drop = self._leader.decide()
             if put or drop:
                 self._install(put, drop, "")
-        if self._own_membership.due <= now:
-            self._own_membership.handle_timeout()
+        if self._self_state.due <= now:
+            self._self_state.handle_timeout()
         if self.records.due <= now:
             self.records.handle_timeout()
 
     def _install(self, put: list[Alive], drop: list[Departure], source: str, body: ViewUpdate | None = None) -> None:
         state = self.state
         before = self.state.view
-        led_here = state.install(put, drop, body)
+        update = state.install(put, drop, body)
         self.records.follow(put, drop, source)
-        self._steward.review()
+        self._leader.view_changed()
         for alive in put:
             self._rulings.admitted(alive.node_id)  # its certificate was verified
         self._detector.follow()
-        self._proposals.review()
-        self.exchange.announce(led_here, before, source)
+        self._proposals.view_changed()
+        self.exchange.announce(update, before, source)
         own = state.member(state.own.node_id)
         if own is not None:
-            self._own_membership.seen_in_view(own)
-        self._own_membership.many_removed(sum(isinstance(gone, Removal) for gone in drop), len(before))
+            self._self_state.seen_in_view(own)
+        self._self_state.many_removed(sum(isinstance(gone, Removal) for gone in drop), len(before))
 
 
-MAX_TOLD: Final = 1024
+MAX_TRACKED: Final = 1024
 
 
 class RateLimit:
@@ -549,29 +547,29 @@ class RateLimit:
 
     def __init__(self, interval_s: float) -> None:
         self._interval_s = interval_s
-        self._told: dict[str, float] = {}
+        self._sent_at: dict[str, float] = {}
 
     def allows(self, node_id: str, now: float) -> bool:
         """Whether the node may be sent it now. If so, that counts as done."""
-        if now - self._told.get(node_id, -FOREVER) < self._interval_s:
+        if now - self._sent_at.get(node_id, -FOREVER) < self._interval_s:
             return False
-        if len(self._told) >= MAX_TOLD:
-            self._told.clear()
-        self._told[node_id] = now
+        if len(self._sent_at) >= MAX_TRACKED:
+            self._sent_at.clear()
+        self._sent_at[node_id] = now
         return True
 
 
-TELL_INTERVAL_S: Final = 1.0
+REMOVAL_NOTICE_INTERVAL_S: Final = 1.0
 
 
 class ViewMerger:
     """Selects what to adopt from another node's view: only new, signed and proved statements. It answers the others."""
 
-    def __init__(self, state: MembershipState, detector: FailureDetector, own_membership: SelfState) -> None:
+    def __init__(self, state: MembershipState, detector: FailureDetector, self_state: SelfState) -> None:
         self.state = state
         self._detector = detector
-        self._own_membership = own_membership
-        self._telling = RateLimit(TELL_INTERVAL_S)
+        self._self_state = self_state
+        self._removal_notices = RateLimit(REMOVAL_NOTICE_INTERVAL_S)
 
     def select_alive(self, body: ViewUpdate) -> tuple[list[Alive], list[Departure]]:
         """The new statements of life, and the departures that refute other statements."""
@@ -603,7 +601,7 @@ class ViewMerger:
         for gone in body.gone:
             node_id = gone.node_id
             if node_id == state.own.node_id:
-                self._own_membership.removed(gone, sender)
+                self._self_state.removed(gone, sender)
                 continue
             member = state.member(node_id)
             if member is None or outlives(member, gone):
@@ -636,11 +634,11 @@ class ViewMerger:
         is_weak = isinstance(gone, Removal) and self.state.view.is_small_mesh
         return not (is_weak and self._detector.has_heard_from(gone.node_id))
 
-    def tell_removed(self, sender: str) -> None:
+    def notify_removed(self, sender: str) -> None:
         """Tell a node that it was removed."""
         state = self.state
         gone = state.gone.get(sender)
-        if gone is not None and self._telling.allows(sender, state.now):
+        if gone is not None and self._removal_notices.allows(sender, state.now):
             state.send(sender, ViewUpdate(0, 0, (), (gone,)))
 
     def handle_duplicate_name(self, alive: Alive) -> None:

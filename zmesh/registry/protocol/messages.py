@@ -27,16 +27,16 @@ from zmesh.base.records import (
     Contact,
     Count,
     Departure,
+    EncodedRecord,
     Left,
     MemberEventKind,
     Name,
+    ReasonCode,
+    RecordHash,
     RulingData,
     Signer,
     Statement,
     Unsigned,
-    Word,
-    _Record,
-    _RecordHash,
 )
 
 _S = TypeVar("_S", Alive, Left, Accusation)
@@ -91,7 +91,7 @@ class Hello(Struct, array_like=True, frozen=True, tag=34):
 class Proposal(Struct, array_like=True, frozen=True, tag=35):
     """Asks a steward to put these statements into the next view."""
 
-    turn: Annotated[int, Meta(ge=0, le=8)]  # how many other stewards should act first
+    rank: Annotated[int, Meta(ge=0, le=8)]  # how many other stewards should act first
     statements: Annotated[tuple[Statement, ...], Meta(max_length=MAX_STATEMENTS)]
 
 
@@ -101,7 +101,7 @@ class SuspectQuery(Struct, array_like=True, frozen=True, tag=36):
     node_id: Name
     incarnation: Count
     life: Count
-    charge: AccusationReason
+    reason: AccusationReason
 
 
 class Refutation(Struct, array_like=True, frozen=True, tag=37):
@@ -110,7 +110,7 @@ class Refutation(Struct, array_like=True, frozen=True, tag=37):
     node_id: Name
     incarnation: Count
     life: Count
-    charge: AccusationReason
+    reason: AccusationReason
 
 
 class ViewNotice(Struct, array_like=True, frozen=True, tag=38):
@@ -139,7 +139,7 @@ class ViewUpdate(Struct, array_like=True, frozen=True, tag=40):
 class JoinRefusal(Struct, array_like=True, frozen=True, tag=41):
     """Tells a node that it may not join."""
 
-    code: Word  # "duplicate_name" or "superseded"
+    code: ReasonCode  # "duplicate_name" or "superseded"
     incarnation: Count  # of the node that has the name
 
 
@@ -147,13 +147,13 @@ class RecordRequest(Struct, array_like=True, frozen=True, tag=42):
     """Asks for these records. The answer is empty for those that the receiver does not have."""
 
     # node names, and the hashes that the nodes state
-    wanted: Annotated[tuple[tuple[Name, _RecordHash], ...], Meta(max_length=MAX_FETCHED)]
+    requested: Annotated[tuple[tuple[Name, RecordHash], ...], Meta(max_length=MAX_FETCHED)]
 
 
 class Records(Struct, array_like=True, frozen=True, tag=43):
     """Encoded records by node name; empty for those that the sender does not have."""
 
-    records: Annotated[tuple[tuple[Name, _Record], ...], Meta(max_length=MAX_FETCHED)]
+    records: Annotated[tuple[tuple[Name, EncodedRecord], ...], Meta(max_length=MAX_FETCHED)]
 
 
 class RulingUpdate(Struct, array_like=True, frozen=True, tag=44):

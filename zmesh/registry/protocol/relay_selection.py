@@ -16,7 +16,7 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.records import MAX_RELAYS, Contact, RelayAddress
 from zmesh.registry.protocol.handshake import DialBack, RelayQuestion
 
-WANTED_LINES: Final = 2  # one in use, and one for the moment at which that relay dies
+TARGET_TUNNELS: Final = 2  # one in use, and one for the moment at which that relay dies
 MAX_QUESTIONS: Final = 4  # at the same time
 MAX_REMEMBERED: Final = 256  # peers that were asked, and complaints
 ASK_AGAIN: Final = Backoff(1.0, 30.0)  # a peer that is still silent
@@ -31,7 +31,7 @@ class AskDialBack(Struct, frozen=True):
     """Introduce this node with a question. ``answered`` or ``unanswered`` must follow."""
 
     contact: Contact
-    asking: RelayQuestion
+    question: RelayQuestion
 
 
 class OpenTunnel(Struct, frozen=True):
@@ -73,14 +73,14 @@ class _Relay(Struct):
     contact: Contact
     offset: int
     since: float  # of ``is_up`` and ``is_busy`` as they are
-    turn: int = 0  # 0: it has had no line yet
+    serial: int = 0  # 0: it has had no line yet
     is_up: bool = False
     is_busy: bool = False
     failure: str = ""
     ask_at: float = 0.0
 
 
-class _Complaint(Struct, frozen=True):
+class _FailedDialBack(Struct, frozen=True):
     contact: Contact
     answer: DialBack
     at: float
@@ -91,7 +91,7 @@ class _Complaint(Struct, frozen=True):
         return (self.contact, *self.answer.relays) if self.answer.offers_relay else self.answer.relays
 
 
-class RelayChoice:
+class RelaySelector:
     """Decides whom to ask, and which lines to keep. Inputs take the time and return effects, in order."""
 
     def __init__(self, node_id: str, timeout_scale: float = 1.0) -> None:
@@ -99,27 +99,27 @@ class RelayChoice:
         self._timeout_scale = timeout_scale
         self.via: tuple[RelayAddress, ...] = ()  # as announced
         self._relays: dict[str, _Relay] = {}
-        self._complaints: dict[str, _Complaint] = {}
+        self._failures: dict[str, _FailedDialBack] = {}
         self._open: dict[str, AskDialBack] = {}
         self._asked: dict[str, tuple[float, int]] = {}  # when a peer may be asked again, and how often it was
-        self._turn = 0
+        self._serial = 0
         self._effects: list[RelayEffect] = []
 
     @property
     def is_active(self) -> bool:
-        """Whether ``review`` has anything to do."""
-        return bool(self._relays or self._complaints)
+        """Whether ``reconcile`` has anything to do."""
+        return bool(self._relays or self._failures)
 
     @property
     def wants_reserve(self) -> bool:
-        return bool(self._relays) and len(self._up()) < WANTED_LINES
+        return bool(self._relays) and len(self._up()) < TARGET_TUNNELS
 
     def awaited(self, now: float) -> set[str]:
         """The relays whose first line may be there in a moment. Safe on any thread."""
         relays = list(self._relays.items()) if not self.via else []
-        return {node_id for node_id, relay in relays if not relay.turn and now - relay.since < FAILED_S}
+        return {node_id for node_id, relay in relays if not relay.serial and now - relay.since < FAILED_S}
 
-    def doubt(self, now: float, contact: Contact) -> list[RelayEffect]:
+    def suspect_unreachable(self, now: float, contact: Contact) -> list[RelayEffect]:
         """Process a sign that this peer may not be able to dial this node."""
         if contact.node_id not in self._up():
             self._ask(now, contact, RelayQuestion.DIAL_BACK)
@@ -140,16 +140,16 @@ class RelayChoice:
         if answer is None:
             self._drop(node_id)
             self._effects.append(PeerCannotDial(node_id, None))
-        elif asked.asking is RelayQuestion.RELAY:
+        elif asked.question is RelayQuestion.RELAY:
             self._offered(now, contact, answer.offset if is_direct else 0)
-        elif answer.trouble:
-            answer = answer if is_direct else DialBack(answer.trouble, answer.relays)
-            if node_id in self._complaints or len(self._complaints) < MAX_REMEMBERED:
-                self._complaints[node_id] = _Complaint(contact, answer, now)
+        elif answer.failure:
+            answer = answer if is_direct else DialBack(answer.failure, answer.relays)
+            if node_id in self._failures or len(self._failures) < MAX_REMEMBERED:
+                self._failures[node_id] = _FailedDialBack(contact, answer, now)
             if answer.offers_relay and self.wants_reserve:
                 self._ask_to_relay(now, contact)
-        elif answer.trouble is not None:
-            self._complaints.pop(node_id, None)
+        elif answer.failure is not None:
+            self._failures.pop(node_id, None)
         self._serve(now)
         return self._take()
 
@@ -160,33 +160,33 @@ class RelayChoice:
         self, now: float, node_id: str, *, is_up: bool, is_busy: bool, failure: str
     ) -> list[RelayEffect]:
         relay = self._relays.get(node_id)
-        had_line = bool(self._up())
+        had_tunnel = bool(self._up())
         if relay is None:
             return []
         if (is_up, is_busy) != (relay.is_up, relay.is_busy):
             relay.since = now
         if is_up and not relay.is_up:
-            self._turn += 1
-            relay.turn = self._turn  # a new contact makes all peers find a new route at once
-            if not had_line:
+            self._serial += 1
+            relay.serial = self._serial  # a new contact makes all peers find a new route at once
+            if not had_tunnel:
                 self._effects.append(Reconnect())
         relay.is_up = is_up
         relay.is_busy = is_busy
         relay.failure = failure
-        if had_line and not self._up():
+        if had_tunnel and not self._up():
             self._asked.clear()  # any of them may know another relay
         self._announce()
         self._serve(now)
         return self._take()
 
     def revoked(self, node_id: str) -> list[RelayEffect]:
-        self._complaints.pop(node_id, None)
+        self._failures.pop(node_id, None)
         if node_id in self._relays:
             self._asked.clear()
         self._drop(node_id)
         return self._take()
 
-    def start_anew(self, now: float) -> list[RelayEffect]:
+    def reset(self, now: float) -> list[RelayEffect]:
         """Process a change of this node's network or incarnation: its lines and all earlier answers are void."""
         self._asked.clear()
         self._open.clear()
@@ -197,11 +197,11 @@ class RelayChoice:
             self._effects.append(OpenTunnel(node_id, relay.offset))
         return self._take()
 
-    def review(self, now: float, members: Collection[str], candidates: Iterable[Contact]) -> list[RelayEffect]:
+    def reconcile(self, now: float, members: Collection[str], candidates: Iterable[Contact]) -> list[RelayEffect]:
         """Call this each second. ``members`` is empty if this node is alone; ``candidates`` offer to relay."""
         up = self._up()
         for node_id, relay in list(self._relays.items()):
-            if not relay.is_up and len(up) >= WANTED_LINES and not self._is_needed(node_id):
+            if not relay.is_up and len(up) >= TARGET_TUNNELS and not self._is_needed(node_id):
                 self._drop(node_id)
             elif not relay.is_up and relay.ask_at <= now and node_id not in self._open:
                 relay.ask_at = now + DOWN_S * self._timeout_scale
@@ -209,13 +209,13 @@ class RelayChoice:
                 self._effects.append(ask)
         if self.wants_reserve:
             # Without a line this node soon has no members, but those that have offered lately may still be there.
-            lately = [each for each in self._complaints.values() if now - each.at < STALE_S * self._timeout_scale]
+            lately = [each for each in self._failures.values() if now - each.at < STALE_S * self._timeout_scale]
             offered = [each.contact for each in lately if each.answer.offers_relay and not up]
             for contact in itertools.chain(candidates, offered):
                 if contact.node_id not in self._relays and self._ask(now, contact, RelayQuestion.DIAL_BACK):
                     break
         if members:
-            self._give_up_unused(now, members)
+            self._drop_unused(now, members)
         self._serve(now)
         return self._take()
 
@@ -229,8 +229,8 @@ class RelayChoice:
     def _up(self) -> list[str]:
         return [node_id for node_id, relay in self._relays.items() if relay.is_up]
 
-    def _ask(self, now: float, contact: Contact, asking: RelayQuestion) -> bool:
-        key = f"{asking.value} {contact.node_id}"
+    def _ask(self, now: float, contact: Contact, question: RelayQuestion) -> bool:
+        key = f"{question.value} {contact.node_id}"
         ask_at, times = self._asked.get(key, (now, 0))
         questions = len(self._open.keys() - self._relays.keys())  # a frozen relay keeps its question open
         if ask_at > now or contact.node_id in self._open or questions >= MAX_QUESTIONS:
@@ -238,9 +238,9 @@ class RelayChoice:
         if len(self._asked) >= MAX_REMEMBERED:
             del self._asked[next(iter(self._asked))]
         times = 1 if now > ask_at + ASK_AGAIN.longest_s else times + 1
-        backoff = ASK_UNSERVED if contact.node_id in self._complaints and not self._up() else ASK_AGAIN
+        backoff = ASK_UNSERVED if contact.node_id in self._failures and not self._up() else ASK_AGAIN
         self._asked[key] = now + backoff.pause_s(times) * self._timeout_scale, times
-        self._open[contact.node_id] = ask = AskDialBack(contact, asking)
+        self._open[contact.node_id] = ask = AskDialBack(contact, question)
         self._effects.append(ask)
         return True
 
@@ -273,51 +273,53 @@ class RelayChoice:
 
     def _announce(self) -> None:
         """Without any line, the last relays stay listed: they are the most likely way once the network is back."""
-        lines = [RelayAddress(name, relay.offset, relay.turn) for name, relay in self._relays.items() if relay.is_up]
-        via = tuple(lines or (each for each in self.via if each.relay in self._relays))
+        tunnels = [
+            RelayAddress(name, relay.offset, relay.serial) for name, relay in self._relays.items() if relay.is_up
+        ]
+        via = tuple(tunnels or (each for each in self.via if each.relay in self._relays))
         if via != self.via:
             self.via = via
             self._effects.append(AnnounceRelays(via))
 
-    def _is_served(self, complaint: _Complaint) -> bool:
+    def _is_served(self, failed: _FailedDialBack) -> bool:
         up = self._up()
-        return any(contact.node_id in up for contact in complaint.relays)
+        return any(contact.node_id in up for contact in failed.relays)
 
     def _is_needed(self, node_id: str) -> bool:
-        unserved = [each for each in self._complaints.values() if not self._is_served(each)]
+        unserved = [each for each in self._failures.values() if not self._is_served(each)]
         return any(contact.node_id == node_id for each in unserved for contact in each.relays)
 
     def _serve(self, now: float) -> None:
         """Find a relay for each recent complaint that has none, or say why there is none."""
         wait_s = FAILED_S * self._timeout_scale
-        for node_id, complaint in self._complaints.items():
-            if self._is_served(complaint) or now - complaint.at > 3 * wait_s:  # if it still matters, it is renewed
+        for node_id, failed in self._failures.items():
+            if self._is_served(failed) or now - failed.at > 3 * wait_s:  # if it still matters, it is renewed
                 continue
-            names = [contact.node_id for contact in complaint.relays]
+            names = [contact.node_id for contact in failed.relays]
             tried = [self._relays[name] for name in names if name in self._relays]
             if any(now - relay.since < wait_s for relay in tried):
                 continue
-            if any(name in self._open and name not in self._relays for name in names) and now - complaint.at < wait_s:
+            if any(name in self._open and name not in self._relays for name in names) and now - failed.at < wait_s:
                 continue
-            if any(self._ask_to_relay(now, contact) for contact in complaint.relays) and now - complaint.at < wait_s:
+            if any(self._ask_to_relay(now, contact) for contact in failed.relays) and now - failed.at < wait_s:
                 continue
             if tried:
                 relay = RelayAddress(tried[0].contact.node_id, tried[0].offset, 0)
-                self._effects.append(PeerCannotDial(node_id, complaint.answer, tried[0].failure, relay))
-            elif not names or now - complaint.at >= wait_s:
-                self._effects.append(PeerCannotDial(node_id, complaint.answer))
+                self._effects.append(PeerCannotDial(node_id, failed.answer, tried[0].failure, relay))
+            elif not names or now - failed.at >= wait_s:
+                self._effects.append(PeerCannotDial(node_id, failed.answer))
 
-    def _give_up_unused(self, now: float, members: Collection[str]) -> None:
+    def _drop_unused(self, now: float, members: Collection[str]) -> None:
         """Callers leave a relay by themselves when they find a direct way. Then nothing keeps it but complaints."""
         relays: Sequence[_Relay] = list(self._relays.values())
         wait_s = (IDLE_S if self._up() else STALE_S) * self._timeout_scale
         if any(relay.is_busy or now - relay.since < wait_s for relay in relays):
             return
-        for node_id, complaint in list(self._complaints.items()):
-            if node_id not in members and now - complaint.at > wait_s:
-                del self._complaints[node_id]
+        for node_id, failed in list(self._failures.items()):
+            if node_id not in members and now - failed.at > wait_s:
+                del self._failures[node_id]
             elif relays:
-                self._ask(now, complaint.contact, RelayQuestion.DIAL_BACK)
-        if not self._complaints:
+                self._ask(now, failed.contact, RelayQuestion.DIAL_BACK)
+        if not self._failures:
             for relay in relays:
                 self._drop(relay.contact.node_id)

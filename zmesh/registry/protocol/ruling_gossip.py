@@ -19,7 +19,7 @@ from zmesh.registry.protocol.messages import RulingsChanged, RulingUpdate
 from zmesh.registry.protocol.view import MembershipState
 
 EXCHANGE: Final = Backoff(1.0, 64.0)  # between two exchanges with one neighbour that bring nothing new
-MAX_TOLD: Final = 1024
+MAX_TRACKED: Final = 1024
 
 
 class RulingKeeper(Protocol):
@@ -72,7 +72,7 @@ class RulingExchange:
         self.digests: dict[str, int] = {}  # by neighbour that supports rulings: its digest
         # by neighbour: the time of the last exchange, and the pause after it
         self._exchanged: dict[str, tuple[float, float]] = {}
-        self._has_told_own = False
+        self._has_reported_own = False
 
     @property
     def digest(self) -> int:
@@ -87,7 +87,7 @@ class RulingExchange:
         if not digest:
             self.digests.pop(sender, None)
             return
-        if len(self.digests) >= MAX_TOLD and sender not in self.digests:
+        if len(self.digests) >= MAX_TRACKED and sender not in self.digests:
             self.digests.clear()
         self.digests[sender] = digest
         if digest == self._keeper.digest:
@@ -99,7 +99,7 @@ class RulingExchange:
         at, wait_s = self._exchanged.get(sender, (-EXCHANGE.longest_s, 0.0))
         if self.state.now - at < wait_s:
             return False
-        if len(self._exchanged) >= MAX_TOLD:
+        if len(self._exchanged) >= MAX_TRACKED:
             self._exchanged.clear()
         self._exchanged[sender] = self.state.now, EXCHANGE.longer(wait_s)
         return True
@@ -120,19 +120,19 @@ class RulingExchange:
             neighbour.rulings = -1
         state = self.state
         own_id = self.state.own.node_id
-        audience = state.view.relays(own_id) if source else state.view.neighbours(own_id)
+        audience = state.view.ring_neighbours(own_id) if source else state.view.neighbours(own_id)
         for node_id in audience:
             if node_id != source and self.digests.get(node_id):
                 state.send(node_id, RulingUpdate(self._keeper.digest, news))
-        self._judge_all()
+        self._apply_revocations()
         state.effects.append(RulingsChanged())
 
-    def _judge_all(self) -> None:
+    def _apply_revocations(self) -> None:
         state = self.state
         own_end = self._keeper.revocation_of(state.own.certificate)
-        if own_end and not self._has_told_own:
+        if own_end and not self._has_reported_own:
             state.report(IncidentKind.REVOKED, source=state.own.node_id, reason=own_end)
-        self._has_told_own = bool(own_end)
+        self._has_reported_own = bool(own_end)
         for node_id, certificate in list(state.excluded.items()):
             if not self._keeper.revocation_of(certificate):
                 del state.excluded[node_id]

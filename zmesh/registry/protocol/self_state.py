@@ -41,11 +41,11 @@ class IncarnationBumper:
     def process_departure(self, gone: Departure) -> bool:
         """Process a departure of this node's name. Returns whether it concerns more than a life of this incarnation."""
         state = self.state
-        least = state.own.incarnation + (0 if isinstance(gone, Left) else 1)
-        if gone.incarnation < least:
+        lowest = state.own.incarnation + (0 if isinstance(gone, Left) else 1)
+        if gone.incarnation < lowest:
             return False
         if state.is_proved(gone):
-            self.ask_for_number(gone.incarnation)
+            self.request_incarnation(gone.incarnation)
         else:
             self.refused(gone.incarnation)
         return True
@@ -56,35 +56,35 @@ class IncarnationBumper:
         It is believed only while this node is alone, and has next to nothing to lose.
         """
         if len(self.state.view) == 1 and self._unproved < MAX_UNPROVED:
-            self._unproved += self.ask_for_number(above)
+            self._unproved += self.request_incarnation(above)
 
     def has_asked_above(self, incarnation: int) -> bool:
         """Whether this node has requested an incarnation above this one."""
         return incarnation <= self._asked
 
-    def ask_for_number(self, above: int) -> bool:
+    def request_incarnation(self, above: int) -> bool:
         """Request a number once, since the driver may need a moment. Returns whether it was requested now."""
-        is_news = max(self._asked + 1, self.state.own.incarnation) <= above <= MAX_INCARNATION
-        if is_news:
+        is_new = max(self._asked + 1, self.state.own.incarnation) <= above <= MAX_INCARNATION
+        if is_new:
             self._asked = above
             self.state.effects.append(BumpIncarnation(above))
-        return is_news
+        return is_new
 
 
 MAX_SEEDS: Final = 16  # nodes that are asked for admission
 # of the members: if so many are removed, the network was partitioned, and others may have removed this node
 CUT_SHARE: Final = 0.2
-STEADY_LEAST_S: Final = 5.0  # of contact with most neighbours: then this node's own line did not cause the removal
+MIN_STEADY_S: Final = 5.0  # of contact with most neighbours: then this node's own line did not cause the removal
 CONTACT_GAP_S: Final = 3.0  # without a message from the others: contact was lost
 FIRST_WAITS_S: Final = (3.0, 5.0)  # of contact, before a node that was cut off returns: its line may fail again at once
 CUT_S: Final = 60.0  # after which a partition is over, or no longer new
-LONGEST_WAIT: Final = 4  # times ``steady_s``, for a node that is removed repeatedly
+MAX_WAIT_FACTOR: Final = 4  # times ``steady_s``, for a node that is removed repeatedly
 
 
 class SelfState:
     """Joins the mesh, refutes this node's removal, returns after it, and looks for lost members."""
 
-    renumbering_type: ClassVar[type[IncarnationBumper]] = IncarnationBumper
+    bumper_type: ClassVar[type[IncarnationBumper]] = IncarnationBumper
 
     def __init__(self, state: MembershipState, proposals: Proposals, detector: FailureDetector) -> None:
         self.state = state
@@ -97,7 +97,7 @@ class SelfState:
         self._wait_s = 0.0
         self._contact_at = -FOREVER
         self._end: Removal | None = None
-        self.renumbering = self.renumbering_type(state)
+        self.bumper = self.bumper_type(state)
         self._return_at = FOREVER
         self._hello_at = FOREVER
         self._reunion_at = FOREVER
@@ -109,7 +109,7 @@ class SelfState:
         """Whether this node knows that the others have removed it."""
         return self._end is not None
 
-    def meet(self, contact: Contact, *, is_in_crowd: bool = False) -> None:
+    def meet(self, contact: Contact, *, is_in_burst: bool = False) -> None:
         """Ask an introduced node for admission or, if this node has a view already, to merge the two views.
 
         One of a crowd that has turned to this node is not asked: each would make a view of its own, with this node.
@@ -122,12 +122,12 @@ class SelfState:
             if is_stranger:
                 state.send_to(contact, Hello(state.own, state.view.digest, len(state.view)))
             return
-        if is_in_crowd:
+        if is_in_burst:
             return
         if len(self.seeds) < MAX_SEEDS or contact.node_id in self.seeds:
             self.seeds[contact.node_id] = contact
         self._hello_at = self.state.now
-        self._settle_due()
+        self._update_due()
 
     # -- statements of others about this node ------------------------------------------------------------------------
 
@@ -135,9 +135,9 @@ class SelfState:
         """Process another node's report that this one has left or was removed."""
         state = self.state
         own = self.state.own
-        if self.renumbering.process_departure(gone) or isinstance(gone, Left) or gone.incarnation != own.incarnation:
+        if self.bumper.process_departure(gone) or isinstance(gone, Left) or gone.incarnation != own.incarnation:
             return
-        self._note_contact()
+        self._record_contact()
         if gone.life < own.life:
             state.send(informer, Hello(own, state.view.digest, 0))
             return
@@ -146,7 +146,7 @@ class SelfState:
             self._wait_s = self.return_delay_s(gone)
             self._return_at = state.now + self._wait_s
         self._informer = informer
-        self._settle_due()
+        self._update_due()
 
     def seen_in_view(self, alive: Alive) -> None:
         """Process this node's own statement in a new view. If it is newer than the removal, this node is back.
@@ -160,14 +160,14 @@ class SelfState:
         if alive.order >= self.state.own.order and outlives(alive, self._end):
             self._end = None
             self._return_at = FOREVER
-            self._settle_due()
+            self._update_due()
 
     def many_removed(self, removed: int, size: int) -> None:
         """After many removals at once, plan to state a new life: the others may have removed this node too."""
         if removed >= max(2, CUT_SHARE * size) and self._restate_at == FOREVER:
-            wait_s = self._detector.pace.accuse_after_s
+            wait_s = self._detector.timings.accuse_after_s
             self._restate_at = self.state.now + wait_s * self.state.random.uniform(1.5, 2.5)
-            self._settle_due()
+            self._update_due()
 
     def restate(self, **changes: object) -> None:
         """Change this node's own statement, and propose it for the next view."""
@@ -181,14 +181,14 @@ class SelfState:
             self._proposals.put(state.own)
         elif len(state.view) == 1 and self._hello_at < FOREVER:
             self._hello_at = state.now  # a join that still waits for others then needs no second view for this change
-            self._settle_due()
+            self._update_due()
 
     def _reset(self) -> None:
         """Reset the state after a new incarnation: events of the last one are void."""
         self._end = None
         self._return_at = FOREVER
         self._hello_at = self.state.now
-        self._settle_due()
+        self._update_due()
 
     def return_delay_s(self, gone: Removal) -> float:
         """How long to wait before returning: long if this node loses messages, or is removed repeatedly.
@@ -201,12 +201,12 @@ class SelfState:
             return 0.0
         if state.now - self._returned_at > state.settings.forget_after_s:
             self._returns = 0
-        is_lossy = any(accusation.charge is AccusationReason.LOSSY for accusation in gone.accusations)
-        was_steady = state.now - self._detector.steady_since >= STEADY_LEAST_S
+        is_lossy = any(accusation.reason is AccusationReason.LOSSY for accusation in gone.accusations)
+        was_steady = state.now - self._detector.steady_since >= MIN_STEADY_S
         if not is_lossy and (was_steady or self._returns < len(FIRST_WAITS_S) or self.has_seen_partition):
             return 0.0 if was_steady and not self._returns else FIRST_WAITS_S[min(self._returns, 1)]
         steady_s = state.settings.steady_s
-        return Backoff(steady_s, LONGEST_WAIT * steady_s).pause_s(self._returns - len(FIRST_WAITS_S) + 1)
+        return Backoff(steady_s, MAX_WAIT_FACTOR * steady_s).pause_s(self._returns - len(FIRST_WAITS_S) + 1)
 
     @property
     def has_seen_partition(self) -> bool:
@@ -215,7 +215,7 @@ class SelfState:
         ends = [state.gone_at[node_id] for node_id, gone in state.gone.items() if isinstance(gone, Removal)]
         return sum(state.now - at < CUT_S for at in ends) >= max(2, CUT_SHARE * len(state.view))
 
-    def _note_contact(self) -> None:
+    def _record_contact(self) -> None:
         now = self.state.now
         if now - self._contact_at > CONTACT_GAP_S and self._end is not None and self._return_at < FOREVER:
             self._return_at = now + self._wait_s  # contact must last for the whole wait
@@ -227,7 +227,7 @@ class SelfState:
         """Start looking for other nodes."""
         self._hello_at = self.state.now
         self._reunion_at = self.state.now + self.state.settings.reunion_interval_s * self.state.random.random()
-        self._settle_due()
+        self._update_due()
 
     def handle_timeout(self) -> None:
         now = self.state.now
@@ -238,14 +238,14 @@ class SelfState:
         if self._return_at <= now:
             self._return()
         if self._hello_at <= now:
-            self._hello_at = now + settings.hello_interval_s if self._ask_to_get_in() else FOREVER
+            self._hello_at = now + settings.hello_interval_s if self._request_admission() else FOREVER
         if self._reunion_at <= now:
             pause = (
                 1.0 if self.state.view.is_small_mesh else 0.5
             )  # in a large mesh, news of the contact must spread as well
             self._reunion_at = now + settings.reunion_interval_s * pause * self.state.random.uniform(0.75, 1.25)
-            self._look_for_lost()
-        self._settle_due()
+            self._probe_lost_member()
+        self._update_due()
 
     def _return(self) -> None:
         end = self._end
@@ -258,7 +258,7 @@ class SelfState:
             state.own = signed(replace(state.own, life=max(end.life, state.own.life) + 1), state.signer)
             self._hello_at = state.now
 
-    def _ask_to_get_in(self) -> bool:
+    def _request_admission(self) -> bool:
         """Send a hello to nodes that may admit this one. Returns whether to repeat it."""
         state = self.state
         hello = Hello(state.own, state.view.digest, 0)
@@ -278,15 +278,15 @@ class SelfState:
                 state.send_to(contact, hello)
         return self._end is not None or (is_alone and bool(self.seeds))
 
-    def _look_for_lost(self) -> None:
+    def _probe_lost_member(self) -> None:
         """Occasionally try one of the removed members. Each node does so rarely, all together often enough."""
         state = self.state
         state.forget_gone()
-        chance = 2.0 * len(state.lost) / len(state.view)
-        if state.lost and not self.is_out and state.random.random() < chance:
+        probability = 2.0 * len(state.lost) / len(state.view)
+        if state.lost and not self.is_out and state.random.random() < probability:
             state.send(state.random.choice(list(state.lost)), Hello(state.own, state.view.digest, len(state.view)))
 
-    def _settle_due(self) -> None:
+    def _update_due(self) -> None:
         if self._end is not None:
             self._hello_at = min(self._hello_at, self.state.now + self.state.settings.hello_interval_s)
         self.due = min(self._return_at, self._hello_at, self._reunion_at, self._restate_at)
@@ -304,13 +304,13 @@ class HeartbeatSender:
         self,
         state: MembershipState,
         detector: FailureDetector,
-        own_membership: SelfState,
+        self_state: SelfState,
         rulings: Callable[[], int],
     ) -> None:
         """``rulings`` returns the digest of the rulings known to this node."""
         self.state = state
         self._detector = detector
-        self._own_membership = own_membership
+        self._self_state = self_state
         self._rulings = rulings
         self._number = 0
         self._accused_until = -FOREVER
@@ -328,7 +328,7 @@ class HeartbeatSender:
         state = self.state
         detector = self._detector
         self._number += 1
-        if detector.contacts and not self._own_membership.is_out:
+        if detector.contacts and not self._self_state.is_out:
             heartbeat = Heartbeat(
                 state.own.incarnation, self._number, state.view.digest, loads=self.loads, rulings=self._rulings()
             )
@@ -336,7 +336,7 @@ class HeartbeatSender:
         for leader, refutation in self._refutations.items():
             state.send(leader, refutation)
         detector.after_heartbeat()
-        interval_s = detector.pace.interval_s
+        interval_s = detector.timings.interval_s
         if self._accused_until > state.now:
             interval_s /= ACCUSED_RATE
         else:

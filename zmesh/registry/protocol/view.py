@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 
 
 RINGS = 4
-STEWARDS = 3  # asked at the same time
+LEADERS = 3  # asked at the same time
 DIGEST_MASK = (1 << 64) - 1
 
 _Ring = list[tuple[int, str]]
@@ -71,7 +71,7 @@ def places(node_id: str) -> tuple[int, ...]:
 class View:
     """The members at one moment, by name. Immutable: ``ViewStore.changed`` creates the next one."""
 
-    __slots__ = ("_neighbours", "_registrars", "_relays", "_rings", "digest", "members", "near_size")
+    __slots__ = ("_neighbours", "_registrars", "_ring_neighbours", "_rings", "digest", "members", "near_size")
 
     def __init__(self, members: Mapping[str, Alive], rings: tuple[_Ring, ...], digest: int, near_size: int) -> None:
         self.members = members
@@ -79,7 +79,7 @@ class View:
         self.near_size = near_size
         self._rings = rings
         self._neighbours: dict[str, tuple[str, ...]] = {}
-        self._relays: dict[str, tuple[str, ...]] = {}
+        self._ring_neighbours: dict[str, tuple[str, ...]] = {}
         self._registrars: tuple[str, ...] = ()
 
     def __len__(self) -> int:
@@ -95,20 +95,20 @@ class View:
         found = self._neighbours.get(node_id)
         if found is None:
             found = self._neighbours[node_id] = (
-                self._everyone_but(node_id) if self.is_small_mesh else self.relays(node_id)
+                self._everyone_but(node_id) if self.is_small_mesh else self.ring_neighbours(node_id)
             )
         return found
 
-    def relays(self, node_id: str) -> tuple[str, ...]:
+    def ring_neighbours(self, node_id: str) -> tuple[str, ...]:
         """The nodes next to it on the rings, to which it forwards news. In a wide view these are its neighbours."""
-        found = self._relays.get(node_id)
+        found = self._ring_neighbours.get(node_id)
         if found is None:
-            found = self._relays[node_id] = self._find_beside(node_id)
+            found = self._ring_neighbours[node_id] = self._find_ring_neighbours(node_id)
         return found
 
     def leaders(self, attempt: int = 0) -> tuple[str, ...]:
         """The nodes that create the next view. Each attempt has others, and so has each view."""
-        return self._drawn(self.digest, attempt)
+        return self._pick_leaders(self.digest, attempt)
 
     def registrars(self) -> tuple[str, ...]:
         """The stewards that are asked first about statements of life. In a wide view they depend only on the names.
@@ -117,25 +117,25 @@ class View:
         it would connect to these.
         """
         if not self._registrars:
-            lot = self.digest if self.is_small_mesh else sum(place for place, _ in self._rings[0])
-            self._registrars = self._drawn(lot, 0)
+            seed = self.digest if self.is_small_mesh else sum(position for position, _ in self._rings[0])
+            self._registrars = self._pick_leaders(seed, 0)
         return self._registrars
 
-    def _drawn(self, lot: int, attempt: int) -> tuple[str, ...]:
+    def _pick_leaders(self, seed: int, attempt: int) -> tuple[str, ...]:
         ring = self._rings[0]
-        start = bisect_left(ring, ((lot * 0x9E3779B97F4A7C15) & DIGEST_MASK, "")) + STEWARDS * attempt
-        count = min(STEWARDS, len(ring))
+        start = bisect_left(ring, ((seed * 0x9E3779B97F4A7C15) & DIGEST_MASK, "")) + LEADERS * attempt
+        count = min(LEADERS, len(ring))
         return tuple(ring[(start + i) % len(ring)][1] for i in range(count))
 
     def _everyone_but(self, node_id: str) -> tuple[str, ...]:
         return tuple(name for _, name in self._rings[0] if name != node_id)
 
-    def _find_beside(self, node_id: str) -> tuple[str, ...]:
+    def _find_ring_neighbours(self, node_id: str) -> tuple[str, ...]:
         names: dict[str, None] = {}
-        for ring, place in zip(self._rings, places(node_id), strict=True):
-            at = bisect_left(ring, (place, node_id))
-            is_there = at < len(ring) and ring[at][1] == node_id
-            names[ring[(at + is_there) % len(ring)][1]] = None
+        for ring, position in zip(self._rings, places(node_id), strict=True):
+            at = bisect_left(ring, (position, node_id))
+            is_on_ring = at < len(ring) and ring[at][1] == node_id
+            names[ring[(at + is_on_ring) % len(ring)][1]] = None
             names[ring[at - 1][1]] = None
         names.pop(node_id, None)
         return tuple(names)
@@ -182,14 +182,14 @@ def _make(view: View | None, put: list[Alive], drop: list[str], digest: int, nea
         members[alive.node_id] = alive
     rings = view._rings if view is not None else tuple([] for _ in range(RINGS))
     if fresh or drop:
-        rings = tuple(_turn(ring, number, fresh, drop) for number, ring in enumerate(rings))
+        rings = tuple(_changed_ring(ring, number, fresh, drop) for number, ring in enumerate(rings))
     return View(members, rings, digest, near_size)
 
 
-def _turn(ring: _Ring, number: int, fresh: list[str], drop: list[str]) -> _Ring:
+def _changed_ring(ring: _Ring, number: int, fresh: list[str], drop: list[str]) -> _Ring:
     """Return the changed ring. Sorting takes nearly linear time, because only the end of the list is unsorted."""
     dropped = frozenset(drop)
-    kept = [place for place in ring if place[1] not in dropped] if dropped else list(ring)
+    kept = [position for position in ring if position[1] not in dropped] if dropped else list(ring)
     kept.extend((places(node_id)[number], node_id) for node_id in fresh)
     kept.sort()
     return kept
@@ -199,7 +199,7 @@ MAX_MEMBERS = 16_384  # limits what malicious members can make this node store
 MAX_STRANGERS = 1024  # as ``MAX_EXPECTED``
 HISTORY = 8  # views; a node that missed more of them gets all members
 BATCH_MEMBERS: Final = 1000  # from this view size on, changes wait for up to ``batch_max_s``
-BATCH_LEAST: Final = 0.1  # smaller views wait for a proportional share of that, but at least this one
+BATCH_MIN_SHARE: Final = 0.1  # smaller views wait for a proportional share of that, but at least this one
 BATCH_MEMBERS_OF_MANY: Final = 200  # replaces ``BATCH_MEMBERS`` while many changes wait in a wide view
 RECENT_S: Final = 10.0  # each view within this time makes changes wait longer
 
@@ -252,12 +252,12 @@ class MembershipState:
         """How long ago that view was replaced; 0 if it is not remembered."""
         return self.now - self._left_at.get(digest, self.now)
 
-    def is_news(self, alive: Alive) -> bool:
+    def is_new(self, alive: Alive) -> bool:
         """Whether this statement of life would change the view. One of a revoked node never does."""
         current = self.view.members.get(alive.node_id)
         is_newer = current is None or alive.order > current.order
-        is_news = is_newer and outlives(alive, self.gone.get(alive.node_id))
-        return is_news and not self.revocation_of(alive.certificate)
+        is_new = is_newer and outlives(alive, self.gone.get(alive.node_id))
+        return is_new and not self.revocation_of(alive.certificate)
 
     def is_in_force(self, node_id: str, incarnation: int, life: int) -> bool:
         """Whether the member with that name is in this incarnation and life."""
@@ -315,7 +315,7 @@ class MembershipState:
         recent = sum(1 for at in self.installed_at if at > self.now - RECENT_S * self.settings.timeout_scale)
         wait: float = self.settings.batch_s * (2.0 if self.view.is_small_mesh else 4.0) ** recent
         members = BATCH_MEMBERS_OF_MANY if are_many and not self.view.is_small_mesh else BATCH_MEMBERS
-        return min(wait, self.settings.batch_max_s * min(max(len(self.view) / members, BATCH_LEAST), 1.0))
+        return min(wait, self.settings.batch_max_s * min(max(len(self.view) / members, BATCH_MIN_SHARE), 1.0))
 
     def _counts(self, accusation: Accusation, gone: Removal) -> bool:
         is_about = (accusation.node_id, accusation.incarnation, accusation.life) == (
@@ -357,7 +357,7 @@ class MembershipState:
         old = self.view
         self.record_departures(drop)
         new = self._store.changed(old, put, [gone.node_id for gone in drop])
-        self._tell_changes(old, put, drop)
+        self._notify_changes(old, put, drop)
         self._remember(old)
         self._history.pop(new.digest, None)
         self._left_at.pop(new.digest, None)
@@ -399,7 +399,7 @@ class MembershipState:
                 self.unverified.pop(node_id, None)
                 self.lost.pop(node_id, None)
 
-    def _tell_changes(self, old: View, put: list[Alive], drop: list[Departure]) -> None:
+    def _notify_changes(self, old: View, put: list[Alive], drop: list[Departure]) -> None:
         for gone in drop:
             before = old.members[gone.node_id]
             if gone.node_id in self.excluded:
@@ -413,7 +413,7 @@ class MembershipState:
             self.strangers.pop(gone.node_id, None)
             silent_to = len(gone.accusations)
             reason = f"{silent_to} nodes hear nothing from it" if silent_to > 1 else "nothing is heard from it"
-            has_ended = any(accusation.charge is AccusationReason.ENDED for accusation in gone.accusations)
+            has_ended = any(accusation.reason is AccusationReason.ENDED for accusation in gone.accusations)
             self.effects.append(NotifyMember(MemberEventKind.DIED, before, reason, has_ended=has_ended))
         for alive in put:
             self.lost.pop(alive.node_id, None)
@@ -465,7 +465,7 @@ HASH_BYTES: Final = 16
 MAX_ASKED: Final = 64  # records requested at once, which limits the memory that they need
 MAX_WAITING: Final = 16  # members that wait here for a record that is on its way; others are told that it is missing
 ANSWER_BYTES: Final = 1024 * 1024  # an answer is sent when it reaches this size; a single record may be larger
-PATIENCE: Final = Backoff(2.0, 32.0)  # for an answer
+REQUEST_TIMEOUT: Final = Backoff(2.0, 32.0)  # for an answer
 PRUNE_SLACK: Final = 64
 MAX_EXPECTED: Final = 1024  # joining nodes whose records are fetched before they are members
 EXPECTED_ATTEMPTS: Final = 2  # to get the record of such a node
@@ -537,13 +537,13 @@ class RecordStore:
         node_id = alive.node_id
         if node_id not in self.state.view.members and node_id not in self.wants and alive.record_hash:
             while len(self.expected) >= MAX_EXPECTED:
-                self._give_up(next(iter(self.expected)))
+                self._abandon(next(iter(self.expected)))
             self.expected[node_id] = None
             if self.records.get(node_id, (b"",))[0] != alive.record_hash:
                 self.wants[node_id] = MissingRecord(alive.record_hash, source)
                 self._queue[node_id] = None
 
-    def _give_up(self, node_id: str) -> None:
+    def _abandon(self, node_id: str) -> None:
         for known in (self.expected, self.wants, self._asked, self._queue):
             known.pop(node_id, None)
 
@@ -582,37 +582,39 @@ class RecordStore:
             if want is None or node_id in self._asked:  # the node has gone, or another hash was requested
                 continue
             self._asked[node_id] = None
-            want.deadline = self.state.now + PATIENCE.pause_s(want.attempt + 1) * self.state.settings.timeout_scale
+            want.deadline = (
+                self.state.now + REQUEST_TIMEOUT.pause_s(want.attempt + 1) * self.state.settings.timeout_scale
+            )
             self.due = min(self.due, want.deadline)
-            want.asked = self.whom_to_ask(node_id, want)
+            want.asked = self.choose_source(node_id, want)
             asked.setdefault(want.asked, []).append((node_id, want.record_hash))
-        for target, wanted in asked.items():
-            self.state.send(target, RecordRequest(tuple(wanted)))
+        for target, requested in asked.items():
+            self.state.send(target, RecordRequest(tuple(requested)))
 
-    def whom_to_ask(self, node_id: str, want: MissingRecord) -> str:
+    def choose_source(self, node_id: str, want: MissingRecord) -> str:
         state = self.state
         if want.attempt == 0 and want.source in state.view.members and want.source != state.own.node_id:
             return want.source
         # In a wide view a neighbour is asked before the record's own node, to which everybody would have to connect.
-        turn = max(1, want.attempt) if state.view.is_small_mesh or want.attempt != 1 else 2
-        return state.random.choice(state.view.neighbours(state.own.node_id)) if turn % 2 == 0 else node_id
+        attempt = max(1, want.attempt) if state.view.is_small_mesh or want.attempt != 1 else 2
+        return state.random.choice(state.view.neighbours(state.own.node_id)) if attempt % 2 == 0 else node_id
 
     def handle_timeout(self) -> None:
         """Request overdue records from other nodes."""
         now = self.state.now
         for node_id in [node_id for node_id in self._asked if self.wants[node_id].deadline <= now]:
             self._ask_another(node_id)
-        self._settle_due()
+        self._update_due()
 
     def _ask_another(self, node_id: str) -> None:
         del self._asked[node_id]
         self.wants[node_id].attempt += 1
         if node_id in self.expected and self.wants[node_id].attempt >= EXPECTED_ATTEMPTS:
-            self._give_up(node_id)
+            self._abandon(node_id)
         else:
             self._queue[node_id] = None
 
-    def _settle_due(self) -> None:
+    def _update_due(self) -> None:
         self.due = min((self.wants[node_id].deadline for node_id in self._asked), default=FOREVER)
 
     # -- messages ----------------------------------------------------------------------------------------------------
@@ -621,7 +623,7 @@ class RecordStore:
         """Send the requested records that are here now, and those on their way later. Report the others as missing."""
         answer: list[tuple[str, bytes]] = []
         size = 0
-        for node_id, record_hash in request.wanted:
+        for node_id, record_hash in request.requested:
             want = self.wants.get(node_id)
             found_hash, found = self.records.get(node_id, (b"", b""))
             if found_hash == record_hash:
@@ -658,7 +660,7 @@ class RecordStore:
                 self._ask_another(node_id)  # after further denials only the deadline counts, which grows
         for waiting, records in passed_on.items():  # together they are no larger than the message that brought them
             self.state.send(waiting, Records(tuple(records)))
-        self._settle_due()
+        self._update_due()
 
     def is_sound(self, record_hash: bytes, record: bytes) -> bool:
         """Whether the record has the hash that its node signed."""
@@ -675,10 +677,10 @@ class RecordStore:
 
 # -- spreading views ---------------------------------------------------------------------------------------------------
 
-PUSHED: Final = 4  # statements sent without a request; larger changes are announced, and sent once on request
-PULL_PATIENCE_S: Final = 1.0
+MAX_PUSHED: Final = 4  # statements sent without a request; larger changes are announced, and sent once on request
+PULL_RETRY_S: Final = 1.0
 LAG_S: Final = 2.0  # a node with an earlier view after this time has missed a change, or returned to that view
-TOLD: Final = 64  # statements sent to such a node; larger changes are announced
+MAX_CATCH_UP: Final = 64  # statements sent to such a node; larger changes are announced
 
 
 class ViewExchange:
@@ -697,8 +699,10 @@ class ViewExchange:
         """
         state = self.state
         own_id = self.state.own.node_id
-        audience = [view.relays(own_id) if source else view.neighbours(own_id) for view in (state.view, before)]
-        is_small = len(body.alive) + len(body.gone) <= PUSHED
+        audience = [
+            view.ring_neighbours(own_id) if source else view.neighbours(own_id) for view in (state.view, before)
+        ]
+        is_small = len(body.alive) + len(body.gone) <= MAX_PUSHED
         digest = state.view.digest
         size = len(state.view)
         known: ViewUpdate | ViewNotice = body if is_small else ViewNotice(digest, size)
@@ -721,7 +725,7 @@ class ViewExchange:
         if not self.state.knows(digest) or self.state.age_of(digest) > LAG_S:
             self._pull(sender, digest)
 
-    def note_no_news(self, sender: str, digest: int) -> None:
+    def handle_stale_view(self, sender: str, digest: int) -> None:
         """A requested view has nothing new, so its node lags in a view that this one never had. Tell it of this one.
 
         In a wide view its own neighbours may be unable to: it admits no connection from members that it does not know.
@@ -736,7 +740,7 @@ class ViewExchange:
         if sender not in state.view.members or state.age_of(digest) <= LAG_S:
             return
         body = state.body_from(digest)
-        is_small = len(body.alive) + len(body.gone) <= TOLD
+        is_small = len(body.alive) + len(body.gone) <= MAX_CATCH_UP
         state.send(sender, body if is_small else ViewNotice(state.view.digest, len(state.view)))
 
     def _pull(self, sender: str, digest: int) -> None:
@@ -744,8 +748,8 @@ class ViewExchange:
         if state.contact_of(sender) is None:
             return  # it cannot be asked, so there is no answer to wait for
         is_alone = len(state.view) == 1  # its request to join gets no other answer than this one
-        patience_s = PULL_PATIENCE_S if self._pulled == digest else 0.0 if is_alone else PULL_PATIENCE_S / 4
-        if self._pulled is not None and state.now - self._pulled_at < patience_s * state.settings.timeout_scale:
+        retry_s = PULL_RETRY_S if self._pulled == digest else 0.0 if is_alone else PULL_RETRY_S / 4
+        if self._pulled is not None and state.now - self._pulled_at < retry_s * state.settings.timeout_scale:
             return
         self._pulled = digest
         self._pulled_at = state.now

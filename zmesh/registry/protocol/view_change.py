@@ -39,9 +39,9 @@ class Suspect(Struct):
     heard_by: dict[str, None] = field(default_factory=dict)
     is_refuted: bool = False
 
-    def count(self, charge: AccusationReason) -> int:
+    def count(self, reason: AccusationReason) -> int:
         """The number of accusations with this charge."""
-        return sum(1 for a in self.accusations.values() if a.charge is charge)
+        return sum(1 for a in self.accusations.values() if a.reason is reason)
 
     @property
     def is_lossy(self) -> bool:
@@ -57,11 +57,11 @@ class NameConflict(Struct):
 
 
 FOREVER: Final = float("inf")
-LAST_TURN: Final = 4  # of nodes that are informed as a precaution: they act if no steward does
+LAST_RANK: Final = 4  # of nodes that are informed as a precaution: they act if no steward does
 # of ``ask_wait_s``: how long to wait after all observers have answered that the node has ended
 ENDED_SHARE: Final = 0.15
 SILENT_SHARE: Final = 0.6  # the same after they have answered that it is silent: the accused may still answer
-CROWD: Final = 4  # joins; a larger number waits until no further one arrives, and goes into one view
+BURST_SIZE: Final = 4  # joins; a larger number waits until no further one arrives, and goes into one view
 NEWCOMER_WAIT_S: Final = 0.01  # to collect joins and goodbyes in a near view; short, as a short program waits for it
 MAX_LIST: Final = 16_384
 COOLING: Final = Backoff(5.0, 80.0)  # how long a refuted accuser is ignored about that node
@@ -80,14 +80,14 @@ class ViewLeader:
         self.suspects: dict[str, Suspect] = {}
         self.conflicts: dict[str, NameConflict] = {}
         self._cooling: dict[tuple[str, str], tuple[float, float]] = {}
-        self._turn = self._asked_turn = 0
+        self._rank = self._asked_rank = 0
         self._first_at = FOREVER
         self._last_join_at = -FOREVER
         self.due = FOREVER
 
     # -- statements --------------------------------------------------------------------------------------------------
 
-    def take(self, sender: str, turn: int, statements: tuple[Statement, ...] | list[Statement]) -> None:
+    def take(self, sender: str, rank: int, statements: tuple[Statement, ...] | list[Statement]) -> None:
         """Process a proposal. Each statement is checked by itself, whoever forwarded it."""
         was_empty = not (self.alive or self.left or self.suspects)
         for statement in statements:
@@ -97,18 +97,18 @@ class ViewLeader:
                 self._take_left(statement)
             else:
                 self._take_accusation(statement)
-        self._asked_turn = turn if was_empty else min(turn, self._asked_turn)
-        is_here = sender in self.state.view.members
+        self._asked_rank = rank if was_empty else min(rank, self._asked_rank)
+        is_member = sender in self.state.view.members
         # the sender has another view, and a view of ours would diverge from it
-        turn = turn if is_here else max(turn, LAST_TURN)
-        self._turn = turn if was_empty else min(turn, self._turn)
+        rank = rank if is_member else max(rank, LAST_RANK)
+        self._rank = rank if was_empty else min(rank, self._rank)
         self._plan()
 
     def refute(self, sender: str, refutation: Refutation) -> None:
         """Process a refutation by an observer that hears the accused, or by the accused itself."""
         conflict = self.conflicts.get(refutation.node_id)
         if conflict is not None and sender == refutation.node_id:
-            self._judge_conflict(conflict, refutation.incarnation)
+            self._resolve_conflict(conflict, refutation.incarnation)
         suspect = self.suspects.get(refutation.node_id)
         if suspect is None or (suspect.alive.incarnation, suspect.alive.life) != (
             refutation.incarnation,
@@ -119,27 +119,27 @@ class ViewLeader:
             suspect.is_refuted = True
         elif self.state.is_observer(sender, refutation.node_id):
             accusation = suspect.accusations.get(sender)
-            if accusation is None or (accusation.charge is AccusationReason.LOSSY) == (
-                refutation.charge is AccusationReason.LOSSY
+            if accusation is None or (accusation.reason is AccusationReason.LOSSY) == (
+                refutation.reason is AccusationReason.LOSSY
             ):
                 suspect.accusations.pop(sender, None)
                 suspect.heard_by[sender] = None
         self._plan()
 
-    def review(self) -> None:
+    def view_changed(self) -> None:
         """Continue after a change of the view: keep unfinished work, as far as this node is still a steward.
 
         A node that is no longer a steward keeps joins and goodbyes, but is the last to act on them.
         """
         state = self.state
-        self.alive = {node_id: alive for node_id, alive in self.alive.items() if state.is_news(alive)}
+        self.alive = {node_id: alive for node_id, alive in self.alive.items() if state.is_new(alive)}
         self.left = {node_id: left for node_id, left in self.left.items() if self._is_member(left)}
         self.conflicts = {node_id: conflict for node_id, conflict in self.conflicts.items() if node_id in self.alive}
-        is_steward = state.view.is_small_mesh or state.own.node_id in state.view.leaders()
-        self.suspects = {node_id: t for node_id, t in self.suspects.items() if is_steward and self._is_open(t)}
+        is_leader = state.view.is_small_mesh or state.own.node_id in state.view.leaders()
+        self.suspects = {node_id: t for node_id, t in self.suspects.items() if is_leader and self._is_open(t)}
         is_registrar = bool(self.alive) and state.own.node_id in state.view.registrars()
         has_work = bool(self.suspects or self.left) or state.view.is_small_mesh
-        self._turn = self._asked_turn if is_registrar or (is_steward and has_work) else LAST_TURN
+        self._rank = self._asked_rank if is_registrar or (is_leader and has_work) else LAST_RANK
         self._first_at = state.now if self.alive or self.left else FOREVER
         self._plan()
 
@@ -168,7 +168,7 @@ class ViewLeader:
             if sender != state.own.node_id:
                 state.send(sender, ViewUpdate(0, 0, (), (end,)))  # the sender does not remember that this node has gone
             return
-        if not state.is_news(alive) or (known is not None and alive.order <= known.order):
+        if not state.is_new(alive) or (known is not None and alive.order <= known.order):
             return
         if len(self.alive) >= MAX_LIST or not state.verifies(alive):
             return
@@ -187,7 +187,7 @@ class ViewLeader:
         if member is None and known is None:
             self._last_join_at = state.now
 
-    def _judge_conflict(self, conflict: NameConflict, incarnation: int) -> None:
+    def _resolve_conflict(self, conflict: NameConflict, incarnation: int) -> None:
         """Process an answer from the member whose name is claimed."""
         node_id = conflict.alive.node_id
         del self.conflicts[node_id]
@@ -208,8 +208,8 @@ class ViewLeader:
             del self.alive[left.node_id]
             self.conflicts.pop(left.node_id, None)
             self.state.record_unverified(left)  # another steward may have admitted it already, or be about to
-        is_news = member is not None and member.incarnation == left.incarnation and left.node_id not in self.left
-        if is_news and self.state.verifies(left):
+        is_new = member is not None and member.incarnation == left.incarnation and left.node_id not in self.left
+        if is_new and self.state.verifies(left):
             self.left[left.node_id] = left
             self._first_at = min(self._first_at, self.state.now)
 
@@ -240,10 +240,10 @@ class ViewLeader:
     def _question_observers(self, suspect: Suspect, accusation: Accusation) -> None:
         state = self.state
         alive = suspect.alive
-        ask = SuspectQuery(alive.node_id, alive.incarnation, alive.life, accusation.charge)
+        ask = SuspectQuery(alive.node_id, alive.incarnation, alive.life, accusation.reason)
         for observer in state.view.neighbours(alive.node_id):
             if observer == state.own.node_id:
-                if self._can_refute(alive.node_id, accusation.charge):
+                if self._can_refute(alive.node_id, accusation.reason):
                     suspect.heard_by[observer] = None
             elif observer != accusation.accuser:
                 state.send(observer, ask)
@@ -254,14 +254,14 @@ class ViewLeader:
     def _plan(self) -> None:
         self.due = min(self._changes_due(), self.silent_due(), self._lossy_due())
         if self.due < FOREVER:
-            self.due += self._turn * self.state.settings.takeover_s
+            self.due += self._rank * self.state.settings.takeover_s
 
     def _changes_due(self) -> float:
         if not self.alive and not self.left:
             return FOREVER
         settings = self.state.settings
         view = self.state.view
-        are_many = len(self.alive) > CROWD
+        are_many = len(self.alive) > BURST_SIZE
         is_urgent = view.is_small_mesh and (self.left or not self.alive.keys() <= view.members.keys())
         due = self._first_at + (NEWCOMER_WAIT_S if is_urgent else self.state.batch_wait_s(are_many=are_many))
         if are_many:
@@ -311,7 +311,7 @@ class ViewLeader:
         now = state.now
         waiting = {node_id for node_id, conflict in self.conflicts.items() if conflict.until > now}
         put = [
-            a for a in self.alive.values() if state.is_news(a) and a.node_id not in dropped and a.node_id not in waiting
+            a for a in self.alive.values() if state.is_new(a) and a.node_id not in dropped and a.node_id not in waiting
         ]
         if put and self._has_changed_alone():
             put.append(state.own)  # the record of its earlier statement is gone, and a newcomer would wait for it
@@ -329,13 +329,13 @@ class ViewLeader:
         state = self.state
         own = self.state.own
         is_alone = len(state.view) == 1 and state.is_in_force(own.node_id, own.incarnation, own.life)
-        return is_alone and own.node_id not in self.alive and state.is_news(own)
+        return is_alone and own.node_id not in self.alive and state.is_new(own)
 
     def needed(self, suspect: Suspect, accusers: int) -> int:
         """The required number of accusers: a majority of the observers that answered, and at least the quorum."""
         answered = accusers + len(suspect.heard_by)
-        most = math.ceil(answered * self.state.settings.agreement)
-        return max(self.state.quorum(suspect.alive.node_id), most)
+        majority = math.ceil(answered * self.state.settings.agreement)
+        return max(self.state.quorum(suspect.alive.node_id), majority)
 
     def _is_convicted(self, suspect: Suspect) -> bool:
         if suspect.is_lossy:
@@ -384,15 +384,15 @@ class Proposals:
 
     def __init__(self, state: MembershipState, leader: ViewLeader) -> None:
         self.state = state
-        self._steward = leader
+        self._leader = leader
         self._open: dict[_Key, _OpenProposal] = {}
         self._outgoing: dict[tuple[str, int], list[Statement]] = {}  # by steward and turn; sent by ``flush``
         self.due = FOREVER
 
-    def accuse(self, alive: Alive, charge: AccusationReason) -> None:
+    def accuse(self, alive: Alive, reason: AccusationReason) -> None:
         state = self.state
         own_id = state.own.node_id
-        accusation = Accusation(own_id, alive.node_id, alive.incarnation, alive.life, charge)
+        accusation = Accusation(own_id, alive.node_id, alive.incarnation, alive.life, reason)
         self._add(("accusation", alive.node_id), signed(accusation, state.signer))
 
     def withdraw_newcomer(self, left: Left) -> None:
@@ -402,8 +402,8 @@ class Proposals:
             return
         del self._open["alive", left.node_id]
         self.state.record_unverified(left)
-        for turn, leader in enumerate(self._stewards(entry)):
-            self._outgoing.setdefault((leader, turn), []).append(left)
+        for rank, leader in enumerate(self._leaders(entry)):
+            self._outgoing.setdefault((leader, rank), []).append(left)
 
     def withdraw(self, node_id: str) -> None:
         """Tell the stewards to which a neighbour was accused that it was heard."""
@@ -412,10 +412,10 @@ class Proposals:
             return
         state = self.state
         said = entry.statement
-        refutation = Refutation(said.node_id, said.incarnation, said.life, said.charge)
-        for leader in self._stewards(entry):
+        refutation = Refutation(said.node_id, said.incarnation, said.life, said.reason)
+        for leader in self._leaders(entry):
             if leader == state.own.node_id:
-                self._steward.refute(leader, refutation)
+                self._leader.refute(leader, refutation)
             else:
                 state.send(leader, refutation)
 
@@ -425,7 +425,7 @@ class Proposals:
         if known is None or not isinstance(known.statement, Alive) or alive.order > known.statement.order:
             self._add(("alive", alive.node_id), alive)
 
-    def review(self) -> None:
+    def view_changed(self) -> None:
         """Process a change of the view: forget the proposals that it contains, and send the rest to its stewards."""
         for key, entry in list(self._open.items()):
             if self._is_done(entry.statement):
@@ -457,7 +457,7 @@ class Proposals:
             elif entry.retry_at <= now:
                 entry.attempt = (entry.attempt + 1) % MAX_ATTEMPTS
                 self._send(entry)
-        self._settle_due()
+        self._update_due()
 
     def flush(self) -> None:
         """Send the proposals collected during the present input, one message for each steward."""
@@ -465,11 +465,11 @@ class Proposals:
             return
         outgoing = self._outgoing
         self._outgoing = {}
-        for (leader, turn), statements in outgoing.items():
+        for (leader, rank), statements in outgoing.items():
             if leader == self.state.own.node_id:
-                self._steward.take(leader, turn, statements)
+                self._leader.take(leader, rank, statements)
             else:
-                self.state.send(leader, Proposal(turn, tuple(statements)))
+                self.state.send(leader, Proposal(rank, tuple(statements)))
 
     def _add(self, key: _Key, statement: Statement) -> None:
         if len(self._open) < MAX_OPEN:
@@ -477,14 +477,14 @@ class Proposals:
             self._send(entry)
 
     def _send(self, entry: _OpenProposal) -> None:
-        entry.asked = tuple(self._stewards(entry))
-        for turn, leader in enumerate(entry.asked):
-            judges_itself = self.state.view.is_small_mesh and isinstance(entry.statement, Accusation)
-            self._outgoing.setdefault((leader, 0 if judges_itself else turn), []).append(entry.statement)
-        entry.retry_at = self.state.now + self._patience_s(entry.statement)
+        entry.asked = tuple(self._leaders(entry))
+        for rank, leader in enumerate(entry.asked):
+            decides_alone = self.state.view.is_small_mesh and isinstance(entry.statement, Accusation)
+            self._outgoing.setdefault((leader, 0 if decides_alone else rank), []).append(entry.statement)
+        entry.retry_at = self.state.now + self._retry_after_s(entry.statement)
         self.due = min(self.due, entry.retry_at)
 
-    def _stewards(self, entry: _OpenProposal) -> list[str]:
+    def _leaders(self, entry: _OpenProposal) -> list[str]:
         view = self.state.view
         statement = entry.statement
         if view.is_small_mesh and isinstance(statement, Accusation):
@@ -495,10 +495,10 @@ class Proposals:
             leaders = view.leaders(entry.attempt)
         return [name for name in leaders if ("accusation", name) not in self._open]
 
-    def _patience_s(self, statement: Statement) -> float:
+    def _retry_after_s(self, statement: Statement) -> float:
         settings = self.state.settings
         if isinstance(statement, Accusation):
-            hold_s = settings.hold_s if statement.charge is not AccusationReason.LOSSY else 2 * settings.lossy_hold_s
+            hold_s = settings.hold_s if statement.reason is not AccusationReason.LOSSY else 2 * settings.lossy_hold_s
         else:
             hold_s = settings.batch_max_s + settings.takeover_s * 2
         return hold_s + settings.proposal_retry_s
@@ -506,7 +506,7 @@ class Proposals:
     def _is_done(self, statement: Statement) -> bool:
         state = self.state
         if isinstance(statement, Alive):
-            return not state.is_news(statement)
+            return not state.is_new(statement)
         if isinstance(statement, Left):
             member = state.member(statement.node_id)
             return member is None or member.incarnation != statement.incarnation
@@ -514,5 +514,5 @@ class Proposals:
             return True  # in this view, other nodes observe it
         return not state.is_in_force(statement.node_id, statement.incarnation, statement.life)
 
-    def _settle_due(self) -> None:
+    def _update_due(self) -> None:
         self.due = min((entry.retry_at for entry in self._open.values()), default=FOREVER)

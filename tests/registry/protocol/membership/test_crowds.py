@@ -43,7 +43,7 @@ from zmesh.registry.protocol.messages import (
     signed,
 )
 from zmesh.registry.protocol.view import MissingRecord, RecordStore, View, ViewStore, record_hash_of
-from zmesh.registry.protocol.view_change import LAST_TURN, Proposals, ViewLeader
+from zmesh.registry.protocol.view_change import LAST_RANK, Proposals, ViewLeader
 from zmesh.testing.environment import SimulatedSigner
 
 FOREVER = float("inf")
@@ -126,7 +126,7 @@ class _KeepsAll(ViewLeader):
 class KeepsAll(Membership):
     """The ablation: what it has heard of others' silence before the delay still counts."""
 
-    steward_type = _KeepsAll
+    leader_type = _KeepsAll
 
 
 def test_accusations_from_before_a_delay_are_forgotten() -> None:
@@ -145,7 +145,7 @@ class _ForgetsAll(ViewLeader):
 class ForgetsAll(Membership):
     """The ablation: a delay voids joins and goodbyes too, as it did once."""
 
-    steward_type = _ForgetsAll
+    leader_type = _ForgetsAll
 
 
 def after_delay(kind: type[Membership], statement: Alive | Left) -> Membership:
@@ -174,7 +174,7 @@ class _KeepsRivals(ViewLeader):
 class KeepsRivals(Membership):
     """The ablation: a later start whose predecessor was asked before the delay counts as a join like others."""
 
-    steward_type = _KeepsRivals
+    leader_type = _KeepsRivals
 
 
 def test_a_late_steward_asks_again_whether_a_name_is_taken() -> None:
@@ -302,8 +302,8 @@ def test_two_do_not_wait_for_each_others_record() -> None:
 
 
 class _AsksTheOwnerNext(RecordStore):
-    def whom_to_ask(self, node_id: str, want: MissingRecord) -> str:
-        return node_id if want.attempt == 1 else super().whom_to_ask(node_id, want)
+    def choose_source(self, node_id: str, want: MissingRecord) -> str:
+        return node_id if want.attempt == 1 else super().choose_source(node_id, want)
 
 
 class AsksTheOwnerNext(Membership):
@@ -354,7 +354,7 @@ def test_a_node_that_is_alone_asks_none_of_its_crowd_for_admission() -> None:
     seed, early = lone("seed"), lone("early")
     seed.meet(0.1, alive("early").contact)
     seed.meet(0.1, alive("host").contact)
-    seed.meet(0.1, alive("late").contact, is_in_crowd=True)
+    seed.meet(0.1, alive("late").contact, is_in_burst=True)
     seed.expect(0.1, early.own)
     assert set(targets([effect for _, effect in run(seed, 0.1, 3.0)], Hello)) == {"host"}
 
@@ -412,12 +412,12 @@ def decided_at(leader: Membership, sender: str) -> float:
 def test_a_steward_waits_for_the_view_of_the_proposing_member() -> None:
     """A newcomer may be a steward of a view before it has it; alone, it would let others into a view of its own."""
     assert decided_at(lone("n0"), "n0") < SETTINGS.takeover_s
-    assert decided_at(lone("n0"), "a member of the view to come") > LAST_TURN * SETTINGS.takeover_s
+    assert decided_at(lone("n0"), "a member of the view to come") > LAST_RANK * SETTINGS.takeover_s
 
 
 def test_one_that_does_not_wait_lets_them_into_a_view_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     """The ablation."""
-    monkeypatch.setattr(leaders, "LAST_TURN", 0)
+    monkeypatch.setattr(leaders, "LAST_RANK", 0)
     assert decided_at(lone("n0"), "a member of the view to come") < SETTINGS.takeover_s
 
 
@@ -492,7 +492,7 @@ def test_who_was_told_of_a_near_view_tells_those_beside_it_alone() -> None:
 
 def test_everyone_would_tell_all(monkeypatch: pytest.MonkeyPatch) -> None:
     """The ablation: 32 times 31 messages for each of the first views of a crowd."""
-    monkeypatch.setattr(View, "relays", View.neighbours)
+    monkeypatch.setattr(View, "ring_neighbours", View.neighbours)
     assert len(told_of_a_near_view("n1")) == 30
 
 

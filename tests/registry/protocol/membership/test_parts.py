@@ -44,8 +44,8 @@ def alive(name: str, incarnation: int = 1, life: int = 0, version: int = 1) -> A
     return signed(Alive(contact, life, version, b"", b""), SimulatedSigner(SEALS, name))
 
 
-def accusation(accuser: str, accused: Alive, charge: AccusationReason = AccusationReason.SILENT) -> Accusation:
-    unsigned = Accusation(accuser, accused.node_id, accused.incarnation, accused.life, charge)
+def accusation(accuser: str, accused: Alive, reason: AccusationReason = AccusationReason.SILENT) -> Accusation:
+    unsigned = Accusation(accuser, accused.node_id, accused.incarnation, accused.life, reason)
     return signed(unsigned, SimulatedSigner(SEALS, accuser))
 
 
@@ -485,7 +485,7 @@ def test_what_a_node_said_of_itself_while_alone_is_in_the_views_that_follow() ->
 def test_members_that_are_removed_one_after_the_other_show_a_cut_too() -> None:
     """A node that sees both sides makes views of its own, so neither side removes the other at once."""
     state = machine_in(view_of(40), ViewStore(SETTINGS.near_size)).state
-    proposals = Proposals(state, ViewLeader(state, lambda node_id, charge: False))
+    proposals = Proposals(state, ViewLeader(state, lambda node_id, reason: False))
     own = SelfState(state, proposals, FailureDetector(state, proposals))
     lost = [Removal(f"n{number}", 1, 0, ()) for number in range(1, 9)]
     state.install([], lost[:3])

@@ -98,12 +98,12 @@ def test_a_record_is_fetched_from_whoever_told_of_it_and_taken() -> None:
 def test_records_told_of_at_once_are_asked_for_at_once_and_no_more_than_so_many() -> None:
     pair = Pair(others=31)
     asked = fetches(pair.tell(*(alive(f"n{number}", NEW, 2) for number in range(2, 32))))
-    assert [(target, len(fetch.wanted)) for target, fetch in asked] == [("n1", 30)]
+    assert [(target, len(fetch.requested)) for target, fetch in asked] == [("n1", 30)]
     many = Pair(others=200)
     asked = fetches(many.tell(*(alive(f"n{number}", NEW, 2) for number in range(2, 201))))
-    assert [len(fetch.wanted) for _, fetch in asked] == [MAX_ASKED]
+    assert [len(fetch.requested) for _, fetch in asked] == [MAX_ASKED]
     more = fetches(many.take("n1", Records(tuple((f"n{number}", NEW) for number in range(2, 12)))))
-    assert [len(fetch.wanted) for _, fetch in more] == [10]
+    assert [len(fetch.requested) for _, fetch in more] == [10]
 
 
 def test_who_has_it_not_is_not_waited_for() -> None:

@@ -218,7 +218,7 @@ class _DeafToTheAccused(ViewLeader):
 
 
 class DeafToTheAccused(Membership):
-    steward_type = _DeafToTheAccused
+    leader_type = _DeafToTheAccused
 
 
 class _NoRefutation(SelfState):
@@ -227,7 +227,7 @@ class _NoRefutation(SelfState):
 
 
 class NoRefutation(Membership):
-    own_membership_type = _NoRefutation
+    self_state_type = _NoRefutation
 
 
 class _NoSelfDoubt(FailureDetector):
@@ -255,7 +255,7 @@ class _NoBatches(ViewLeader):
 
 
 class NoBatches(Membership):
-    steward_type = _NoBatches
+    leader_type = _NoBatches
 
 
 class _NoPenance(SelfState):
@@ -264,7 +264,7 @@ class _NoPenance(SelfState):
 
 
 class NoPenance(Membership):
-    own_membership_type = _NoPenance
+    self_state_type = _NoPenance
 
 
 class _BlindToCuts(SelfState):
@@ -272,7 +272,7 @@ class _BlindToCuts(SelfState):
 
 
 class BlindToCuts(Membership):
-    own_membership_type = _BlindToCuts
+    self_state_type = _BlindToCuts
 
 
 class _LongPenance(SelfState):
@@ -281,11 +281,11 @@ class _LongPenance(SelfState):
 
 
 class LongPenance(Membership):
-    own_membership_type = _LongPenance
+    self_state_type = _LongPenance
 
 
 class _NoLosses(FailureDetector):
-    def review_losses(self) -> None:
+    def check_losses(self) -> None:
         pass
 
 

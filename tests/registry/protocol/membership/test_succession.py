@@ -153,16 +153,16 @@ def test_scenario(name: str, settings: MembershipSettings) -> None:
 
 
 class _NeverRenumbered(IncarnationBumper):
-    def ask_for_number(self, above: int) -> bool:
+    def request_incarnation(self, above: int) -> bool:
         return False
 
 
 class _StaysAsItIs(SelfState):
-    renumbering_type = _NeverRenumbered
+    bumper_type = _NeverRenumbered
 
 
 class StaysAsItIs(Membership):
-    own_membership_type = _StaysAsItIs
+    self_state_type = _StaysAsItIs
 
 
 class _TellsOfTheLiving(MembershipState):

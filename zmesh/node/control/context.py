@@ -1,0 +1,39 @@
+"""What the parts of the control thread share."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+
+import zmq
+from msgspec import Struct
+
+from zmesh.base.config import MembershipSettings, Timings
+from zmesh.base.incidents import IncidentLog
+from zmesh.node.control.admission import AllowList
+from zmesh.node.control.connections import (
+    ControlLinks,
+    Reactor,
+)
+from zmesh.security import Identity, Verifier
+from zmesh.transport.interfaces import SharedPlaneState
+
+
+class ControlContext(Struct, frozen=True, kw_only=True):
+    """The identity, settings and services that the parts of the control thread work with.
+
+    ``ControlLoop`` creates one context, and passes it to each part. The context holds no protocol state.
+    """
+
+    zmq_context: zmq.Context[zmq.Socket[bytes]]
+    identity: Identity
+    verifier: Verifier
+    timings: Timings
+    settings: MembershipSettings  # derived from ``timings``
+    random: random.Random
+    clock: Callable[[], float]  # monotonic, in seconds
+    reactor: Reactor
+    links: ControlLinks
+    allowed: AllowList
+    incidents: IncidentLog
+    plane_state: SharedPlaneState  # shared with the data plane, on another thread

@@ -1,0 +1,95 @@
+"""Reports one-way connectivity: a peer that reaches this node, but cannot be dialled."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Mapping
+from typing import Final
+
+from zmesh.base.config import PORTS_PER_NODE
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.model import now_ms
+from zmesh.base.records import (
+    Contact,
+    addresses_of,
+)
+from zmesh.node.control.context import ControlContext
+from zmesh.transport.interfaces import ControlAddress
+
+GRACE_S: Final = 5.0  # for a node that cannot be dialled to find a relay, before that is reported
+HEARD_MS: Final = 1500  # a node heard within this time is alive: a handshake takes longer than this to fail
+# Of silence, after which a report ends. A node that gets no answer from this one leaves and rejoins again and again.
+GONE_MS: Final = 60_000
+MAX_UNREACHED: Final = 256
+
+
+class OneWayDetector:
+    """Begins and ends the incident ``ONE_SIDED``, which usually means a firewall or a NAT in front of the peer.
+
+    A peer that cannot be dialled may simply have stopped, so it is reported only while its frames still arrive. A
+    peer that may be about to find a relay gets a grace period first.
+    """
+
+    def __init__(
+        self, context: ControlContext, heard_ms: Mapping[str, int], why_not_dialled: Callable[[Contact], str]
+    ) -> None:
+        """``heard_ms`` has the time of each node's last frame. The ``MembershipDriver`` keeps it up to date."""
+        self._links = context.links
+        self._incidents = context.incidents
+        self._clock = context.clock
+        self._timeout_scale = context.settings.timeout_scale
+        self._heard_ms = heard_ms
+        self._why_not_dialled = why_not_dialled
+        self._suspects: dict[str, tuple[float, Contact]] = {}  # the nodes in their grace period, and since when
+        self._left_at_ms: dict[str, int] = {}  # when nodes have last left
+
+    def suspect(self, contact: Contact) -> bool:
+        """Begin the node's grace period, which ``reconcile`` ends. Returns False if too many nodes have one."""
+        if len(self._suspects) >= MAX_UNREACHED:
+            return False
+        self._suspects.setdefault(contact.node_id, (self._clock(), contact))
+        return True
+
+    def report(self, contact: Contact) -> None:
+        """Report a node that cannot be dialled, if it is heard, and not only by its last frames before it left."""
+        node_id = contact.node_id
+        first = contact.introduction_port
+        if self._heard_ms.get(node_id, 0) < now_ms() - HEARD_MS:
+            return
+        if self._left_at_ms.get(node_id, 0) > now_ms() - 2 * HEARD_MS:  # its next start may have no relay yet
+            return
+        host = next((host for host, _ in addresses_of(contact)), "any address")
+        reason = self._why_not_dialled(contact) or (
+            f"{node_id} reaches this node, but does not answer at {host}: open its ports {first} to "
+            f"{first + PORTS_PER_NODE - 1} in the firewall of its machine. If it is behind a NAT and runs an earlier "
+            "version of zmesh, update it"
+        )
+        self._incidents.begin(IncidentKind.ONE_SIDED, source=node_id, reason=reason)
+
+    def answered(self, node_id: str, route: ControlAddress) -> None:
+        """Handle a node that has answered a handshake at ``route``."""
+        if route.path.relay:  # a relay leads to all its ports; in a wide mesh, no control connection may follow
+            self._suspects.pop(node_id, None)
+        self._incidents.end(IncidentKind.ONE_SIDED, source=node_id)
+
+    def member_gone(self, node_id: str, *, has_left: bool, has_ended: bool) -> None:
+        """Handle a member that has died or left. ``has_ended``: see ``MemberEvent``."""
+        if has_left:
+            self._left_at_ms[node_id] = now_ms()
+        if has_ended:
+            self._incidents.end(IncidentKind.ONE_SIDED, source=node_id)
+
+    def forget(self, node_id: str) -> None:
+        """Forget when the node has left."""
+        self._left_at_ms.pop(node_id, None)
+
+    def reconcile(self, now: float, members: Container[str]) -> None:
+        """Report the nodes whose grace period is over, and end the reports about nodes that are long gone."""
+        for node_id, (since, contact) in list(self._suspects.items()):
+            if self._links.connected_route(node_id) is not None:
+                del self._suspects[node_id]
+            elif now - since > GRACE_S * self._timeout_scale:
+                del self._suspects[node_id]
+                self.report(contact)
+        for node_id in self._incidents.sources(IncidentKind.ONE_SIDED):
+            if node_id not in members and self._heard_ms.get(node_id, 0) < now_ms() - GONE_MS:
+                self._incidents.end(IncidentKind.ONE_SIDED, source=node_id)

@@ -1,0 +1,153 @@
+"""Stores the authority's rulings on this machine, and puts them into effect.
+
+A ruling is a signed entry of the mesh's revocation list: a revocation, a reinstatement, a change of roles, or a policy.
+``zmesh.registry.protocol.ruling_gossip`` spreads them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import TypeVar
+
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.records import (
+    Alive,
+)
+from zmesh.errors import KeystoreError, ProtocolViolation
+from zmesh.node.control.context import ControlContext
+from zmesh.registry.control_events import ControlNotice, PolicyNotice, RolesNotice
+from zmesh.security import Verifier
+from zmesh.security.policy.signed import PolicyOrder
+from zmesh.security.protocol.rulings import Standing
+from zmesh.security.rulings_file import Rulings
+
+T = TypeVar("T")
+
+
+class MemberRulings:
+    """Implements ``RulingKeeper``: the authority's rulings for the membership protocol."""
+
+    def __init__(self, rulings: Rulings, verifier: Verifier, own: str, incidents: IncidentLog) -> None:
+        self._rulings = rulings
+        self._verifier = verifier
+        self._own = own
+        self._incidents = incidents
+        self.revocation_of = verifier.revocation_of
+        self.data = rulings.data
+        self.role_changes = rulings.role_changes
+        self._is_stored = True
+
+    @property
+    def digest(self) -> int:
+        return self._rulings.digest
+
+    def merge(self, rulings: Iterable[bytes]) -> tuple[bytes, ...]:
+        """Merge and store rulings from other nodes. They take effect even if the disk fails."""
+        new_rulings = self._rulings.merge(rulings, self._refused)
+        if new_rulings:
+            self._store()
+        return new_rulings
+
+    def _store(self) -> None:
+        try:
+            self._rulings.store()
+        except KeystoreError as error:
+            self._is_stored = False
+            reason = f"revocations, roles and the policy hold here only until a restart: {error}"
+            self._incidents.begin(IncidentKind.RULINGS_NOT_STORED, source=self._own, reason=reason)
+        else:
+            self._is_stored = True
+            self._incidents.end(IncidentKind.RULINGS_NOT_STORED, source=self._own)
+
+    def revoked(self) -> set[str]:
+        """The known names of revoked machines."""
+        return {each.name for each in self._rulings.in_force() if each.standing is Standing.REVOKED} - {""}
+
+    def policy_in_force(self) -> PolicyOrder | None:
+        """The newest policy that this machine knows."""
+        return self._rulings.policy.order if self._rulings.policy is not None else None
+
+    def refresh(self) -> tuple[bytes, ...]:
+        """The rulings that other processes of this machine have stored since the last call.
+
+        Also stores those that the disk has refused before.
+        """
+        if self._is_stored:
+            return self._try_storing(self._rulings.refresh) or ()
+        before = set(self.data())
+        self._store()  # which reads the file first
+        return tuple(data for data in self.data() if data not in before)
+
+    def note_members(self, members: Iterable[Alive]) -> None:
+        """Record that these nodes are members now."""
+        certificates = {alive.node_id: alive.certificate for alive in members}
+        self._try_storing(lambda: self._rulings.note_members(certificates))
+
+    def _refused(self, violation: ProtocolViolation) -> None:
+        reason = f"a ruling was dropped: {violation}"
+        self._incidents.report(IncidentKind(violation.reason), source=self._own, reason=reason)
+
+    def _try_storing(self, action: Callable[[], T]) -> T | None:
+        try:
+            return action()
+        except KeystoreError as error:
+            reason = f"revocations could not be stored: {error}"
+            self._incidents.report(IncidentKind.RULINGS_NOT_STORED, source=self._own, reason=reason)
+            return None
+
+
+class RulingEnforcer:
+    """Puts new rulings into effect: expels revoked nodes, and reports reinstatements, roles and the policy.
+
+    It remembers what it has reported, so each change is reported once.
+    """
+
+    def __init__(
+        self, context: ControlContext, rulings: MemberRulings, notify: Callable[[ControlNotice], None]
+    ) -> None:
+        self._allowed = context.allowed
+        self._verifier = context.verifier
+        self._incidents = context.incidents
+        self._rulings = rulings
+        self._notify = notify
+        self._revoked = rulings.revoked()
+        # The process has read the policy and the roles itself at its start.
+        self._reported_policy = rulings.policy_in_force()
+        self._reported_roles = rulings.role_changes()
+        self.applied_digest = rulings.digest  # of the rulings that are in effect; read by other threads
+
+    def apply(self) -> None:
+        """Apply the rulings that have arrived since the last call."""
+        self._report_reinstated()
+        self._expel_revoked()
+        self._report_roles()
+        self._report_policy()
+        self.applied_digest = self._rulings.digest
+
+    def _report_reinstated(self) -> None:
+        """Report reinstated machines. Later changes of the same machine are reported again."""
+        before = self._revoked
+        self._revoked = self._rulings.revoked()
+        for name in sorted(before - self._revoked):
+            self._incidents.report(IncidentKind.REINSTATED, source=name, reason=f"{name} may be in the mesh again")
+            self._incidents.settle(IncidentKind.REVOKED, name)
+        for name in self._revoked - before:
+            self._incidents.settle(IncidentKind.REINSTATED, name)
+
+    def _expel_revoked(self) -> None:
+        for admitted in self._allowed.all():
+            if reason := self._verifier.revocation_of(admitted.certificate):
+                self._allowed.expel(admitted.node_id, reason)
+
+    def _report_roles(self) -> None:
+        changes = self._rulings.role_changes()
+        if changes != self._reported_roles:
+            self._reported_roles = changes
+            self._notify(RolesNotice(changes))
+
+    def _report_policy(self) -> None:
+        """Report a new policy, before any node that has sent it is admitted."""
+        order = self._rulings.policy_in_force()
+        if order != self._reported_policy and order is not None:
+            self._reported_policy = order
+            self._notify(PolicyNotice(order))
