@@ -1,1 +1,29 @@
-"""Component: messages between agents, to one, to groups and to all, with answers, streams and receipts."""
+"""Message passing: how a payload gets from one agent to another, on this node or on a peer.
+
+An *agent* is an addressable actor. What it sends is appended to an *outbox*, which numbers each message as a *record*.
+Once per tick of the event loop, the outbox is flushed as one *frame* over the *link* to the receiver's node. That node
+acknowledges the frame and puts its messages into the receiver's *mailbox*, which calls the handler. Flow control is by
+*credit*: a sender may be only one window of bytes ahead of the handlers, so a slow receiver causes backpressure instead
+of unbounded queues. Requests, streams, groups and durable messages are built on this path.
+
+Modules:
+
+- ``agent``: the public ``Agent``, and ``AgentManager``, which owns the agents of a node. Start reading here.
+- ``outbox``: the send buffer, routes, and the message objects that handlers receive.
+- ``pending_requests``: requests that await a reply, and deadline propagation.
+- ``context``: ``NodeContext``, the clocks, limits and counters that all messaging code shares.
+- ``validation``: checks of users' arguments.
+- ``losses``: accounting for messages that were not delivered or not handled.
+- ``explain``: ``AgentNetwork.why``, which finds out what happened to a message.
+- ``tracing``: OpenTelemetry spans and trace propagation.
+
+Packages:
+
+- ``protocol``: wire formats and state machines, without I/O.
+- ``links``: sessions with peers, and the dispatch of incoming records.
+- ``mailboxes``: queues of received messages, and the execution of handlers.
+- ``routes``: load balancing among the agents with a capability.
+- ``rpc``: requests, streamed replies, failover and concurrency slots.
+- ``groups``: publish/subscribe, queue groups and broadcasts.
+- ``durable``: messages that survive restarts.
+"""

@@ -1,11 +1,9 @@
-"""``Agent``, the handle with which a program sends, requests, publishes and receives, and ``AgentManager``, which owns
-the
-agents of a node.
+"""``Agent``, the handle with which a program sends and receives, and ``AgentManager``, which owns a node's agents.
 
 The path of a message: ``Agent.send`` appends it to the outbox of its route, which numbers it. Nothing more is needed
-while the route is known (``messaging/routes/cache.py``) and there is credit. Otherwise ``Agent.send`` calls
-``AgentManager.send``, which finds the route and waits for credit. The outbox (``messaging/outbox.py``) is flushed once
-in each turn of the event loop.
+while the route is cached (``routes/cache.py``) and there is credit. Otherwise ``Agent.send`` calls
+``AgentManager.send``, which finds the route and waits for credit. The outbox (``outbox.py``) is flushed once per tick
+of the event loop.
 """
 
 from __future__ import annotations
@@ -87,6 +85,10 @@ SYSTEM_AGENT: Final = 0  # the sender of messages from the network itself
 class Agent:
     """An addressable actor on this node, made by ``AgentNetwork.register_agent``.
 
+    An agent has an id, by which any agent of the mesh can reach it, and a mailbox, in which its messages wait for its
+    handler. It can ``send`` a message, ``request`` an answer, ``stream`` an answer in items, and ``publish`` to a
+    group.
+
     Without a handler, iterate: ``async for message in agent``, and answer requests with ``await agent.reply(message,
     ...)``.
     """
@@ -162,6 +164,7 @@ class Agent:
         except TypeError:  # a list has no hash
             check_destination(to)
             raise
+        # One condition with assignments: each attribute is read once, and only if the checks before it have passed.
         if (
             route is not None
             and priority is route.priority
@@ -206,7 +209,8 @@ class Agent:
         settings = _USUAL
         on_progress = None
         if options or priority is not _NORMAL:
-            check_progress(on_progress := options.pop("on_progress", None))
+            on_progress = options.pop("on_progress", None)
+            check_progress(on_progress)
             settings = settings_of(_REQUEST, priority, options)
         if timeout_s is None:
             timeout_s = self._timeout_s if settings.idle_s == inf else inf
@@ -217,12 +221,13 @@ class Agent:
         if type(payload) is not bytes or len(payload) > self._max_bytes:
             payload = checked_payload(payload, self._max_bytes)
         is_followed = on_progress is not None or settings.idle_s < inf
+        # The hot path. This is ``Requester.ask`` inlined, because its coroutine costs a twentieth of a request.
         if (
             type(to) is int
             and not is_followed
             and (request := requester.open_at_once(to, payload, settings, timeout_s))
         ):
-            try:  # all that ``ask`` would do here, whose coroutine costs a twentieth of a request
+            try:
                 return await request.future
             except CancelledError:
                 requester.requests.give_up(request)
@@ -254,7 +259,7 @@ class Agent:
         cancelled when the reader stops. If it raises, the reader first gets the items that it has yielded.
 
         ``timeout_s`` limits the whole stream, also the reading of items that wait; None sets no limit.
-        ``idle_timeout_s`` limits the time without an item or another sign of work; it is
+        ``idle_timeout_s`` limits the time without an item or another keepalive; it is
         ``NetworkConfig.request_timeout_s`` unless given. When either runs out, the stream ends with ``RequestTimeout``.
 
         If the handler's node is lost, the stream ends with ``PeerLost``. With ``resume`` it continues instead, if the
@@ -303,7 +308,7 @@ class Agent:
 
         With ``durable``, this machine's disk has a copy for each member, and one for each queue, when this returns.
         Each copy is delivered like a message sent with ``send(..., durable=True)``. Absent members get theirs too, if
-        they were in the group when this node last had news of it, and have not left since. ``Receipt.handled`` waits
+        they were in the group when this node last heard from them, and have not left since. ``Receipt.handled`` waits
         for all of them. If the message is sealed too, absent members get a copy only while this node still lists
         theirs. A durable message has up to 1 MiB. Raises ``JournalError`` as well, and ``UnknownAgent`` if the message
         has no receiver.
@@ -540,7 +545,12 @@ def _in_span(send: Sending[Given]) -> Sending[Given]:
 
 
 class AgentManager:
-    """Owns the agents of this node, and finds the routes for what they send."""
+    """Owns the agents of this node, and finds the routes for what they send.
+
+    ``Agent`` has only the fast paths, which use a cached route and never wait. All other sends come here: the first
+    message to a destination, and messages that are large, sealed, durable, traced or must wait for credit. The manager
+    also announces its agents to the registry, and discards all cached routes when the mesh changes.
+    """
 
     def __init__(
         self,
@@ -598,7 +608,7 @@ class AgentManager:
         self._full_mailboxes.on_full.append(self._on_mailbox_full)
         runtime.access.on_sender.append(self._remember_sender)
 
-    # -- agents ------------------------------------------------------------------------------------------------------
+    # -- agents --------------------------------------------------------------------------------------------------------
 
     def register(
         self,
@@ -784,7 +794,7 @@ class AgentManager:
         for agent in self.routing:
             agent.forget_route(agent_id)
 
-    # -- point to point ----------------------------------------------------------------------------------------------
+    # -- point to point ------------------------------------------------------------------------------------------------
 
     async def send_traced(
         self,
@@ -1056,7 +1066,8 @@ class AgentManager:
             return self.local
         node_id = self._home_of(agent_id)
         if node_id is None:
-            reason = f": {why}" if (why := self._registry.table.why_missing()) else ""
+            why = self._registry.table.why_missing()
+            reason = f": {why}" if why else ""
             raise UnknownAgent(f"agent {agent_id!r} is not on any node known to this one{reason}")
         return self._links.link_to_incarnation(node_id, self._registry.incarnation_of(node_id))
 
@@ -1090,7 +1101,7 @@ class AgentManager:
     def _is_current(self, outbox: Outbox) -> bool:
         return outbox is self.local or outbox in self._links.all()
 
-    # -- the end -----------------------------------------------------------------------------------------------------
+    # -- the end -------------------------------------------------------------------------------------------------------
 
     def close(self, error: NetworkError) -> None:
         """Close all agents, because the node leaves."""

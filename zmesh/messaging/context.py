@@ -20,11 +20,16 @@ from zmesh.security.policy.enforcer import AccessControl, EmptyDirectory
 from zmesh.transport.interfaces import Transports
 
 SDK: Final = "opentelemetry.sdk.trace"
-PROVIDER_S: Final = 10.0  # after its import, until a provider is looked for only at each pulse
+PROVIDER_S: Final = 10.0  # after the SDK's import; later, a provider is checked for only once per idle interval
 
 
 class NodeContext:
-    """The state that all message code of a node shares. Used on the loop's thread."""
+    """The services that all messaging code of a node shares. Used on the loop's thread.
+
+    Components get one ``NodeContext``, by convention under the name ``runtime``, instead of a dozen arguments. It has
+    the node's identity, the event loop, clocks, timers, limits, the access policy, counters and the loss log. Because
+    time and sockets come only from here, the same code runs on real sockets and in the simulator.
+    """
 
     def __init__(
         self,
@@ -74,7 +79,7 @@ class NodeContext:
         return self.wall_ns() // 1_000_000
 
     def with_min_wait(self, wait_s: float) -> float:
-        """How long to wait for an answer that usually gets ``wait_s``: longer if the timings ask for patience."""
+        """The timeout for an answer that usually gets ``wait_s``, raised to the configured ``least_wait_s``."""
         return max(wait_s, self.least_wait_s)
 
     def set_incarnation(self, incarnation: int) -> None:
@@ -84,15 +89,16 @@ class NodeContext:
     # -- background work -----------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start the alarms."""
+        """Start the timers."""
         self.tracing.detect_provider()
         self.timers.add(self._check_for_tracer)
         self.timers.start()
 
     def _check_for_tracer(self, now: float) -> float:
-        """OpenTelemetry announces no new provider. A program that has just imported its SDK is about to set one.
+        """Poll for a tracer provider, because OpenTelemetry does not announce one. Returns when to poll again.
 
-        That says nothing of a simulated program, which shares its process: there an import must not move any timer.
+        A program that has just imported the SDK is about to set a provider, so it is polled more often. A simulated
+        program is not: it shares its process, and an import must not move any of its timers.
         """
         self.tracing.detect_provider()
         if SDK in sys.modules and not self.tracing.has_spans and not getattr(self.loop, "is_simulated", False):

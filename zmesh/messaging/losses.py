@@ -29,7 +29,11 @@ USERS_KINDS: Final = frozenset(
 
 
 class Losses:
-    """Counts every loss of this node, and enters it in the ledger. No other code does."""
+    """Counts every loss of this node, and enters it in the loss log.
+
+    No message is dropped silently: all code that drops one calls this class, with the cause. The counters, the log,
+    receipts and ``AgentNetwork.why`` therefore agree.
+    """
 
     def __init__(self, node_id: str, statistics: Counters, wall_ms: Callable[[], int]) -> None:
         self.log = LossLog()
@@ -57,7 +61,7 @@ class Losses:
         ``from_node`` and ``to_node`` are this node unless given. ``ids`` are message ids that users chose.
         """
         counter = f"lost_{cause}"
-        if hasattr(self._statistics, counter):  # ``Statistics`` takes the later causes from the ledger
+        if hasattr(self._statistics, counter):  # ``Statistics`` takes the later causes from the loss log
             setattr(self._statistics, counter, getattr(self._statistics, counter) + count)
         here = self._node_id
         loss = Loss(
@@ -80,7 +84,7 @@ class Losses:
     def record_received(
         self, cause: LossCause, messages: Sequence[ReceivedMessage], to_agent: int, detail: str = ""
     ) -> None:
-        """Record the loss of consecutive messages of one run, for an agent of this node."""
+        """Record the loss of consecutive messages of one record group, for an agent of this node."""
         if self.watched:
             self.watched.lost(messages, cause, shortened(detail))
         first = messages[0]
@@ -115,7 +119,7 @@ class Losses:
 
 
 def messages_among(records: Iterable[tuple[int, RecordGroup]]) -> list[tuple[int, int, int | None, int | None]]:
-    """The users' messages among these runs, each with the number of its first record.
+    """The users' messages among these record groups, each with the number of its first record.
 
     They are returned as ranges: the first number, the count, the sender and the receiver. A sender or receiver that
     differs within the range is None.
@@ -190,7 +194,7 @@ class Undeliverable:
         self._logged: dict[int, None] = {}
 
     def take(self, outbox: Outbox, record_group: RecordGroup, first: int) -> None:
-        """Drop a run whose first record is numbered ``first``, because its agent is not here."""
+        """Drop a record group whose first record is numbered ``first``, because its agent is not here."""
         if record_group.to_agent not in self._logged and len(self._logged) < MAX_LOGGED:
             self._logged[record_group.to_agent] = None
             logger.warning(
@@ -202,7 +206,7 @@ class Undeliverable:
     def refuse(
         self, outbox: Outbox, record_group: RecordGroup, first: int, cause: LossCause, error_type: str, text: str
     ) -> None:
-        """Drop a run, and answer its requests with this error."""
+        """Drop a record group, and answer its requests with this error."""
         self._losses.record(
             cause,
             outbox.origin.id_prefix,

@@ -115,7 +115,8 @@ class SendQueue(ABC):
                 return
             if not ticket:
                 ticket = self._ticket = self._ticket + 1
-            # A sender may be woken, and find that others have used up the credit. Then it keeps its place in the queue.
+            # A sender may be woken, and find that others have used up the credit. Then it keeps its position in the
+            # queue.
             await self._wait_for_credit(WaitingSender(priority, mailbox, size, ticket))
 
     def may_pass(self, mailbox: int | None, *, is_woken: bool) -> bool:
@@ -176,7 +177,7 @@ class SendQueue(ABC):
 
 
 class WaitingSender:
-    """A sender that waits: for credit, for its turn to send a large message, or for a full mailbox."""
+    """A sender that waits: for credit, for the lock on large messages, or for a full mailbox."""
 
     __slots__ = ("future", "held_by", "mailbox", "priority", "size", "ticket")
 
@@ -189,12 +190,12 @@ class WaitingSender:
         self.held_by: FullMailbox[WaitingSender] | None = None  # the full mailbox that it waits for, or has waited for
 
     async def wait(self) -> None:
-        """Wait until it may go on."""
+        """Wait until it may continue."""
         try:
             await self.future
         except asyncio.CancelledError:
             if self.held_by is not None and not self.future.cancelled():
-                _wake_all(self.held_by.give_back())  # it was let go on, and does not send
+                _wake_all(self.held_by.give_back())  # it was released, but sends nothing
             raise
 
     def is_over(self) -> bool:
@@ -203,7 +204,10 @@ class WaitingSender:
 
 
 class Route:
-    """The fields that all records of a run share. A route is resolved once, and cached until the mesh changes."""
+    """The fields that all records of a record group share.
+
+    A route is resolved once, and cached until the mesh changes.
+    """
 
     __slots__ = (
         "from_agent",
@@ -236,10 +240,10 @@ class Route:
         self.priority = priority
         self.ttl_ms = ttl_ms
         self.trace = trace
-        self.payloads: list[bytes] | None = None  # of this route's open run, if it has one
+        self.payloads: list[bytes] | None = None  # of this route's open record group, if it has one
 
     def copy(self) -> Route:
-        """A route with the same fields, and without an open run."""
+        """A route with the same fields, and without an open record group."""
         fields = self.message_type, self.priority, self.ttl_ms, self.trace
         return Route(self.outbox, self.kind, self.to_agent, self.from_agent, *fields)
 
@@ -259,7 +263,7 @@ class OpenRequest(Struct, eq=False):
 
     future: Future[AgentMessage]
     route: Route
-    deadline: float  # by the plane's clock
+    deadline: float  # by the node's clock
     timeout_s: float
     number: int = 0  # of its record; ask ``Outbox.number_of``
     offset: int | None = None  # at which a stream begins
@@ -268,7 +272,7 @@ class OpenRequest(Struct, eq=False):
 
 Label = tuple[str, int]  # the message id and the time (ms since the epoch) that a user gave a message
 LABEL_OVERHEAD_BYTES: Final = 12  # in a frame: the timestamp, and the header of the id
-TRACE_OVERHEAD_BYTES: Final = 64  # the names of the headers, and the run that they need
+TRACE_OVERHEAD_BYTES: Final = 64  # the names of the headers, and the record group that they need
 # Looked up once: they are on the hot path.
 REQUEST = Kind.REQUEST
 REPLY = Kind.REPLY
@@ -278,13 +282,14 @@ WATCH = Kind.WATCH
 
 
 class Outbox(SendQueue):
-    """Records that wait for the next flush, and the delivery status of those that were sent.
+    """The send buffer for one destination node, and the delivery status of the records that were sent.
 
-    ``next_record`` is the number that the next record gets.
+    Each appended payload is a *record* with a number; ``next_record`` is the next one. Consecutive records with the
+    same ``Route`` share a ``RecordGroup``, so their header is encoded once.
 
-    A run of its own costs both nodes more than the request in it. So requests that follow each other are gathered in
-    one run for each agent, however their agents alternate. They get their numbers when anything else is appended, or
-    at the flush. The requests to one agent keep their order, and none passes a record of another kind.
+    A record group of its own costs both nodes more than the request in it. So consecutive requests are gathered in one
+    record group for each agent, however their agents alternate. They get their numbers when anything else is appended,
+    or at the flush. The requests to one agent keep their order, and none passes a record of another kind.
     """
 
     __slots__ = (
@@ -326,15 +331,15 @@ class Outbox(SendQueue):
         self._about: Route | None = None  # the route that ``append_about`` used last
         self.record_groups: list[RecordGroup] = []
         self.correlations: list[int] = []
-        self._ids: list[str] = []  # with ``_timestamps``: the columns of the last run whose messages have labels
+        # With ``_timestamps``: the columns of the last record group whose messages have labels.
+        self._ids: list[str] = []
         self._timestamps: list[int] = []
         self.next_record = 1
         self.requests: dict[int, OpenRequest] = {}  # by number; ``end_record_group`` adds those that are gathered
-        self._gathered: list[list[OpenRequest]] = []  # those of the last runs, which have no numbers yet
+        self._gathered: list[list[OpenRequest]] = []  # those of the last record groups, which have no numbers yet
         self._gathered_from = 0  # the number that the first of them gets
-        self._gathering: dict[
-            int, tuple[Route, RecordGroup, list[OpenRequest]]
-        ] = {}  # by agent: the last of these runs
+        # By agent: the last of these record groups.
+        self._gathering: dict[int, tuple[Route, RecordGroup, list[OpenRequest]]] = {}
         self.loads: dict[int, int] = {}  # how busy agents of the other side were when they last answered
         self.earliest_deadline = inf  # no request in ``requests`` ends before it
         self.times_forgotten = 0  # how often the other side has given up its session, and with it the answers it owed
@@ -362,7 +367,7 @@ class Outbox(SendQueue):
     def add_request(self, request: OpenRequest, payload: bytes) -> None:
         """Add a request of at most ``INLINE_BYTES``. The caller has checked that there is budget.
 
-        It is sent at once if no other request waits for an answer. Otherwise more are likely to follow in this turn of
+        It is sent at once if no other request waits for an answer. Otherwise more are likely to follow in this tick of
         the loop, and a frame of its own would cost more than the delay. (Requests that are sent one by one are also
         answered one by one, so they would never share a frame again.)
         """
@@ -419,15 +424,20 @@ class Outbox(SendQueue):
                 request.number = number
                 known[number] = request
                 number += 1
-        for requests in self._gathered if number < self.next_record else ():
-            route = requests[0].route
-            for kind in (WATCH, Kind.CREDIT):
-                found = {one.number: payload for one in requests for its, payload in one.options if its is kind}
-                if found:
-                    fields = route.to_agent, route.from_agent, route.message_type, route.priority
-                    self.record_groups.append(RecordGroup(kind, *fields, 0, list(found.values()), list(found)))
+        if number < self.next_record:  # the remaining numbers were reserved for options
+            for requests in self._gathered:
+                self._add_options(requests)
         self._gathered.clear()
         self._gathering.clear()
+
+    def _add_options(self, requests: list[OpenRequest]) -> None:
+        """Add the WATCH and CREDIT records of numbered requests that share a route."""
+        route = requests[0].route
+        for kind in (WATCH, Kind.CREDIT):
+            found = {one.number: payload for one in requests for its, payload in one.options if its is kind}
+            if found:
+                fields = route.to_agent, route.from_agent, route.message_type, route.priority
+                self.record_groups.append(RecordGroup(kind, *fields, 0, list(found.values()), list(found)))
 
     def append_reply(self, route: Route, correlation: int, payload: bytes) -> None:
         """Answer the request numbered ``correlation``. Answers may overdraw the credit, because a requester waits."""
@@ -458,7 +468,7 @@ class Outbox(SendQueue):
         self._append_about(kind, request.to_agent, request.from_agent, request.priority, number, payload)
 
     def append_progress(self, message: ReceivedMessage, payload: bytes = b"") -> None:
-        """Tell the requester that its request is being worked on, even without credit."""
+        """Notify the requester that its request is being worked on, even without credit."""
         self._append_about(Kind.PROGRESS, message.from_agent, message.to_agent or 0, 1, message._number, payload)
 
     def _append_about(
@@ -482,14 +492,17 @@ class Outbox(SendQueue):
         return size > max_bytes
 
     def open_record_group(self, route: Route) -> list[bytes]:
-        """Start a run for ``route``, end the run before it, and return the list to append payloads to.
+        """Start a record group for ``route``, end the record group before it, and return the list to append payloads
+        to.
 
-        Schedules a flush in the next turn of the loop.
+        Schedules a flush in the next tick of the loop.
         """
         if (before := self._open_route) is not None:
             before.payloads = None
-            if type(route.trace) is UnsampledTrace and (shared := self._extend_record_group(before, route)) is not None:
-                return shared
+            if type(route.trace) is UnsampledTrace:
+                shared = self._extend_record_group(before, route)
+                if shared is not None:
+                    return shared
         elif self._gathered:
             self._number_gathered()
         payloads = route.payloads = self._add_record_group(route).payloads
@@ -499,7 +512,10 @@ class Outbox(SendQueue):
         return payloads
 
     def _extend_record_group(self, before: Route, route: Route) -> list[bytes] | None:
-        """Continue the open run if only its trace differs, and neither is sampled. Returns its payloads if so."""
+        """Continue the open record group if only its trace differs, and neither is sampled.
+
+        Returns its payloads if so.
+        """
         record_group = self.record_groups[-1]
         if not (
             type(record_group) is MultiTraceRecordGroup
@@ -523,13 +539,9 @@ class Outbox(SendQueue):
     def _add_record_group(self, route: Route) -> RecordGroup:
         kind = route.kind
         trace = route.trace
-        make: Any = (
-            RecordGroup
-            if trace is None
-            else MultiTraceRecordGroup
-            if type(trace) is UnsampledTrace
-            else TracedRecordGroup
-        )
+        make: Any = RecordGroup
+        if trace is not None:
+            make = MultiTraceRecordGroup if type(trace) is UnsampledTrace else TracedRecordGroup
         record_group = make(
             kind, route.to_agent, route.from_agent, route.message_type, route.priority, route.ttl_ms, []
         )
@@ -542,7 +554,7 @@ class Outbox(SendQueue):
         return record_group  # type: ignore[no-any-return]  # one of the three
 
     def end_record_group(self) -> None:
-        """Let the next record start a new run."""
+        """Let the next record start a new record group."""
         if self._open_route is not None:
             self._open_route.payloads = None
             self._open_route = None
@@ -550,7 +562,7 @@ class Outbox(SendQueue):
             self._number_gathered()
 
     def take_record_groups(self) -> list[RecordGroup]:
-        """Return the runs that were appended since the last call."""
+        """Return the record groups that were appended since the last call."""
         if self._open_route is not None:
             self._open_route.payloads = None
             self._open_route = None
@@ -567,7 +579,8 @@ class Outbox(SendQueue):
         """
         if route.payloads is None:
             self.open_record_group(route)
-            self._ids, self._timestamps = self.record_groups[-1].ids, self.record_groups[-1].timestamps = [], []
+            self._ids = self.record_groups[-1].ids = []
+            self._timestamps = self.record_groups[-1].timestamps = []
         message_id, timestamp = label
         self._ids.append(message_id)
         self._timestamps.append(timestamp)
@@ -575,14 +588,14 @@ class Outbox(SendQueue):
         return self.append(route, payload)
 
     def append_control(self, control: ControlMessage) -> None:
-        """Send the other node a note, even without credit: notes are small, and some of them bring credit."""
+        """Send the other node a control message, even without credit: they are small, and some of them bring credit."""
         route = self._control_route
         if route is None:
             route = self._control_route = Route(self, Kind.CONTROL, 0, 0, 0, 0, 0)
         self.append(route, encode_control(control))
 
     def schedule_flush(self) -> None:
-        """Flush once in the next turn of the loop, however often this is called."""
+        """Flush once in the next tick of the loop, however often this is called."""
         if not self._flush_scheduled:
             self._flush_scheduled = True
             self._call_soon(self.flush)
@@ -605,7 +618,7 @@ class Outbox(SendQueue):
 
     @abstractmethod
     def send_control(self, control: ControlMessage) -> None:
-        """Send a note to the node at the other end."""
+        """Send a control message to the node at the other end."""
 
     @property
     @abstractmethod
@@ -663,7 +676,7 @@ class FullMailboxes:
         self.on_full: list[Callable[[int], None]] = []
 
     def receive_control(self, outbox: Outbox, control: AllowanceUpdate) -> None:
-        """Handle a note of the receiver: a mailbox is full, has room for some more messages, or is no longer full."""
+        """Handle a receiver's update: a mailbox is full, has room for some more messages, or is no longer full."""
         full_mailbox = outbox.full_mailboxes.get(control.agent)
         if control.allowance is None:
             if full_mailbox is not None:
@@ -677,10 +690,9 @@ class FullMailboxes:
             outbox.end_record_group()
             for callback in self.on_full:
                 callback(control.agent)
-        for waiter in (
-            outbox.take_waiting(control.agent, full_mailbox.level) if control.priority > full_mailbox.level else ()
-        ):
-            _hold(full_mailbox, waiter)  # else they would use up the credit that senders to other agents wait for
+        if control.priority > full_mailbox.level:
+            for waiter in outbox.take_waiting(control.agent, full_mailbox.level):
+                _hold(full_mailbox, waiter)  # else they would use up the credit that senders to other agents wait for
         _wake_all(full_mailbox.update_allowance(control.priority, control.allowance))
 
     async def enter(self, outbox: Outbox, to_agent: int, priority: int) -> None:
@@ -693,7 +705,7 @@ class FullMailboxes:
         await waiter.wait()
 
     def forget(self, outbox: Outbox) -> None:
-        """Let all senders go on: the peer has forgotten that it holds them back, and says so again if it must."""
+        """Release all senders: the peer has forgotten that it holds them back, and says so again if it must."""
         for agent in list(outbox.full_mailboxes):
             _wake_all(outbox.full_mailboxes.pop(agent).free())
 
@@ -801,16 +813,16 @@ class PriorityLock:
 
 
 class StreamState:
-    """The options of a request: how often the requester wants signs of work, and its credit for the items of a stream.
+    """The receiver's state for a request: how often its requester wants keepalives, and the credit for stream items.
 
-    They stay with the request while it waits in a mailbox, while a handler works on it, and after it was read.
+    It stays with the request while that waits in a mailbox, while a handler works on it, and after it was read.
     """
 
     __slots__ = ("interval_s", "progress_at", "source", "waiter")
     __dataclass_fields__: ClassVar[dict[str, Any]] = {}  # see ``Origin``
 
     def __init__(self) -> None:
-        self.interval_s = inf  # between two signs of work
+        self.interval_s = inf  # between two keepalives
         self.progress_at = inf  # when the next sign is due
         self.source = StreamSource()
         self.waiter: Future[None] | None = None  # what the producer waits for while there is no credit
@@ -852,7 +864,11 @@ class Origin:
 
 
 class ReceivedMessage(AgentMessage, gc=False, omit_defaults=True):
-    """An ``AgentMessage`` from another agent."""
+    """An ``AgentMessage`` from another agent: the object that handlers get.
+
+    The private fields say where the message came from and how to answer it. What all messages of a session have in
+    common is in one shared ``Origin``, which keeps each message cheap to create.
+    """
 
     _origin: Origin | None = None
     _number: int = 0
@@ -941,7 +957,7 @@ class ReceivedMessage(AgentMessage, gc=False, omit_defaults=True):
 def received_messages(
     record_group: RecordGroup, first: int, timestamp: int, origin: Origin
 ) -> Iterator[ReceivedMessage]:
-    """The messages of a run, made one by one when they are needed.
+    """The messages of a record group, made one by one when they are needed.
 
     ``map`` over columns keeps the loop in C: 110 ns a message, instead of 170 ns with a generator.
     """
@@ -996,7 +1012,7 @@ def message_ids(prefix: str, first: int, amount: int) -> Iterable[str]:
 
 
 def stream_messages(record_group: RecordGroup, first: int, timestamp: int, origin: Origin) -> Iterator[ReceivedMessage]:
-    """The messages of a run of stream requests, each with the offset at which its stream begins."""
+    """The messages of a record group of stream requests, each with the offset at which its stream begins."""
     messages = received_messages(record_group, first, timestamp, origin)
     for message, offset in zip(messages, record_group.correlations or (), strict=True):
         message._is_stream = True
@@ -1005,7 +1021,7 @@ def stream_messages(record_group: RecordGroup, first: int, timestamp: int, origi
 
 
 def queued_messages(record_group: RecordGroup, first: int, timestamp: int, origin: Origin) -> Iterator[ReceivedMessage]:
-    """The messages of a run to a member of a queue: like messages of a group, but for one agent."""
+    """Build the messages that a queue group delivers to one of its members."""
     from_agent = record_group.from_agent
     to_agent = record_group.to_agent
     priority = PRIORITIES[record_group.priority]

@@ -5,8 +5,8 @@ behind. Expired requests are found by a scan of the open requests of an outbox, 
 since the last scan has passed. In a steady stream that is the deadline of a request answered long ago, so there is one
 scan in each timeout, which takes some 50 ns for each open request.
 
-A deadline travels: each request carries the time that is left, which also limits the requests that its handler makes.
-Only durations are sent, so clocks need not agree. In a process a deadline is a time of the carrier's clock, kept in the
+Deadlines propagate: each request carries the time that is left, which also limits the requests that its handler makes.
+Only durations are sent, so clocks need not agree. In a process a deadline is a time of the node's clock, kept in the
 context variable ``DEADLINE`` while a handler runs, so that the tasks that the handler starts have it too. It is set
 before a coroutine is awaited, and reset if that has ended without waiting (0.25 us a request together). A handler that
 is no coroutine cannot await the answer of another, and needs no deadline.
@@ -63,25 +63,28 @@ FAILURE: Final = Kind.FAILURE  # looked up once: it is on the hot path
 CANCEL: Final = Kind.CANCEL
 ITEM: Final = Kind.ITEM
 WATCH: Final = Kind.WATCH
-STALL_S: Final = 0.5  # a loop that is late by more has stood still
-STALL_CHECK_S: Final = 0.1  # between two looks while silence is timed, so that the length of a stall is known
-KEEPALIVES_PER_TIMEOUT: Final = (
-    4  # signs of work that a handler's node sends within ``idle_timeout_s``: some may be late
-)
+STALL_S: Final = 0.5  # a loop that is late by more was stalled
+STALL_CHECK_S: Final = 0.1  # between two checks while silence is timed, so that the length of a stall is known
+KEEPALIVES_PER_TIMEOUT: Final = 4  # that a handler's node sends within ``idle_timeout_s``: some may be late
 T = TypeVar("T")
 OnProgress = Callable[[Progress], object]
 DEADLINE: Final[ContextVar[float | None]] = ContextVar("zmesh_deadline", default=None)
 
 
 class OpenRequests:
-    """The requests of a node that are not answered yet."""
+    """The requests of a node that are not answered yet.
+
+    A reply carries the record number of its request, which finds the caller's future. A request also ends when its
+    deadline passes, its caller is cancelled or its peer is lost; then a CANCEL record stops the remote handler.
+    Requests that expect more than one reply have a ``FollowedRequest`` in addition.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, statistics: Counters, clock: Callable[[], float]) -> None:
         self._loop = loop
         self.times = DurationCounter()  # from a request to its answer
         self.clock = clock
         self.create_future = loop.create_future
-        self._stall = -inf, 0.0  # when this process last stood still: the end, and the seconds
+        self._stall = -inf, 0.0  # when this process was last stalled: the end, and the seconds
         self._statistics = statistics
         self._outboxes: dict[Outbox, None] = {}  # those with a finite ``earliest_deadline``
         self._followed: dict[OpenRequest, FollowedRequest] = {}
@@ -136,7 +139,8 @@ class OpenRequests:
         if followed is not None:
             self._followed[request] = followed
             request.deadline = followed.deadline(now)
-            request.offset, request.options = followed.offset, followed.begin()
+            request.offset = followed.offset
+            request.options = followed.begin()
         if request.deadline < outbox.earliest_deadline:
             outbox.earliest_deadline = request.deadline
             self._outboxes[outbox] = None
@@ -172,7 +176,7 @@ class OpenRequests:
                 future.set_exception(type(error)(*error.args))
 
     def record_delay(self, now: float, late_s: float) -> None:
-        """Note how late the loop has run a timer."""
+        """Record how late the loop has run a timer."""
         if late_s > STALL_S:
             self._stall = now, late_s
 
@@ -200,14 +204,13 @@ class OpenRequests:
             del self._outboxes[outbox]
 
     def deliver(self, outbox: Outbox, record_group: RecordGroup, first: int, timestamp: int) -> None:
-        """Hand a run of answers to the requesters."""
+        """Hand a record group of answers to the requesters."""
         requests = outbox.requests
         failed = record_group.kind is FAILURE
         if not failed:
-            outbox.loads[record_group.from_agent], record_group.ttl_ms = (
-                record_group.ttl_ms,
-                0,
-            )  # in the place of a ttl, an answer has a load
+            # In an answer, the field ``ttl_ms`` holds the agent's load.
+            outbox.loads[record_group.from_agent] = record_group.ttl_ms
+            record_group.ttl_ms = 0
         replies = received_messages(record_group, first, timestamp, outbox.origin)
         request = None
         for correlation, reply in zip(record_group.correlations or (), replies, strict=True):
@@ -220,7 +223,7 @@ class OpenRequests:
             except (KeyError, asyncio.InvalidStateError):  # it has ended, or its caller is cancelled
                 self._statistics.late_replies += 1
         if request is not None and request not in self._followed:
-            # One measurement stands for the whole run, because reading the clock costs as much as an answer.
+            # One measurement stands for the whole record group, because reading the clock costs as much as an answer.
             self.times.add(self.clock() - request.deadline + request.timeout_s, len(record_group.payloads))
 
     # -- requests that are followed while they are open ----------------------------------------------------------------
@@ -257,7 +260,7 @@ class OpenRequests:
     def receive_items(
         self, outbox: Outbox, record_group: RecordGroup, _credit_bytes: int, _credit_window: object
     ) -> int:
-        """Process a run of PROGRESS or ITEM records; they hold no credit. Raises ``ProtocolViolation``."""
+        """Process a record group of PROGRESS or ITEM records; they hold no credit. Raises ``ProtocolViolation``."""
         now = self.clock()
         followed = None
         last = -1
@@ -268,9 +271,10 @@ class OpenRequests:
                 last = number
                 followed = None if request is None else self._followed.get(request)
                 if request is not None and followed is not None:
-                    request.deadline = followed.deadline(now)  # the silence begins anew
+                    request.deadline = followed.deadline(now)  # the idle timeout restarts
             if followed is None:
-                self._statistics.late_replies += is_item
+                if is_item:
+                    self._statistics.late_replies += 1
             elif not is_item:
                 followed.report(decode_progress(payload))
             elif followed.sink is not None:
@@ -281,7 +285,7 @@ class OpenRequests:
 
 
 class FollowedRequest:
-    """A request whose requester wants more than an answer: progress, signs of work, or the items of a stream."""
+    """A request whose requester wants more than an answer: progress, keepalives, or the items of a stream."""
 
     __slots__ = ("idle_s", "items", "on_progress", "sink", "timeout_s", "until", "waiter")
 
@@ -312,7 +316,7 @@ class FollowedRequest:
         return None if self.sink is None else self.sink.offset
 
     def begin(self) -> tuple[tuple[Kind, bytes], ...]:
-        """The records that ask the handler's node for signs of work, and for items."""
+        """The records that ask the handler's node for keepalives, and for items."""
         options: tuple[tuple[Kind, bytes], ...] = ()
         if self.idle_s < inf:
             interval_ms = max(1, int(min(self.idle_s * 1000 / KEEPALIVES_PER_TIMEOUT, MAX_TTL_MS)))
@@ -343,7 +347,8 @@ def ttl_of(timeout_s: float) -> tuple[int, float, float]:
     """The ``ttl_ms`` of a request with this timeout, and the range of timeouts (above, up to) that have the same.
 
     The ttl is rounded up, by a sixteenth at most. So requests that a handler makes one after the other, each with a
-    little less time, share their route and their run. A timeout that is too long for the wire has 0, which is no limit.
+    little less time, share their route and their record group. A timeout that is too long for the wire has 0, which is
+    no limit.
     """
     wanted_ms = ceil(min(timeout_s, 2 * LONGEST_S) * 1000)  # a huge float would overflow
     step = 1 << max(0, wanted_ms.bit_length() - 5)
@@ -377,7 +382,7 @@ def without_deadline() -> Generator[None]:
 
 def no_answer(agent_id: int, timeout_s: float) -> RequestTimeout:
     """The error that a requester gets when its deadline passes."""
-    shown_s = round(timeout_s, 3 if timeout_s < 10 else 1) or timeout_s  # a first request may wait for news of agents
+    shown_s = round(timeout_s, 3 if timeout_s < 10 else 1) or timeout_s  # a first request may wait for the initial sync
     return RequestTimeout(f"agent {agent_id} did not answer within {shown_s:g} s")
 
 

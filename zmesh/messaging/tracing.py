@@ -4,8 +4,8 @@ A program that traces has imported OpenTelemetry's API and set a tracer provider
 detects. A node whose program does not trace passes on the traces of others, from the first message that belongs to one.
 Until either happens ``is_on`` is False, nothing is imported, and nothing is added to a message.
 
-Messages in the same trace context share their headers, and so their route and their run. Spans are made only where one
-may be recorded: not without a tracer provider, and not within a trace that the sampler has dropped.
+Messages in the same trace context share their headers, and so their route and their record group. Spans are made only
+where one may be recorded: not without a tracer provider, and not within a trace that the sampler has dropped.
 """
 
 from __future__ import annotations
@@ -184,7 +184,10 @@ class Tracing:
 
     def begin(self, operation: str, to: Destination, from_agent: int, payload: object) -> Span | None:
         """The span of something that is sent now, if it needs one. The caller must end it."""
-        if self._tracer is None or ((where := _current_context()) and self._sending_in(where).is_dropped):
+        if self._tracer is None:
+            return None
+        where = _current_context()
+        if where and self._sending_in(where).is_dropped:
             return None
         kind = _CLIENT if operation in ("request", "stream") else _PRODUCER  # these wait for an answer
         return self._start(operation, "send", to, kind, payload, where, from_agent)
@@ -337,7 +340,7 @@ class Tracing:
     # -- which trace a message belongs to ------------------------------------------------------------------------------
 
     def trace_of(self, message_id: str) -> str:
-        """The id of a message's trace, if it was recorded and is one of the last; else an empty text."""
+        """The id of a message's trace, if it was recorded and is one of the last; else an empty string."""
         return self._traces.get(message_id, "")
 
     def _remember(self, message_id: str, span: Span) -> None:
@@ -431,7 +434,8 @@ def _import_api() -> None:
 def _look_up() -> None:
     """Look up once what each message needs."""
     global _current_context, _unread_span, _SPAN_KEY, _CLIENT, _SERVER, _PRODUCER, _CONSUMER  # they are imports
-    context.detach(token := context.attach(context.get_current()))
+    token = context.attach(context.get_current())
+    context.detach(token)
     variable = getattr(token, "var", None)
     # ``get_current`` reads this variable, in two calls of Python that would cost each message a tenth more.
     _current_context = variable.get if isinstance(variable, ContextVar) else context.get_current

@@ -65,7 +65,7 @@ def check_mailbox(limit: object, overflow: object) -> None:
 
 def checked_concurrency(concurrency: object, usual: int, limit: int, overflow: Overflow, *, has_handler: bool) -> int:
     """How many handlers of an agent may run at a time. Raises ``ConfigurationError``."""
-    if concurrency is None:  # an agent that drops messages does not want more of them in hand than in its mailbox
+    if concurrency is None:  # an agent that drops messages does not want more of them in flight than in its mailbox
         return min(usual, limit) if overflow in (Overflow.DROP_OLDEST, Overflow.DROP_NEWEST) else usual
     if type(concurrency) is not int or concurrency < 1:
         raise ConfigurationError(f"concurrency={concurrency!r:.100} is not a number of handlers of at least 1")

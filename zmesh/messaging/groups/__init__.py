@@ -1,4 +1,22 @@
-"""One message for many agents: groups, their queues, and broadcasts."""
+"""Publish/subscribe: one message for many agents.
+
+Agents join a *group* by its name or by a wildcard pattern. Each publishing node has a *topic* for each group, which
+numbers its messages and sends them over a PUB socket. PUB/SUB drops messages silently, so subscribers report their
+positions, and gaps are repaired over the links. There are three kinds of membership: an ordinary member gets every
+message, a *queue group* gives each message to one of its members, and a *conflating* member (``newest=True``) gets only
+the latest message of each key. A *broadcast* is a topic that all agents receive.
+
+- ``publisher``: ``Groups``, the entry point, and ``Publisher``, which manages topics and their subscribers.
+- ``topics``: one published topic, from ``append`` to the frame.
+- ``subscriber``: the subscriptions to peers, and the replay of retained messages.
+- ``local_members``: which local agents receive which topic, and delivery to their mailboxes.
+- ``slow_consumers``: keeps one slow agent from stalling a group.
+- ``queue_groups``: load balancing and redelivery within a queue group.
+- ``conflating_publisher``, ``conflating_subscriber``: the two sides of ``newest=True``.
+- ``retention``: which messages are retained for late joiners.
+- ``unicast``: published messages that are sent over links instead of the PUB socket.
+- ``broadcast_trees``: broadcasts in a mesh that is too large for all nodes to subscribe to each other.
+"""
 
 from zmesh.base.moved import former_names
 

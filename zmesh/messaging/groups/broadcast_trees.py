@@ -1,8 +1,8 @@
-"""Broadcasts in a wide mesh travel along trees, over the links between nodes (docs/design/08-broadcast-trees.md).
+"""Broadcasts along spanning trees, over the links between nodes (docs/design/08-broadcast-trees.md).
 
-``BroadcastTrees`` drives the protocol in ``messaging/protocol/plumtree.py``. In a near mesh it is off. It then only
-keeps this node's latest broadcasts, for nodes that already consider the mesh wide. In a wide mesh it is *dormant* until
-it learns of a broadcast: it answers greetings, and connects to nobody by itself.
+The trees are used in a *wide* mesh: one with too many nodes for each to subscribe to all others. In a small mesh they
+are off, and only keep this node's latest broadcasts, for nodes that already consider the mesh wide. In a wide mesh they
+are *dormant* until they learn of a broadcast: they answer greetings, but open no connection.
 """
 
 from __future__ import annotations
@@ -60,7 +60,13 @@ class _Member(Struct):
 
 
 class BroadcastTrees:
-    """This node's part in the trees: its neighbours, its own broadcasts, and those that it passes on."""
+    """This node's part in the trees: its neighbours, its own broadcasts, and those that it forwards.
+
+    This is the I/O driver of ``protocol/plumtree.py``. It feeds received records, membership changes and time into
+    ``Plumtree`` and ``Overlay``, and carries out their effects. Because other nodes forward a broadcast, its origin
+    signs it and each receiver verifies it. A record's credit is returned only once it is handled and forwarded, so
+    backpressure reaches the origin.
+    """
 
     def __init__(
         self,
@@ -129,7 +135,7 @@ class BroadcastTrees:
         self._overlay.changed(now)
 
     def forget_member(self, node_id: str) -> None:
-        """Forget a node that is gone for good."""
+        """Forget a node that is permanently gone."""
         self.member_away(node_id)
         self._members.pop(node_id, None)
         self._first_receivers.pop(node_id, None)
@@ -140,7 +146,7 @@ class BroadcastTrees:
         member = self._members.get(node_id)
         return member is not None and not member.is_client
 
-    # -- on in a wide mesh, off in a near one -------------------------------------------------------------------------
+    # -- on in a wide mesh, off in a small one -------------------------------------------------------------------------
 
     def turn_on(self, positions: Iterable[tuple[str, int, int]]) -> None:
         """Use the trees in a wide mesh. ``positions``: nodes, incarnations, the numbers expected next from PUB/SUB."""
@@ -162,7 +168,7 @@ class BroadcastTrees:
         self._reconcile_neighbours(now)
 
     def turn_off(self) -> None:
-        """Stop using the trees: the mesh is near, and broadcasts of other nodes come by PUB/SUB from now on."""
+        """Stop using the trees: the mesh is small, and broadcasts of other nodes come by PUB/SUB from now on."""
         self.is_on = False
         now = self._runtime.clock()
         for node_id in list(self._neighbours):
@@ -331,7 +337,8 @@ class BroadcastTrees:
             return earliest(self.machine.next_deadline())
         for node_id, neighbour in list(self._neighbours.items()):
             self._check_neighbour(now, node_id, neighbour)
-        if (due := self._neighbours_due()) is not None and due <= now:
+        due = self._neighbours_due()
+        if due is not None and due <= now:
             self._reconcile_neighbours(now)
         self._own.remove_delivered()
         if any(neighbour.is_in_doubt for neighbour in self._neighbours.values()):
@@ -587,7 +594,7 @@ class OwnBroadcasts:
 
 # -- one neighbour -----------------------------------------------------------------------------------------------------
 
-LAG_LIMIT_S: Final = 5.0  # without progress; as for subscribers in near meshes
+LAG_LIMIT_S: Final = 5.0  # without progress; as for subscribers in small meshes
 
 
 class _Waiting(NamedTuple):

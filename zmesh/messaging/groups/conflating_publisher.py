@@ -1,8 +1,8 @@
-"""The publisher's side for members that want only the newest message (docs/spec/05-broadcast.md, section 11).
+"""Conflation at the publisher, for members that want only the newest message (docs/spec/05-broadcast.md, section 11).
 
-Such a subscription has a ``ConflationBuffer`` for each priority. A lane keeps the newest message of each subject, and
-sends a *round* of them when the subscriber has asked for one. So nobody waits for the subscriber, and a message that a
-newer one replaces has never left this node. ``viewers.py`` is the other side.
+A *subject* is a group, a publishing agent and a key. A conflated subscription has a ``ConflationBuffer`` for each
+priority. The buffer keeps the latest message of each subject, and sends a *round* of them when the subscriber has
+requested one. ``conflating_subscriber.py`` is the other side.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from zmesh.messaging.protocol.topic_codec import MAX_IN_ROUND, ConflatedRound, L
 from zmesh.messaging.protocol.topics import RetainedMessage
 from zmesh.transport.interfaces import PublishSocket
 
-MAX_SUBJECTS: Final = 10_000  # that wait in a lane, or for an agent: as many as a group retains by default
-MAX_WAITING_BYTES: Final = 256 * 1024 * 1024  # the same in bytes: ten pictures in 4K. Lanes share their payloads
+MAX_SUBJECTS: Final = 10_000  # that wait in a buffer, or for an agent: as many as a group retains by default
+MAX_WAITING_BYTES: Final = 256 * 1024 * 1024  # the same in bytes: ten images in 4K. Buffers share their payloads
 MAX_SUBSCRIPTIONS: Final = 10_000  # a peer chooses how many it has
 MESSAGE_BYTES: Final = 32  # in a round, beside payload, group and key
 
@@ -61,7 +61,7 @@ def latest_of(group: str, frame: PublishedMessages) -> tuple[list[LatestMessage]
 
 
 class LatestMessages:
-    """The newest message of each subject. Subjects keep the place that their oldest replaced message had."""
+    """The latest message of each subject. A message that replaces another takes over its position in the order."""
 
     __slots__ = ("by_subject", "size")
 
@@ -135,7 +135,12 @@ def _size_of(message: LatestMessage) -> int:
 
 
 class ConflatingPublisher:
-    """The subscriptions of all nodes, this one included, for the newest messages that this node publishes."""
+    """Serves the conflated subscriptions of all nodes, including this one.
+
+    Delivery is pulled: a published message replaces the previous one of its subject in each matching buffer, and a
+    buffer is sent only when its subscriber asks. So the publisher never waits for a subscriber, and a superseded
+    message uses no bandwidth.
+    """
 
     def __init__(
         self, runtime: NodeContext, links: LinkTable, unicast: UnicastChannel, publish_socket: PublishSocket
@@ -269,7 +274,7 @@ class ConflatingPublisher:
             self.subscribe(node_id, topic)
 
     def _send_soon(self, buffer: ConflationBuffer) -> None:
-        """Send after this turn of the loop, so that messages to many names share a round."""
+        """Send after this tick of the loop, so that messages to many names share a round."""
         if not buffer.is_sending and (buffer.asked or (buffer.is_wanted and buffer.waiting.by_subject)):
             if not self._due:
                 self._runtime.loop.call_soon(self._send_due)
@@ -292,7 +297,7 @@ class ConflatingPublisher:
             else:
                 link = self._links.get(buffer.node_id)
                 if buffer.priority >= HIGH and messages and link is not None and link.unacknowledged:
-                    copies[buffer.topic + encode(replace(round_, sent_ms=0))] = None  # the link may be full of pictures
+                    copies[buffer.topic + encode(replace(round_, sent_ms=0))] = None  # the link may be congested
                 self._unicast.send_control(buffer.node_id, round_)
                 self._send_soon(buffer)
         for copy in copies:

@@ -1,10 +1,8 @@
-"""Members of groups that want only the newest message, here called *viewers*. ``newest.py`` is the publisher's side.
+"""Conflation at the subscriber: agents that have joined a group with ``newest=True``.
 
-A ``ConflatingSubscriber`` gives its agent one message of a priority at a time. Only when the agent is ready for another
-does it ask the publisher for the next round, so that is the newest there is. A message may still grow old on this node:
-the process was frozen, or the agent was busy with the message of another publisher. Then the viewer first asks whether
-there is a newer one. The viewers of a node share their subscriptions, and a ``ConflatedFeed`` is one of these at one
-publisher.
+A *subject* is a group, a publishing agent and a key; a newer message replaces an older one of the same subject. The
+publisher (``conflating_publisher.py``) sends a *round* of the latest messages whenever this node requests one. The
+agents of a node share their subscriptions, and a ``ConflatedFeed`` is one subscription at one publisher.
 """
 
 from __future__ import annotations
@@ -86,7 +84,7 @@ class ConflatedFeed:
 
 
 class PendingLatest:
-    """The messages of one source that wait for one agent."""
+    """The messages of one feed that wait for one agent."""
 
     __slots__ = ("fresh_at", "waiting")
 
@@ -96,7 +94,7 @@ class PendingLatest:
 
 
 class InFlightCredit:
-    """The creditor of the message that an agent has not finished."""
+    """The credit window of the message that an agent has not finished."""
 
     __slots__ = ("_subscriber", "held_bytes")
 
@@ -110,7 +108,12 @@ class InFlightCredit:
 
 
 class ConflatingSubscriber:
-    """An agent, and the newest messages that wait for it."""
+    """One agent, and the latest messages that wait for it.
+
+    The agent gets one message of each priority at a time. The next round is requested only when the agent is ready for
+    it, so that the round is fresh. A message may still become stale on this node, if the process was frozen or the
+    agent was busy with another publisher. Then the subscriber first asks the publisher whether there is a newer one.
+    """
 
     def __init__(self, runtime: NodeContext, unicast: UnicastChannel, mailbox: Mailbox, due: DueSubscribers) -> None:
         self.agent_id = mailbox.agent_id
@@ -120,15 +123,14 @@ class ConflatingSubscriber:
         self._unicast = unicast
         self._mailbox = mailbox
         self._due = due
-        self._pending: list[dict[ConflatedFeed, PendingLatest]] = [
-            {} for _ in range(PRIORITIES)
-        ]  # each source in its turn
+        # Feeds are served round-robin.
+        self._pending: list[dict[ConflatedFeed, PendingLatest]] = [{} for _ in range(PRIORITIES)]
         self._in_flight = [InFlightCredit(self) for _ in range(PRIORITIES)]
         # The number of the last message of each subject: retained messages and copies may repeat it.
         self._seen: OrderedDict[tuple[str, int, int, Subject], int] = OrderedDict()
         self._passed_over = 0  # that other messages of the agent have had, while one waited here
-        self._overtaken = 0  # how often in a row a lower priority had to wait: then it has a turn
-        self._is_asking = False  # the message whose turn it is waits for the answer to a question
+        self._overtaken = 0  # how often in a row a lower priority had to wait: at the limit, it goes first
+        self._is_asking = False  # the next message waits until the publisher has confirmed that it is the latest
         self._timer: asyncio.TimerHandle | None = None
 
     def wake(self) -> None:
@@ -140,7 +142,10 @@ class ConflatingSubscriber:
             self._seen.clear()
 
     def put(self, feed: ConflatedFeed, messages: Iterable[LatestMessage], fresh_at: float) -> None:
-        """Let messages replace those that wait. Even without any, the viewer asks for more when it is ready."""
+        """Let messages replace those that wait.
+
+        Even without any, the next round is requested when the agent is ready.
+        """
         pending = self._pending[feed.priority].get(feed)
         if pending is None:
             pending = self._pending[feed.priority][feed] = PendingLatest()
@@ -166,7 +171,7 @@ class ConflatingSubscriber:
         return is_own or self._runtime.access.may_publish(feed.node_id, message.group, message.from_agent)
 
     def confirm(self, feed: ConflatedFeed, subjects: Iterable[Subject], now: float) -> None:
-        """Note that the publisher has no newer messages of these subjects."""
+        """Record that the publisher has no newer messages of these subjects."""
         pending = self._pending[feed.priority].get(feed)
         if pending is not None:
             pending.fresh_at.update((subject, now) for subject in subjects if subject in pending.fresh_at)
@@ -277,7 +282,8 @@ class ConflatingSubscriber:
             runtime.tracing.follow()
             messages = of_trace(messages, message.trace)
         credit_bytes = len(opened.payload) + RECORD_OVERHEAD_BYTES
-        self._passed_over, self.served_at = 0, runtime.clock()
+        self._passed_over = 0
+        self.served_at = runtime.clock()
         self._overtaken = self._overtaken + 1 if any(self._pending[: feed.priority]) else 0
         batch = Batch(
             messages, 1, in_flight, None, credit_bytes, None, priority=feed.priority, trace=message.trace or NO_TRACE
@@ -287,7 +293,7 @@ class ConflatingSubscriber:
 
 
 class DueSubscribers:
-    """The viewers that may be able to go on. They do in the next turn of the loop."""
+    """The subscribers that may be able to deliver a message. They are advanced in the next tick of the loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -307,7 +313,12 @@ class DueSubscribers:
 
 
 class ConflatingSubscribers:
-    """The agents of this node that have joined groups for the newest message only."""
+    """The agents of this node that have joined groups for the newest message only.
+
+    This class receives the rounds from publishers, estimates how old they are, and gives each ``ConflatingSubscriber``
+    the messages that match its subscriptions. A publisher of an earlier version sends every message, so its messages
+    are conflated here instead.
+    """
 
     def __init__(
         self,
@@ -372,8 +383,9 @@ class ConflatingSubscribers:
         )
         for feeds in self._feeds.values():
             for feed in feeds.values():
-                for subscriber in subscribers if feed.topic == topic and feed.is_owed else ():
-                    subscriber.put(feed, (), 0.0)
+                if feed.topic == topic and feed.is_owed:
+                    for subscriber in subscribers:
+                        subscriber.put(feed, (), 0.0)
 
     def close(self) -> None:
         for agent_id in list(self._by_agent):
@@ -390,7 +402,7 @@ class ConflatingSubscribers:
         ]
 
     def of(self, group: str) -> list[ConflatingSubscriber]:
-        """The viewers that receive a group, by its name or by a pattern."""
+        """The conflating subscribers that receive a group, by its name or by a pattern."""
         topics = self._index.match(group) if self._index else ()
         return list({subscriber: None for topic in topics for subscriber in self.by_topic[topic]})
 
@@ -437,7 +449,7 @@ class ConflatingSubscribers:
         round_ = decode_unicast(data)
         may_publish = self._runtime.access.may_publish
         if not isinstance(round_, ConflatedRound) or not _fits_topic(round_):
-            raise ProtocolViolation("malformed_frame", "a frame for viewers that is no round of theirs")
+            raise ProtocolViolation("malformed_frame", "a conflated frame is not a round of its subscription")
         if round_.incarnation == incarnation and round_.topic in self.by_topic:
             feed = self._feed(node_id, incarnation, round_.topic, round_.priority)
             known = [one for one in round_.messages if may_publish(node_id, one.group, one.from_agent) is not None]
@@ -475,7 +487,10 @@ class ConflatingSubscribers:
         """Of an agent's subscriptions that match a group, the oldest brings it: only one can know what is newest."""
         if message.is_retained:
             return subscriber.topics[topic] > 0
-        if len(subscriber.topics) == 1 or len(matching := self._index.match(message.group)) == 1:
+        if len(subscriber.topics) == 1:
+            return True
+        matching = self._index.match(message.group)
+        if len(matching) == 1:
             return True
         return topic == next(one for one in subscriber.topics if one in matching)
 
@@ -483,7 +498,8 @@ class ConflatingSubscribers:
         """Take the messages that a publisher of an earlier version sends to all its subscribers."""
         group = origin.group or ""
         node_id = origin.node_id
-        if not (subscribers := self.of(group)) or frame.is_durable:
+        subscribers = self.of(group)
+        if not subscribers or frame.is_durable:
             return
         messages, replaced = latest_of(group, frame)
         feed = self._feed(node_id, incarnation, b"", frame.priority)

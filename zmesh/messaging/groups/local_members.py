@@ -130,7 +130,7 @@ def opened_record(runtime: NodeContext, origin: Origin, record: RetainedMessage)
 def published_messages(
     record_group: TopicRecordGroup, first: int, timestamp: int, origin: Origin, trace: TraceHeaders | None
 ) -> Iterator[ReceivedMessage]:
-    """The messages of a run published to a topic, made one by one when they are needed."""
+    """The messages of a record group published to a topic, made one by one when they are needed."""
     payloads = record_group.payloads
     sender = record_group.from_agent
     keys = record_group.keys
@@ -204,7 +204,12 @@ NO_REPLAYS: Final[Mapping[int, LateJoiner]] = MappingProxyType({})
 
 
 class LocalMembers:
-    """Which agents of this node are in which groups. All of them receive broadcasts."""
+    """Which agents of this node are in which groups, and the delivery of published frames to their mailboxes.
+
+    A node receives each frame once, however many of its agents are in the group, and ``deliver`` fans it out. An agent
+    may match a group by its name and by several patterns, and still gets each message once. All agents receive
+    broadcasts. Members of queue groups and conflating members are managed elsewhere.
+    """
 
     def __init__(self, runtime: NodeContext, mailboxes: dict[int, Mailbox]) -> None:
         self._runtime = runtime

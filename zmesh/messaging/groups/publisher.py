@@ -1,14 +1,14 @@
-"""Groups and broadcast: one message for many agents.
+"""The entry point of publish/subscribe, and the publisher's side of subscriptions.
 
-``Groups.publish`` checks a message, and appends it to its topic (``topics.py``), which sends it. ``subscriptions.py``
-receives what peers publish. Members that want only the newest message have ``newest.py`` and ``viewers.py``.
+``Groups.publish`` checks a message, and appends it to its topic (``topics.py``), which sends it. ``subscriber.py``
+receives what peers publish.
 
-In a *near* mesh, of up to 32 members, every node subscribes to every other. In a *wide* one that would be n connections
-for each of n nodes. There broadcasts travel along trees (``broadcast_trees.py``), and a node with agents in groups
-subscribes only to nodes whose records say that they publish to groups. Before its first publication to a group, a node
-announces that it publishes. Then it waits until all others have subscribed or declined, or until a timeout. It also
-does so in a near mesh, for two reasons: nodes may disagree on the size of the mesh, and when the mesh grows, new nodes
-learn from the records whom to subscribe to.
+In a *small* mesh, of up to 32 members, every node subscribes to every other. In a *wide* one that would be n
+connections for each of n nodes. There, broadcasts are forwarded along trees (``broadcast_trees.py``), and a node with
+agents in groups subscribes only to nodes whose records say that they publish to groups. Before its first publication to
+a group, a node announces that it publishes. Then it waits until all others have subscribed or declined, or until a
+timeout. It also does so in a small mesh, for two reasons: nodes may disagree on the size of the mesh, and when the mesh
+grows, new nodes learn from the records whom to subscribe to.
 """
 
 from __future__ import annotations
@@ -79,8 +79,9 @@ ROOM_INTERVAL_S: Final = 0.1  # between two searches for unused groups, when the
 SUBSCRIBE_TIMEOUT_S: Final = 2.0  # many round trips and handshakes
 FIRST_TIMEOUT_S: Final = 10.0  # with more than a few members, all must first get the announcement and connect
 FEW_MEMBERS: Final = 8  # so many subscribe to each other at once, which spares their first publication that wait
-CHECK_INTERVAL_S: Final = 0.05  # between two looks at reminders and repeated requests, which wait 0.2 s or more
-PAUSE_S: Final = 0.002  # a publisher that never has to wait lets the loop run this often, if viewers depend on that
+CHECK_INTERVAL_S: Final = 0.05  # between two checks of reminders and repeated requests, which wait 0.2 s or more
+# A publisher that never has to wait yields to the loop this often, if conflating subscribers depend on that.
+PAUSE_S: Final = 0.002
 PAUSE_TICKS: Final = 4  # to read their requests, choose a round, start its task, and send it
 QUEUED_BYTES: Final = 512  # of a message to a queue, beside its payload: the group's name and the key
 
@@ -107,7 +108,12 @@ def check_sealable(group: str, *, has_queues: bool, older: Sequence[str]) -> Non
 
 
 class Groups:
-    """Groups and broadcasts of one node: what its agents publish, and what they have joined."""
+    """Publish/subscribe for one node: what its agents publish, and what they have joined.
+
+    This is the facade of the package. Agents call ``publish``, ``join`` and ``leave``, and the node reports peers that
+    come and go. ``Groups`` checks the arguments and the policy, decides which peers to subscribe to, and delegates the
+    rest to ``Publisher``, ``Subscriptions``, ``Queues`` and ``BroadcastTrees``.
+    """
 
     def __init__(
         self,
@@ -150,9 +156,8 @@ class Groups:
         self._plain_bytes = min(INLINE_BYTES, runtime.max_message_bytes - QUEUED_BYTES)
         self._published = self.publisher.published
         self._retentions: RetentionRules[Retention] = RetentionRules()
-        self._peers: dict[
-            str, tuple[NodeRecord, PeerAddress | None]
-        ] = {}  # by name, with the address of the publish socket
+        # By name, with the address of the publish socket.
+        self._peers: dict[str, tuple[NodeRecord, PeerAddress | None]] = {}
         self._pauses = PausedWatches(runtime.incidents)
         self._in_queues: dict[int, dict[str, str]] = {}  # by agent: its ``queues``, if it has any
         self._is_wide = False
@@ -171,7 +176,7 @@ class Groups:
         self.publisher.start()
 
     async def leave_mesh(self, timeout_s: float) -> None:
-        """Hand the links what only they can deliver: large messages, and the last ones for viewers."""
+        """Send what only the links can deliver: large messages, and the last conflated ones."""
         self.trees.leave()
         for topic in self._published.values():
             topic.flush()
@@ -262,7 +267,10 @@ class Groups:
         return payload
 
     async def _pause(self) -> None:
-        """Let the loop run: a camera that blocks between its pictures would otherwise never send one."""
+        """Yield to the loop.
+
+        Otherwise a publisher that blocks between messages, like a camera, would never send one.
+        """
         if self._runtime.clock() >= self._pause_at:
             for _ in range(PAUSE_TICKS):
                 await asyncio.sleep(0)
@@ -364,7 +372,7 @@ class Groups:
     async def _wait_for_subscribers(self, *, is_broadcast: bool) -> None:
         """Wait until the other nodes have subscribed. Before the first publication, announce that this node publishes.
 
-        If this node has just joined, this first waits for news of the other nodes.
+        If this node has just joined, this first waits for the initial sync with the other nodes.
         """
         if not self._has_begun:
             await self._startup_peers.wait_until_complete()
@@ -394,7 +402,7 @@ class Groups:
         """Forget unused groups. Raises ``UsageError`` if there are still too many."""
         with suppress(TimeoutError):
             async with asyncio.timeout(GROUP_TIMEOUT_S):
-                await asyncio.sleep(0)  # let what was published in this turn of the loop leave first
+                await asyncio.sleep(0)  # let what was published in this tick of the loop leave first
                 self.publisher.forget_idle()
                 while len(self._published) >= MAX_GROUPS:
                     await asyncio.sleep(ROOM_INTERVAL_S)  # subscribers by pattern answer meanwhile
@@ -410,7 +418,11 @@ class Groups:
         if retention is not None and not isinstance(retention, Retention):
             raise UsageError(f"retention is a zmesh.Retention, or None to retain nothing, not {retention!r:.100}")
         self._retentions.declare(checked_group(group), retention)
-        for topic in self._published.values() if is_pattern(group) else filter(None, [self._published.get(group)]):
+        if is_pattern(group):
+            topics = list(self._published.values())
+        else:
+            topics = [self._published[group]] if group in self._published else []
+        for topic in topics:
             if topic.matches(group):
                 self._retain(topic)
 
@@ -439,7 +451,8 @@ class Groups:
         self._leave_queue(agent, group)
         agent_id = agent.agent_id
         feeds = await self._subscribe(agent_id, checked_group(group), last, is_conflated)
-        if is_conflated and last and (older := [feed.node_id for feed in feeds if not feed.supports_conflation]):
+        older = [feed.node_id for feed in feeds if not feed.supports_conflation]
+        if is_conflated and last and older:
             text = "group %r: %s runs an earlier version of zmesh, whose retained messages newest=True does not bring"
             logger.warning(text, group, older[0])
         replays = self.subscriptions.replays
@@ -481,7 +494,7 @@ class Groups:
                 subscribed.set_result([])
                 return
             subscribed.set_result(self.subscriptions.subscribe(topic))
-            self._remove_member(agent_id, other)  # an agent is in a group in one way
+            self._remove_member(agent_id, other)  # an agent has only one kind of membership in a group
             self.subscriptions.stop_replays(agent_id)
 
         self._runtime.loop.call_soon(subscribe)
@@ -511,7 +524,7 @@ class Groups:
         self._leave_queue(agent, group)
         to_notify = self._unsubscribe(agent.agent_id, checked_group(group))
         links = self._links
-        with suppress(TimeoutError):  # a peer that does not answer now gets the note later
+        with suppress(TimeoutError):  # a peer that does not answer now gets the control message later
             async with asyncio.timeout(self._runtime.with_min_wait(GROUP_TIMEOUT_S)):
                 await asyncio.gather(
                     *(links.link_to_node(node).flush_control_messages() for node in to_notify), return_exceptions=True
@@ -656,7 +669,7 @@ class Groups:
             return report_with(MessageState.DELIVERED, "it was published, and this node has received it for its agents")
         return report_with(UNKNOWN, "it may have been published, and has not arrived here")
 
-    # -- notes and time ------------------------------------------------------------------------------------------------
+    # -- control messages and time -------------------------------------------------------------------------------------
 
     def _receive_controls(self, node_id: str, controls: list[TopicControl], repairs: list[bytes]) -> None:
         for control in self.publisher.take_positions(node_id, controls):
@@ -687,7 +700,12 @@ FROM_SUBSCRIBERS: Final = (
 
 
 class Publisher:
-    """The topics that this node publishes, and the subscriptions of its peers to them."""
+    """The topics that this node publishes, and the subscriptions of its peers to them.
+
+    It owns the publish socket. It authorizes each subscription that arrives there, passes subscribers' position reports
+    and repair requests to the right ``PublishedTopic``, and evicts topics that are no longer used. Peers choose what
+    they subscribe to, so every table here has a limit.
+    """
 
     def __init__(
         self,
@@ -719,7 +737,7 @@ class Publisher:
         self._behind: dict[PublishedTopic, float] = {}  # see ``TopicParts``
         self._declined: dict[str, None] = {}  # nodes that have declined to subscribe to broadcasts
         self._forbidden: dict[str, dict[str, None]] = {}  # by node: groups and patterns that a policy has taken from it
-        # By node: what the socket may be sending to it. That outlasts the node's place among a topic's subscribers.
+        # By node: what the socket may be sending to it. An entry remains after the node has left a topic's subscribers.
         self._granted: dict[str, dict[str, None]] = {}
         self._arrived = asyncio.Event()
         self._lag_check_at = 0.0
@@ -758,11 +776,12 @@ class Publisher:
 
     @property
     def is_sending(self) -> bool:
-        """Whether a parcel waits for the link to a node that can be reached."""
+        """Whether a unicast message waits for the link to a node that can be reached."""
         nodes = [
             one for one in self._large.busy_nodes() + self.conflating_publisher.busy_nodes() if one not in self._away
         ]
-        return any((link := self._links.get(node_id)) is None or not link.is_seeking for node_id in nodes)
+        links = [self._links.get(node_id) for node_id in nodes]
+        return any(link is None or not link.is_seeking for link in links)
 
     @property
     def is_crowded(self) -> bool:
@@ -835,7 +854,7 @@ class Publisher:
         except TimeoutError:
             logger.info("broadcasting without waiting for %s, which has not subscribed yet", ", ".join(self.awaited))
             self.awaited.clear()
-            self._arrived.set()  # publications that began to wait later go on as well
+            self._arrived.set()  # publications that began to wait later continue as well
 
     # -- subscriptions -------------------------------------------------------------------------------------------------
 
@@ -959,7 +978,7 @@ class Publisher:
             )
         self._forbidden.pop(node_id, None)
         link = self._links.by_node.get(node_id)
-        if link is not None:  # drop the notes about the positions of the earlier incarnation
+        if link is not None:  # drop the control messages about the positions of the earlier incarnation
             link.controls = [control for control in link.controls if control.kind in FROM_SUBSCRIBERS]
         for topic in self._topics.values():
             topic.machine.remove(node_id)
@@ -968,7 +987,8 @@ class Publisher:
     def forget_incarnation(self, node_id: str) -> None:
         """Forget the subscriptions of a node's earlier incarnation.
 
-        A node that has only renumbered itself still has its patterns, and answers a note about each with its position.
+        A node that has only raised its incarnation still has its patterns, and answers a control message about each
+        with its position.
         """
         topics = [*map(topic_of, self._patterns.of(node_id)), *self.conflating_publisher.topics_of(node_id)]
         self.forget_peer(node_id)
@@ -987,19 +1007,20 @@ class Publisher:
         ):
             self.refuse_subscription()
             return False
-        for topic in () if is_conflated else self._topics.values():
-            if topic.machine.was_published_to and topic.matches(pattern):
-                topic.enlist(node_id)
+        if not is_conflated:
+            for topic in self._topics.values():
+                if topic.machine.was_published_to and topic.matches(pattern):
+                    topic.enlist(node_id)
         return True
 
     def _confirm_pattern(self, node_id: str, topic: bytes) -> None:
         control = TopicControl(TopicControlKind.SUBSCRIBED, topic, self._runtime.incarnation, NOTHING_PUBLISHED)
         self._links.link_to_node(node_id).add_topic_control(control)
 
-    # -- notes and time ------------------------------------------------------------------------------------------------
+    # -- control messages and time -------------------------------------------------------------------------------------
 
     def take_positions(self, node_id: str, controls: list[TopicControl]) -> Iterator[TopicControl]:
-        """Handle the usual notes, of which a subscriber sends one for each name. Yields the others, in their turn."""
+        """Handle position reports, which a subscriber sends for each topic. Yields the other messages, in order."""
         runtime = self._runtime
         topics = self._topics
         now = runtime.clock()
@@ -1012,7 +1033,7 @@ class Publisher:
                 yield control
 
     def receive_control(self, node_id: str, control: TopicControl) -> None:
-        """Handle a subscriber's note about a topic: one of ``FROM_SUBSCRIBERS``."""
+        """Handle a subscriber's control message about a topic: one of ``FROM_SUBSCRIBERS``."""
         if control.incarnation != self._runtime.incarnation:
             return
         topic = self._topics.get(control.topic)

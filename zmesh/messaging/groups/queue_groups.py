@@ -1,8 +1,6 @@
-"""Queues of groups: each message that is published to a group goes to one member of each of its queues.
+"""Queue groups: each message that is published to a group goes to one member of each of the group's queues.
 
-The records of agents say which queues they are in. The publisher chooses the member that has the fewest of this node's
-messages in hand, sends the message over the link to it, and follows it until it is handled. If the member's node is
-lost, or its agent was closed or was full, another member gets the message. See docs/design/05-routing.md.
+The records of agents say which queues they are in. See docs/design/05-routing.md.
 """
 
 from __future__ import annotations
@@ -37,7 +35,12 @@ MOVED: Final = frozenset((LossCause.AGENT_CLOSED, LossCause.UNKNOWN_AGENT, LossC
 
 
 class Queues:
-    """The messages that this node's agents have published to queues. Only one that must move gets a task."""
+    """Delivers what this node's agents publish to queue groups.
+
+    There is no broker: the publisher chooses the member that has the fewest of this node's messages in flight, sends
+    the message over the link to that member, and tracks it until it is handled. If the member's node is lost, or its
+    agent was closed or full, another member gets the message. Only such a redelivery needs a task.
+    """
 
     def __init__(
         self,
@@ -55,13 +58,12 @@ class Queues:
         self._append = append
         self._status = status
         self._sent: dict[Outbox, dict[int, QueuedMessage]] = {}  # by number: those that a member has, or is getting
-        self._unasked: dict[Outbox, list[int]] = {}  # sent in this turn of the loop
-        self._routes: dict[
-            Destination, tuple[str, Route]
-        ] = {}  # the last of this turn, and its group: they share a run
+        self._unasked: dict[Outbox, list[int]] = {}  # sent in this tick of the loop
+        # The last route of this tick, and its group: consecutive messages share a record group.
+        self._routes: dict[Destination, tuple[str, Route]] = {}
         self._is_ask_due = self._has_left = False
         self._unhandled = 0
-        self._waiting: deque[asyncio.Future[None]] = deque()  # publishers, for one of ``MAX_UNHANDLED`` places
+        self._waiting: deque[asyncio.Future[None]] = deque()  # publishers, for one of ``MAX_UNHANDLED`` slots
         status.listeners.append(self)
         runtime.on_close.append(self._close)
 
@@ -110,9 +112,10 @@ class Queues:
             raise
 
     def _free_slot(self) -> None:
-        """Give a place to the publisher that has waited longest, if one waits."""
+        """Give a slot to the publisher that has waited longest, if one waits."""
         while self._waiting:
-            if not (slot := self._waiting.popleft()).done():
+            slot = self._waiting.popleft()
+            if not slot.done():
                 slot.set_result(None)
                 return
         self._unhandled -= 1
@@ -158,17 +161,15 @@ class Queues:
         return self._unhandled > MAX_UNHANDLED // 2 or len(message.envelope) > ATTACHMENT_BYTES
 
     def _route(self, message: QueuedMessage, destination: Destination, outbox: Outbox) -> Route:
-        """The messages of a run have one group, since a policy refuses all of them or none."""
+        """The route for a message. A record group is for one group only, because a policy refuses it as a whole."""
         from_agent = message.from_agent
         priority = message.priority
         trace = message.trace
-        if (last := self._routes.get(destination)) is not None and last[0] == message.group:
+        last = self._routes.get(destination)
+        if last is not None and last[0] == message.group:
             route = last[1]
-            if route.outbox is outbox and (route.from_agent, route.priority, route.trace) == (
-                from_agent,
-                priority,
-                trace,
-            ):
+            is_alike = route.from_agent == from_agent and route.priority == priority and route.trace == trace
+            if is_alike and route.outbox is outbox:
                 return route
         route = Route(outbox, Kind.QUEUED, destination.agent_id, from_agent, MessageType.BROADCAST, priority, 0, trace)
         self._routes[destination] = message.group, route
@@ -199,7 +200,9 @@ class Queues:
     def on_outcomes(self, outbox: Outbox, numbers: range, outcome: str, detail: str) -> None:
         """See ``Follower``."""
         sent = self._sent.get(outbox, {})
-        for number in numbers if sent else ():
+        if not sent:
+            return
+        for number in numbers:
             if (message := sent.pop(number, None)) is None:
                 continue
             if outcome == HANDLED:

@@ -1,4 +1,4 @@
-"""``Retention``, and ``RetentionRules``: which one holds for a group. The last name or pattern that matches counts."""
+"""Retention: how many messages of a group a publisher keeps for agents that join later."""
 
 from __future__ import annotations
 
@@ -44,10 +44,14 @@ class Retention(Struct, frozen=True, kw_only=True):
 
 
 class RetentionRules(Generic[T]):
-    """None ends a declaration. It is kept only as an exception to an earlier pattern: ended ones cost nothing."""
+    """The retention of each group. Of the declared names and patterns that match a group, the latest one applies.
+
+    Declaring None removes a rule. None is stored only as an exception to an earlier pattern, so removed rules use no
+    memory.
+    """
 
     def __init__(self) -> None:
-        self._declared: dict[str, tuple[int, T | None]] = {}  # by name or pattern, with its place in their order
+        self._declared: dict[str, tuple[int, T | None]] = {}  # by name or pattern, with a sequence number
         self._index: WildcardIndex[str] = WildcardIndex()
         self._order = count()
 

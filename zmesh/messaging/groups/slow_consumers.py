@@ -1,9 +1,4 @@
-"""Keeps one agent that does not take its published messages from stopping a group for all others.
-
-The agents of a node share the credit of each publisher. ``SlowConsumers`` knows how much of it each agent holds. If one
-has held a publisher up for ``HOLD_UP_S``, it becomes a *laggard*: its credit is returned, and nobody waits for it. It
-gets messages for as long as it has room, and is told of those that it misses.
-"""
+"""Keeps one agent that does not consume its published messages from stalling a group for all others."""
 
 from __future__ import annotations
 
@@ -21,7 +16,7 @@ from zmesh.messaging.protocol.topics import LAG_LIMIT_S, ROOM_WINDOWS, URGENT_BY
 
 HOLD_UP_S: Final = LAG_LIMIT_S - 1.0  # before the publisher stops waiting for the whole node
 CHECK_INTERVAL_S: Final = 0.25
-MAX_GAPS: Final = 1000  # of one agent, each of one publisher and group; further ones are told at once
+MAX_GAPS: Final = 1000  # of one agent, each of one publisher and group; further ones are reported at once
 
 
 class GroupSource(Protocol):
@@ -39,10 +34,10 @@ class GroupSource(Protocol):
 
 
 class ConsumerCredit(Struct, eq=False):
-    """The credit that one agent holds of one source. It is the creditor of that agent's messages."""
+    """The credit that one agent holds of one source. It is the credit window of that agent's messages."""
 
     consumer: Consumer
-    source: GroupSource | None  # None for a laggard, whose messages hold no credit
+    source: GroupSource | None  # None for a slow consumer, whose messages hold no credit
     topic: bytes
     size: int = 0
     since: float = 0.0  # from when it has not been empty
@@ -66,15 +61,20 @@ class Consumer:
         self.agent_id = agent_id
         self.credits_held: dict[GroupSource, ConsumerCredit] = {}
         self.held_bytes = 0
-        self.released_bytes = self.checked_bytes = 0  # in total: now, and at the last review
+        self.released_bytes = self.checked_bytes = 0  # in total: now, and at the last check
         self.progress_at = 0.0
-        self.lagged_bytes = 0  # of a laggard: what it held when it became one
-        self.urgent_bytes = 0  # of a laggard: urgent messages that it was given beyond its room
+        self.lagged_bytes = 0  # of a slow consumer: what it held when it became one
+        self.urgent_bytes = 0  # of a slow consumer: urgent messages that it was given beyond its room
         self.gaps: dict[Origin, tuple[int, int]] = {}  # what it misses now: the first number, and how many
 
 
 class SlowConsumers:
-    """The credit that the agents of this node hold, and those that hold it for too long."""
+    """Tracks the credit that each local agent holds, and stops waiting for agents that hold it too long.
+
+    The agents of a node share the credit of each publisher, so one stuck agent would stall them all. An agent that has
+    held a publisher up for ``HOLD_UP_S`` becomes a *slow consumer*: its credit is returned, and nobody waits for it. It
+    gets messages for as long as it has room, and is notified of those that it misses.
+    """
 
     def __init__(
         self, runtime: NodeContext, receivers: Callable[[bytes], int], missed: Callable[[int, Origin, int, int], None]
@@ -92,7 +92,7 @@ class SlowConsumers:
     def credit_for(
         self, agent_id: int, source: GroupSource, topic: bytes, urgent_bytes: int = 0
     ) -> ConsumerCredit | None:
-        """The creditor for an agent's next messages; None if it has no room. ``hold`` or ``skip`` must follow.
+        """The credit window for an agent's next messages; None if it has no room. ``hold`` or ``skip`` must follow.
 
         ``urgent_bytes`` is their size if they are urgent.
         """
@@ -120,11 +120,12 @@ class SlowConsumers:
         if source is None:
             return 0
         if credit.size and source not in consumer.credits_held:
-            consumer.credits_held[source], credit.since = credit, self._runtime.clock()
+            credit.since = self._runtime.clock()
+            consumer.credits_held[source] = credit
         return size
 
     def skip(self, agent_id: int, origin: Origin, first: int, count: int) -> None:
-        """Count messages that a laggard has no room for."""
+        """Count messages that a slow consumer has no room for."""
         detail = f"agent {agent_id} has not taken the published messages before it, and had no room"
         self._runtime.losses.record(
             LossCause.TOPIC_GAP,

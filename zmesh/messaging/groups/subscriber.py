@@ -1,9 +1,4 @@
-"""Receives what peers publish to groups and as broadcasts, and hands it to the agents of this node.
-
-``Subscriptions`` has one ``PeerSubscription`` for each peer, which has one ``TopicFeed`` for each group. A feed puts
-the peer's messages in order and has gaps repaired (``messaging/protocol/topics.py``). ``LocalMembers`` hands them to
-agents. An agent that joins late and wants earlier messages first gets them by a ``RetainedReplay``.
-"""
+"""Receives what peers publish to groups and as broadcasts, and delivers it to the agents of this node."""
 
 from __future__ import annotations
 
@@ -79,11 +74,18 @@ REPORT_DELAY_S: Final = 0.002
 POSITION: Final = TopicControlKind.POSITION  # looked up once
 MAX_TOPICS_PER_PEER: Final = 20_000  # twice as many as a node publishes to; a peer could name any number of them
 CROWDED_FEEDS: Final = 12_000  # a peer with more feeds has forgotten some itself: it publishes to fewer groups at once
-IDLE_FEED_S: Final = 2.0  # a feed without a message for so long may be forgotten: no note about it is on its way
+# A feed without a message for so long may be evicted: no control message about it is in flight.
+IDLE_FEED_S: Final = 2.0
 
 
 class Subscriptions:
-    """The subscriptions to all peers."""
+    """This node's subscriptions to all peers.
+
+    There is one ``PeerSubscription`` for each peer, which has one ``TopicFeed`` for each group. A feed's
+    ``TopicSubscriber`` (``protocol/topics.py``) puts the frames in order and detects gaps. This class carries out its
+    effects: it delivers frames through ``LocalMembers``, reports positions and requests repairs. An agent that joins
+    late and wants earlier messages first gets them by a ``RetainedReplay``.
+    """
 
     def __init__(
         self,
@@ -130,7 +132,7 @@ class Subscriptions:
     ) -> None:
         """Subscribe to an incarnation of a peer; if ``address`` is None, as soon as an address is found.
 
-        ``supports_conflation`` is False for an earlier version, from which viewers get every message, and choose here.
+        ``supports_conflation`` is False for an earlier version, which sends every message: they are conflated here.
         """
         peer = self.peers.get(node_id)
         if peer is not None and peer.incarnation == incarnation:
@@ -174,7 +176,7 @@ class Subscriptions:
             peer.go_away()
 
     def disconnect(self, node_id: str) -> None:
-        """Remove a peer that is gone for good, or has a new incarnation."""
+        """Remove a peer that is permanently gone, or has a new incarnation."""
         peer = self.peers.pop(node_id, None)
         if peer is not None:
             peer.close()
@@ -186,9 +188,13 @@ class Subscriptions:
                     self._links.ended_sessions.receiving_ended(feed.origin, feed.subscriber.expected or 0)
 
     def reconnected(self, node_id: str) -> None:
-        """Subscribe to patterns again: the note may be lost with the old connection, and nothing else repeats it."""
+        """Subscribe to patterns again: the control message may be lost with the old connection, and nothing else
+        repeats it.
+        """
         peer = self.peers.get(node_id)
-        for feed in () if peer is None else peer.feeds.values():
+        if peer is None:
+            return
+        for feed in peer.feeds.values():
             if feed.topic[0] in (PATTERN, CONFLATED) and feed.is_confirmed:
                 self._send_control(feed, TopicControlKind.POSITION, feed.subscriber.expected or 0)
 
@@ -236,7 +242,9 @@ class Subscriptions:
     def replay(self, topic: bytes, agent_id: int, last: int) -> None:
         """Request ``last`` retained messages for an agent that joins a group, from the feeds that exist already."""
         pattern = group_of(topic) if topic[0] == PATTERN else None
-        for peer in self.peers.values() if last else ():
+        if not last:
+            return
+        for peer in self.peers.values():
             for feed in peer.feeds.values():  # feeds for other agents, or for another pattern of this one
                 if feed.topic == topic or (pattern is not None and matches(pattern, feed.origin.group or "")):
                     is_new = not self._members.is_received_by(agent_id, feed.topic)
@@ -248,7 +256,7 @@ class Subscriptions:
         return [feed for peer, feed in feeds if not peer.is_away]
 
     def stop_replays(self, agent_id: int) -> None:
-        """Stop the recalls of an agent that has left a group, for topics that it no longer receives."""
+        """Stop the replays of an agent that has left a group, for topics that it no longer receives."""
         is_received_by = self._members.is_received_by
         self.replays.drop([r for r in self.replays.of(agent_id) if not is_received_by(agent_id, r.feed.topic)])
 
@@ -259,7 +267,8 @@ class Subscriptions:
         """
         for peer in self.peers.values():
             its = peer.topic_for(topic)
-            for other in list(peer.feeds) if its[0] == PATTERN else [its]:
+            candidates = list(peer.feeds) if its[0] == PATTERN else [its]
+            for other in candidates:
                 if not self._is_received(peer, other):
                     self._unsubscribe(peer, other)
         return [node_id for node_id, peer in self.peers.items() if not peer.is_away]
@@ -280,7 +289,7 @@ class Subscriptions:
             self.replays.drop(feed.replays.values())
             self._send_control(feed, TopicControlKind.UNSUBSCRIBED, 0)
 
-    # -- frames and notes ----------------------------------------------------------------------------------------------
+    # -- frames and control messages -----------------------------------------------------------------------------------
 
     def receive(self, peer: PeerSubscription, data: bytes, body: bytes | None = None) -> None:
         """Process a frame from a peer's publish socket, or from its link. ``body`` is the payload of a large one."""
@@ -360,15 +369,16 @@ class Subscriptions:
                 self._runtime.refuse(peer.node_id, violation)
 
     def receive_control(self, node_id: str, control: TopicControl) -> None:
-        """Process a publisher's note about a topic: SUBSCRIBED, TAIL or GONE."""
+        """Process a publisher's control message about a topic: SUBSCRIBED, TAIL or GONE."""
         peer = self.peers.get(node_id)
         if peer is None and control.topic == BROADCAST_TOPIC and not self._hears_broadcasts:
-            self.decline_broadcasts(node_id, control.incarnation)  # an earlier note was lost
+            self.decline_broadcasts(node_id, control.incarnation)  # an earlier control message was lost
         if peer is None or peer.incarnation != control.incarnation:
             return
         feed = peer.feeds.get(control.topic) or self._subscribe_by_pattern(peer, control.topic)
         if feed is None:
-            # This node has unsubscribed, and that note was lost. Repeat it, or the publisher will wait for this node.
+            # This node has unsubscribed, and that control message was lost. Repeat it, or the publisher will wait for
+            # this node.
             link = self._links.link_to_node(node_id)
             link.add_topic_control(TopicControl(TopicControlKind.UNSUBSCRIBED, control.topic, control.incarnation, 0))
             return
@@ -458,9 +468,8 @@ class Subscriptions:
     def _deliver(self, feed: TopicFeed, frame: PublishedMessages) -> None:
         if self._conflating_subscribers.by_topic and not feed.supports_conflation and feed.origin.group is not None:
             self._conflating_subscribers.take_frame(feed.origin, feed.incarnation, frame)
-        if held_bytes := self._members.deliver(
-            feed.topic, feed.origin, frame, feed, feed.replays
-        ):  # may release others
+        # May release others.
+        if held_bytes := self._members.deliver(feed.topic, feed.origin, frame, feed, feed.replays):
             feed.hold(held_bytes, self._members.count(feed.topic))
 
     def _replay_missed(self, feed: TopicFeed, missed: range) -> None:
@@ -522,7 +531,12 @@ class _Unanswered(Struct):
 
 
 class PeerSubscription:
-    """The connection to the publish socket of one incarnation of a peer, made once the peer's address is known."""
+    """The connection to the publish socket of one incarnation of a peer, made once the peer's address is known.
+
+    A ZeroMQ subscription has no acknowledgement, so the publisher confirms each one over the link. Until then it is
+    repeated with exponential backoff. The feeds outlive the connection: after a reconnect they continue at their
+    positions.
+    """
 
     def __init__(
         self,
@@ -621,7 +635,7 @@ class PeerSubscription:
         return feed
 
     def confirmed(self, feed: TopicFeed) -> None:
-        """Note that the peer has confirmed a subscription."""
+        """Record that the peer has confirmed a subscription."""
         feed.is_confirmed = True
         feed.answered.set()
         self._unanswered.pop(feed.topic, None)
@@ -683,7 +697,11 @@ class PeerSubscription:
 
 
 class TopicFeed:
-    """One topic, as one incarnation of a peer publishes it."""
+    """One topic, as one incarnation of a peer publishes it.
+
+    The feed is also the credit window of its messages. While handlers hold too many bytes, it reports no position,
+    which makes the publisher wait.
+    """
 
     __slots__ = (
         "_clock",
@@ -714,7 +732,8 @@ class TopicFeed:
         clock: Callable[[], float],
         supports_conflation: bool,
     ) -> None:
-        self.supports_conflation = supports_conflation  # its publisher sends viewers their messages by other means
+        # Its publisher conflates, and sends the latest messages over the link
+        self.supports_conflation = supports_conflation
         self.is_subscribed = True
         self.node_id = node_id
         self.incarnation = incarnation
@@ -760,7 +779,7 @@ class TopicFeed:
 
 
 class RetainedReplays:
-    """The unfinished recalls of this node."""
+    """The unfinished replays of this node."""
 
     def __init__(self, runtime: NodeContext, links: LinkTable, mailboxes: Mailboxes) -> None:
         self._runtime = runtime
@@ -785,7 +804,7 @@ class RetainedReplays:
         self._advance(replay, self._runtime.clock())
 
     def begin(self, feed: TopicFeed) -> None:
-        """Start the recalls of a feed that is confirmed, so that the number of its first live message is known."""
+        """Start the replays of a feed that is confirmed, so that the number of its first live message is known."""
         for replay in list(feed.replays.values()):
             replay.begin()
             self._advance(replay, self._runtime.clock())
@@ -804,12 +823,12 @@ class RetainedReplays:
         return [replay for replay in self._open if replay.agent_id == agent_id]
 
     def end(self, replays: Iterable[RetainedReplay]) -> None:
-        """End the recalls from a publisher that is gone. Agents get the live messages that were held back."""
+        """End the replays from a publisher that is gone. Agents get the live messages that were held back."""
         for replay in list(replays):
             self._finish(replay)
 
     def drop(self, replays: Iterable[RetainedReplay], *, is_closed: bool = False) -> None:
-        """Drop the recalls of agents that have left the group or, with ``is_closed``, were closed."""
+        """Drop the replays of agents that have left the group or, with ``is_closed``, were closed."""
         for replay in list(replays):
             self._open.pop(replay, None)
             replay.drop(is_closed=is_closed)
@@ -929,7 +948,7 @@ class RetainedReplay:
         return self.machine.retained_until if self._is_new else 0
 
     def _end_at(self, number: int) -> None:
-        """Remove this recall, if no message from ``number`` on is to be marked as retained."""
+        """Remove this replay, if no message from ``number`` on is to be marked as retained."""
         if number >= self.retained_until and self.feed.replays.get(self.agent_id) is self:
             del self.feed.replays[self.agent_id]
 
@@ -940,7 +959,7 @@ class RetainedReplay:
         return 0 if mailbox is None else mailbox.deliver(batch)
 
     def drop(self, *, is_closed: bool) -> None:
-        """End this recall: the agent has left the group or, with ``is_closed``, was closed."""
+        """End this replay: the agent has left the group or, with ``is_closed``, was closed."""
         self.feed.replays.pop(self.agent_id, None)
         self.done.set()
         for batch in self._deferred.values():

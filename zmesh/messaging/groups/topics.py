@@ -1,9 +1,9 @@
-"""A group, or the broadcast, as this node publishes it: from a numbered message to a frame, and the frame's way.
+"""A group, or the broadcast, as this node publishes it: from a numbered message to a frame on the wire.
 
-``PublishedTopic.append`` numbers a message. Once in each turn of the event loop ``TopicFlusher`` has every topic with
-new messages send them as one frame. A frame takes the publish socket, which copies it to all subscribers. It takes
-their links instead if it is too large for that socket, or if frames of many topics can share them. An urgent frame
-takes both ways, since either may be full of pictures.
+``PublishedTopic.append`` numbers a message. Once per tick of the event loop, ``TopicFlusher`` has every topic with new
+messages send them as one frame. A frame goes to the publish socket, which copies it to all subscribers. It goes over
+their links instead if it is too large for that socket, or if frames of many topics can be batched there. An urgent
+frame takes both paths, since either may be congested by large messages.
 """
 
 from __future__ import annotations
@@ -78,9 +78,8 @@ from zmesh.transport.interfaces import PublishSocket
 logger = logging.getLogger("zmesh.publish")
 
 MAX_PATTERNS_PER_NODE: Final = 1_000  # each is matched with every new name, and a peer chooses how many there are
-MANY_TOPICS: Final = (
-    8  # with frames in one turn of the loop: then a packet for each costs more than copying them into one
-)
+# With frames of so many topics in one tick, a packet for each costs more than copying them into one.
+MANY_TOPICS: Final = 8
 # After a frame that so many messages have filled, the next may be larger: each frame wakes every subscriber, whose
 # caches are cold. Eight frames fill the usual window, and the large slots of the shared memory.
 BURST_MESSAGES: Final = 256
@@ -90,7 +89,7 @@ URGENT_FRAME_BYTES: Final = 1024  # the least that a frame counts in the reserve
 
 
 class FlushBatch:
-    """The frames of many topics in one turn of the loop, gathered for the link of each subscriber."""
+    """The frames of many topics in one tick of the loop, gathered for the link of each subscriber."""
 
     __slots__ = ("_links", "frames", "now", "timestamp")
 
@@ -116,7 +115,7 @@ class FlushBatch:
 
 
 class TopicFlusher:
-    """Flushes all topics that have new messages, once in each turn of the loop."""
+    """Flushes all topics that have new messages, once in each tick of the loop."""
 
     def __init__(self, runtime: NodeContext, links: LinkTable) -> None:
         self._runtime = runtime
@@ -153,14 +152,16 @@ class TopicParts(Struct, frozen=True):
     large: LargeMessages
     conflating_publisher: ConflatingPublisher
     flusher: TopicFlusher
-    behind: dict[PublishedTopic, float]  # the topics of which some subscriber may lack messages, and when to look
+    behind: dict[PublishedTopic, float]  # the topics of which some subscriber may lack messages, and when to check
     away: Collection[str]  # the peers that are dead or have left
 
 
 class PublishedTopic(SendQueue):
     """A group, or the broadcast, as this node publishes it. Numbers its messages, and sends them in batches.
 
-    Publishing waits when the slowest subscriber, or the slowest agent here, is a window behind.
+    This is the I/O driver of ``TopicPublisher`` (``protocol/topics.py``), which holds each frame until all subscribers
+    have reported it. Each frame also goes to the local members, the retention and the conflation buffers. Publishing
+    waits when the slowest subscriber, or the slowest local agent, is a window behind.
     """
 
     __slots__ = (
@@ -193,14 +194,14 @@ class PublishedTopic(SendQueue):
         self.receipt_prefix = id_prefix_of(runtime.node_id, runtime.incarnation, topic)
         self.origin = Origin(runtime.node_id, self.receipt_prefix, group_of(topic))
         self.retained: RetainedStore | None = None  # for agents that join late
-        self.sender = -1  # the agent of the last run, if plain messages can be added to its payloads
+        self.sender = -1  # the agent of the last record group, if plain messages can be added to its payloads
         self._payloads: list[bytes] = []
         self._runtime = runtime
         self._parts = parts
         self._record_groups: list[TopicRecordGroup] = []  # of the next frame
         self._priority = NORMAL  # of its messages
         self._options: BroadcastOptions | None = None  # of its only message
-        self._trace: TraceHeaders | None = None  # of its last run
+        self._trace: TraceHeaders | None = None  # of its last record group
         self._last_urgent = (0, 0)  # the numbers of the last frames that were at least HIGH, and CRITICAL
         self._overdrawn_bytes = 0  # by urgent frames, since there was no credit
         self._next = past.next_record  # the number of the next message
@@ -238,10 +239,11 @@ class PublishedTopic(SendQueue):
             self.flush()
             self._priority = priority
         record_groups = self._record_groups
+        record_group = record_groups[-1] if record_groups else None
         if (
-            not record_groups
-            or (record_group := record_groups[-1]).from_agent != from_agent
-            or (record_group.keys is None) is bool(key)
+            record_group is None
+            or record_group.from_agent != from_agent
+            or (record_group.keys is None) is bool(key)  # either all messages of a record group have keys, or none
             or trace is not self._trace
         ):
             record_group = self._open_record_group(from_agent, key, trace)
@@ -286,7 +288,7 @@ class PublishedTopic(SendQueue):
         trace: TraceHeaders | None = None,
         priority: int = NORMAL,
     ) -> int:
-        """Number a message and send it in a frame of its own, with its terms and its trace. Returns the number."""
+        """Number a message and send it in a frame of its own, with its options and its trace. Returns the number."""
         self.flush()
         self._options = options
         self._priority = priority
@@ -311,7 +313,7 @@ class PublishedTopic(SendQueue):
         return list(dict.fromkeys([self._runtime.node_id, *names]))
 
     def send_sealed(self, from_agent: int, sealed: bytes, trace: TraceHeaders | None, priority: int) -> int:
-        """Number a sealed message and send it alone, with terms that mark it as sealed. Returns the number."""
+        """Number a sealed message and send it alone, with options that mark it as sealed. Returns the number."""
         message_id = f"{self.receipt_prefix}{self._next:x}"
         options = BroadcastOptions(message_id, self._runtime.wall_ms(), MessageType.BROADCAST + SEALED, priority, 0)
         return self.send_alone(from_agent, sealed, "", options, trace, priority)
@@ -363,7 +365,7 @@ class PublishedTopic(SendQueue):
         return True
 
     def end_tick(self) -> None:
-        """Send what was appended in this turn of the loop, and hand the turn's frames to the agents of this node."""
+        """Send what was appended in this tick of the loop, and deliver the tick's frames to the agents of this node."""
         self.flush()
         undelivered = self._undelivered
         self._undelivered = []
@@ -387,7 +389,7 @@ class PublishedTopic(SendQueue):
             self.update_room()
 
     def receive_position(self, now: float, node_id: str, position: int) -> None:
-        """Note that a subscriber has every message below ``position``."""
+        """Record that a subscriber has every message below ``position``."""
         if self.machine.receive_position(now, node_id, position):
             self._parts.behind.pop(self, None)
         else:
@@ -444,7 +446,7 @@ class PublishedTopic(SendQueue):
         return max(FRAME_BYTES, min(MAX_BURST_BYTES, self._runtime.window_bytes // BURST_FRAMES))
 
     def _offer_to_others(self, group: str, frame: PublishedMessages) -> None:
-        """Show a group's frame to subscribers by pattern, to the retention, and to viewers."""
+        """Offer a group's frame to subscribers by pattern, to the retention, and to the conflation buffers."""
         parts = self._parts
         if not self.machine.was_published_to:
             for node_id in parts.patterns.matching(group):
@@ -478,7 +480,7 @@ class PublishedTopic(SendQueue):
                 self._parts.large.send(node_id, self.topic, frame)
 
     def skip_too_large(self, node_id: str, position: int) -> None:
-        """If a subscriber's next message is too large for it, tell it to count that as lost, and to go on."""
+        """If a subscriber's next message is too large for it, make it count the message as lost and skip it."""
         unicast = self._parts.unicast
         if unicast.is_too_large(node_id, self._runtime.max_message_bytes):
             frame = self.machine.large_at(position)
@@ -506,7 +508,7 @@ class PublishedTopic(SendQueue):
         self.notify_subscribers(self.machine.enlist(self._runtime.clock(), node_id))
 
     def notify_subscribers(self, effects: Iterable[PublisherEffect]) -> None:
-        """Send notes and repairs to subscribers."""
+        """Send control messages and repairs to subscribers."""
         if self not in self._parts.behind:
             self._parts.behind[self] = 0.0
             self._runtime.timers.wake()
@@ -660,7 +662,7 @@ class PublishedTopic(SendQueue):
 
 
 class BroadcastTopic(PublishedTopic):
-    """The broadcast. In a wide mesh it also travels along trees, under the same numbers."""
+    """The broadcast. In a wide mesh it is also forwarded along trees, under the same numbers."""
 
     __slots__ = ("_trees",)
 

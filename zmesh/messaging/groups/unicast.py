@@ -1,8 +1,8 @@
-"""Published messages that travel over links: those too large for the publish socket, and the newest ones.
+"""Published messages that are sent over links: those too large for the publish socket, and conflated ones.
 
 A link already splits a large payload into chunks, lets urgent messages pass between them, and uses shared memory within
-a machine and TLS between machines. ``UnicastChannel`` sends and receives such records. ``LargeMessages`` uses them for
-the ordinary members of groups, ``newest.py`` and ``viewers.py`` for those that want only the newest message.
+a machine and TLS between machines. ``UnicastChannel`` sends and receives such records. ``LargeMessages`` uses it for
+the ordinary members of groups, and the two ``conflating_*`` modules for members that want only the newest message.
 """
 
 from __future__ import annotations
@@ -23,26 +23,29 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topic_codec import BODY, HEADER, LargeRepair, UnicastMessage, decode_unicast
 from zmesh.messaging.protocol.topics import ROOM_WINDOWS, LargeFrame
 
-NORMAL: Final = int(
-    MessagePriority.NORMAL
-)  # of every note: a frame's urgent runs are read first, and could part a pair
+# The priority of every header: a frame's urgent record groups are read first, which could separate it from its body.
+NORMAL: Final = int(MessagePriority.NORMAL)
 
 
 class UnicastChannel:
-    """Sends parcels to nodes, this one included, and hands those that arrive to the receiver of their type."""
+    """Sends unicast messages to nodes, including this one, and dispatches those that arrive by their type.
+
+    A message is a small *header*. A large payload is its *body*, a record of its own directly before the header, so
+    that it need not be copied.
+    """
 
     def __init__(self, runtime: NodeContext, links: LinkTable) -> None:
         self._runtime = runtime
         self._links = links
         self._receivers: dict[type[UnicastMessage], Callable[[str, Any, bytes | None], None]] = {}
-        self._bodies: dict[str, bytes] = {}  # by node: a body whose note is the next parcel
+        self._bodies: dict[str, bytes] = {}  # by node: a body whose header comes next
         self.limits: dict[str, int] = {}  # by known peer: its largest body; 0 for an earlier version, which takes none
         links.dispatcher.register(self._receive, Kind.UNICAST)
         links.on_link.append(self._drop_body)
         links.on_renewed.append(self._drop_body)
 
     def register(self, kind: type[UnicastMessage], receive: Callable[[str, Any, bytes | None], None]) -> None:
-        """``receive`` gets the sending node, the note and its body."""
+        """``receive`` gets the sending node, the header and its body."""
         self._receivers[kind] = receive
 
     def set_peer(self, node_id: str, limit_bytes: int) -> None:
@@ -56,7 +59,7 @@ class UnicastChannel:
         self._bodies.pop(node_id, None)
 
     def send_control(self, node_id: str, header: UnicastMessage) -> None:
-        """Send a note, even without credit: each protocol above has only a few on their way."""
+        """Send a header without a body, even without credit: each protocol above has only a few in flight."""
         if node_id == self._runtime.node_id:
             self._runtime.loop.call_soon(self._receivers[type(header)], node_id, header, None)
         else:
@@ -64,7 +67,7 @@ class UnicastChannel:
             link.append(Route(link, Kind.UNICAST, 0, 0, HEADER, NORMAL, 0), encode(header))
 
     async def send(self, link: Link, header: UnicastMessage, body: bytes, priority: int) -> int:
-        """Send a body as credit allows, and its note. Returns the number of the last record. Raises ``PeerLost``."""
+        """Send a body as credit allows, then its header. Returns the last record's number. Raises ``PeerLost``."""
         await link.send_large(Route(link, Kind.UNICAST, 0, 0, BODY, priority, 0), body)
         number = link.append(Route(link, Kind.UNICAST, 0, 0, HEADER, NORMAL, 0), encode(header))
         link.flush()
@@ -86,7 +89,7 @@ class UnicastChannel:
     def _receive(
         self, outbox: Outbox, record_group: RecordGroup, _credit_bytes: int, _credit_window: CreditWindow
     ) -> int:
-        """Parcels hold no credit of the link: the windows of topics, and the rounds, limit them."""
+        """Unicast messages hold no credit of the link: the windows of topics, and the rounds, limit them."""
         node_id = outbox.origin.node_id
         for payload in record_group.payloads:
             if record_group.message_type == BODY:

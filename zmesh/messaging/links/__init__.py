@@ -1,1 +1,17 @@
-"""links."""
+"""Links: reliable, ordered delivery of records between this node and each peer.
+
+A *link* is to zmesh what a TCP connection is to a program, but it survives reconnects. It has one *session* in each
+direction. The sender numbers its records and keeps each frame until it is acknowledged; the receiver drops duplicates
+and grants credit. A session ends when either process restarts, and whatever was not acknowledged is then reported as
+lost. Messages, requests, durable batches, shared state and control messages are all multiplexed over the same link, as
+records of different kinds.
+
+- ``data_plane``: creates and connects the parts below.
+- ``link``: ``Link``, and ``LinkTable``, which has the links to all peers.
+- ``loopback``: the equivalent of a link between agents of the same node.
+- ``dispatcher``: passes each incoming record to the component for its kind.
+- ``access_check``: authorizes incoming messages by the policy.
+- ``receipts``: whether a message was sent, delivered and handled.
+- ``status_reports``: what this node knows about a message id.
+- ``node_rpc``: requests from one node to another.
+"""

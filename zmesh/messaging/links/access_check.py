@@ -1,5 +1,4 @@
-"""Admits or refuses messages for agents, by the rules of ``AccessControl`` and the authenticated name of the sender's
-node.
+"""Authorizes incoming messages, by the rules of ``AccessControl`` and the authenticated name of the sender's node.
 
 The record that announces a new agent may arrive after the agent's first message. So a message from an unknown agent is
 not refused: it waits for the record, and the messages that follow it wait too. So do records about requests that wait:
@@ -36,18 +35,21 @@ class _WaitingRecords(NamedTuple):
     timestamp: int
     credit_bytes: int
     credit_window: CreditWindow
-    asked: list[Callable[[], None]]  # called once the run no longer waits
+    asked: list[Callable[[], None]]  # called once the record group no longer waits
 
     def has(self, origin: Origin, number: int) -> bool:
-        """Whether the message is one of the run."""
+        """Whether the message is one of the record group."""
         return self.outbox.origin is origin and self.first <= number < self.first + len(self.record_group.payloads)
 
 
 class MessageAccessCheck:
-    """Checks the runs of records that are for agents. Runs that wait hold their credit, which limits their size."""
+    """Admits, refuses or delays each record group that is addressed to an agent.
+
+    A group is delayed while its sender is unknown. Delayed groups hold their credit, so the window limits their size.
+    """
 
     def __init__(self, runtime: NodeContext, undeliverable: Undeliverable, deliver: Deliver) -> None:
-        """``deliver`` gets the runs that have waited and are then admitted."""
+        """``deliver`` gets the record groups that have waited and are then admitted."""
         self._runtime = runtime
         self._access = runtime.access
         self._undeliverable = undeliverable
@@ -64,7 +66,10 @@ class MessageAccessCheck:
         credit_bytes: int,
         credit_window: CreditWindow,
     ) -> int | None:
-        """Check a run. Returns None if it is admitted, else how many of its records hold credit: all or none."""
+        """Check a record group.
+
+        Returns None if it is admitted, else how many of its records hold credit: all or none.
+        """
         key = outbox.origin.node_id, record_group.from_agent, record_group.to_agent
         waiting = self._waiting.get(key)
         verdict = self._verdict(outbox, record_group) if waiting is None else None
@@ -88,7 +93,10 @@ class MessageAccessCheck:
         credit_bytes: int,
         credit_window: CreditWindow,
     ) -> int:
-        """Queue a run about requests behind those requests, if they wait. Returns how many of its records wait."""
+        """Queue a record group about requests behind those requests, if they wait.
+
+        Returns how many of its records wait.
+        """
         waiting = self._waiting.get((outbox.origin.node_id, record_group.from_agent, record_group.to_agent))
         if waiting is None:
             return 0
@@ -112,13 +120,13 @@ class MessageAccessCheck:
     def _verdict(self, outbox: Outbox, record_group: RecordGroup) -> bool | None:
         node_id = outbox.origin.node_id
         if record_group.kind in ABOUT_REQUESTS:
-            return True  # the requests before it were judged
+            return True  # the requests before it were checked
         if record_group.kind is not QUEUED:
             return self._access.may_send(
                 node_id, record_group.from_agent, record_group.to_agent, max(1, len(record_group.payloads))
             )
         names = [payload[: payload.find(b"\0") + 1] or payload for payload in record_group.payloads]
-        # Under a policy, each message is judged, since refusals are counted.
+        # Under a policy, each message is checked, since refusals are counted.
         groups = list(map(_group_of, names if self._access.policy is not None else dict.fromkeys(names)))
         verdicts = [self._access.may_publish(node_id, group, record_group.from_agent) for group in groups]
         if None in verdicts:
@@ -133,7 +141,7 @@ class MessageAccessCheck:
         self._undeliverable.refuse(outbox, record_group, first, LossCause.REFUSED, REFUSED, text)
 
     def _check_waiting(self, now: float) -> float:
-        """Admit or refuse the runs whose sender is known by now, and refuse those that have waited too long."""
+        """Decide on the records whose sender is known by now, and refuse those that have waited too long."""
         for key, waiting in list(self._waiting.items()):
             while waiting:
                 until, outbox, record_group, first, timestamp, credit_bytes, credit_window, asked = waiting[0]

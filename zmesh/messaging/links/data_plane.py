@@ -22,7 +22,12 @@ from zmesh.transport.interfaces import Transports
 
 
 class DataPlane:
-    """The parts that the components of a node build on, and their sockets. Used on the loop's thread."""
+    """Everything that carries messages: links, the dispatcher, mailboxes and open requests. Used on the loop's thread.
+
+    The other components of a node build on it: they send records over ``links``, and register with ``dispatcher`` for
+    the kinds that they receive. The *control plane*, which does membership and handshakes, runs in another thread, and
+    supplies the peers' addresses.
+    """
 
     def __init__(
         self,
@@ -82,6 +87,6 @@ class DataPlane:
         self._inbound.close()
 
     def set_incarnation(self, incarnation: int) -> None:
-        """Continue as if this node had been restarted: every session with a peer begins anew."""
+        """Continue as if this node had been restarted: every session with a peer restarts."""
         self.runtime.set_incarnation(incarnation)
-        self.links.set_incarnation(f"node {self.runtime.node_id} has begun all sessions anew, as after a restart")
+        self.links.set_incarnation(f"node {self.runtime.node_id} has reset all its sessions, as after a restart")

@@ -48,15 +48,20 @@ REQUEST = Kind.REQUEST
 STREAM = Kind.STREAM
 QUEUED = Kind.QUEUED
 
-# Processes a run from an outbox. The third argument is the credit, in bytes, that each record has used. Returns how
-# many of the records still hold their credit, which the ``CreditWindow`` gets back later.
+# Processes a record group from an outbox. The third argument is the credit, in bytes, that each record has used.
+# Returns how many of the records still hold their credit, which the ``CreditWindow`` gets back later.
 RecordReceiver = Callable[[Outbox, RecordGroup, int, CreditWindow], int]
-# Processes the named node's notes about topics, and the published frames that it sends again.
+# Processes the named node's control messages about topics, and the published frames that it sends again.
 TopicControlReceiver = Callable[[str, list[TopicControl], list[bytes]], None]
 
 
 class RecordDispatcher:
-    """Hands records to agents, to open requests, and to the components that have registered for a kind."""
+    """Passes incoming records to agents, to open requests, and to the components that have registered for a kind.
+
+    This is the demultiplexer of the receive path. Messages and requests pass the access check and become a ``Batch``
+    for a mailbox. Replies resolve their requests. Every receiver returns how many records it still holds; their credit
+    is returned later, through the ``CreditWindow``, which is how backpressure reaches the sender.
+    """
 
     def __init__(self, runtime: NodeContext, mailboxes: Mailboxes, requests: OpenRequests) -> None:
         self._runtime = runtime
@@ -90,7 +95,7 @@ class RecordDispatcher:
         credit_bytes: int,
         credit_window: CreditWindow,
     ) -> int:
-        """Dispatch a run whose first record is numbered ``first``.
+        """Dispatch a record group whose first record is numbered ``first``.
 
         Answers go to ``outbox``. Returns how many of the records are still held, with ``credit_bytes`` bytes of credit
         each, which ``credit_window`` gets back later.
@@ -100,10 +105,10 @@ class RecordDispatcher:
             if kind <= FAILURE:
                 self.requests.deliver(outbox, record_group, first, timestamp)
                 return 0
-            if kind in ABOUT_REQUESTS and (
-                held := self._access_check.follow(outbox, record_group, first, timestamp, credit_bytes, credit_window)
-            ):
-                return held
+            if kind in ABOUT_REQUESTS:
+                held = self._access_check.follow(outbox, record_group, first, timestamp, credit_bytes, credit_window)
+                if held:
+                    return held
             return self._receivers[kind](outbox, record_group, credit_bytes, credit_window)
         if (
             outbox.origin.node_id,
@@ -141,7 +146,9 @@ class RecordDispatcher:
                 text = f"a sealed message cannot be opened: {error}"
                 self._undeliverable.refuse(outbox, record_group, first, LossCause.REFUSED, REFUSED, text)
                 return 0
-        make = received_messages if kind <= REQUEST else queued_messages if kind is QUEUED else stream_messages
+        make = received_messages
+        if kind > REQUEST:
+            make = queued_messages if kind is QUEUED else stream_messages
         messages = make(record_group, first, timestamp, origin)
         reply_to = outbox if kind is REQUEST or kind is STREAM else None
         deadline = self._clock() + record_group.ttl_ms / 1000 if record_group.ttl_ms else None
@@ -175,12 +182,12 @@ class RecordDispatcher:
         return mailbox.deliver(batch)
 
     def deliver_topic_controls(self, node_id: str, controls: list[TopicControl], repairs: list[bytes]) -> None:
-        """Dispatch a node's notes about topics, and the published frames that it sends again."""
+        """Dispatch a node's control messages about topics, and the published frames that it sends again."""
         if self._topic_controls is not None:
             self._topic_controls(node_id, controls, repairs)
 
     def deliver_control(self, outbox: Outbox, control: ControlMessage) -> None:
-        """Dispatch a note from the node at the other end of ``outbox``."""
+        """Dispatch a control message from the node at the other end of ``outbox``."""
         self._control_receivers[type(control)](outbox, control)
 
     def _receive_controls(
@@ -193,9 +200,8 @@ class RecordDispatcher:
     def _drop(
         self, _outbox: Outbox, record_group: RecordGroup, _credit_bytes: int, _credit_window: CreditWindow
     ) -> int:
-        if (
-            record_group.kind <= Kind.DURABLE_ACK
-        ):  # durable messages for a node that keeps none: their sender still has them
+        # Durable messages for a node that keeps none: their sender still has them.
+        if record_group.kind <= Kind.DURABLE_ACK:
             self._runtime.statistics.dropped_posted += len(record_group.payloads)
         return 0
 
@@ -211,11 +217,11 @@ class RecordDispatcher:
         self.register(self._drop, *kinds)
 
     def register_control(self, kind: type[ControlMessage], receive: Callable[[Outbox, Any], None]) -> None:
-        """Send notes of this type to a component."""
+        """Send control messages of this type to a component."""
         self._control_receivers[kind] = receive
 
     def register_topic_controls(self, receive: TopicControlReceiver) -> None:
-        """Send the notes of peers about topics to the groups of this node."""
+        """Send the control messages of peers about topics to the groups of this node."""
         self._topic_controls = receive
 
     # -- the end of a session ------------------------------------------------------------------------------------------

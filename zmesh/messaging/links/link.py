@@ -1,6 +1,6 @@
 """A link: the two sessions between this node and one incarnation of a peer, and their connection.
 
-Records that agents append become frames here. ``_commit`` numbers a frame (``core.delivery.SendSession.commit``), holds
+Records that agents append become frames here. ``_commit`` numbers a frame (``SendSession.commit``), holds
 it until the peer acknowledges it, and hands it to the transport. In the other direction ``receive`` processes the
 peer's frames, and ``InboundSession`` hands their records to the ``RecordDispatcher``.
 
@@ -93,7 +93,12 @@ DELIVER: Final = Verdict.DELIVER
 
 
 class Link(Outbox):
-    """The two sessions with a peer, one in each direction, and the connection that they share."""
+    """The two sessions with a peer, one in each direction, and the connection that they share.
+
+    A link is an ``Outbox`` whose flush encodes a frame, and the I/O driver of ``protocol/session.py``. Acknowledgements
+    and credit for the peer are piggybacked on outgoing frames where possible. The connection is opened on demand and
+    closed when idle. The sessions outlive it: unacknowledged frames are sent again on the next connection.
+    """
 
     __slots__ = (
         "_ack_wanted",
@@ -236,7 +241,7 @@ class Link(Outbox):
         self.refill(sending.limit - sending.sent_bytes)
 
     def _left(self, below: int) -> None:
-        """Note that all records below this number have left."""
+        """Record that all records below this number have left."""
         self.sent_below = below
         if self._leaving.waiting:
             self._leaving.acknowledge(below)
@@ -283,7 +288,8 @@ class Link(Outbox):
                 parts = (aged(parts[0], age_ms), *parts[1:])
             if not self._transmit(parts):
                 return
-            self._runtime.statistics.frames_resent += self._has_been_connected
+            if self._has_been_connected:
+                self._runtime.statistics.frames_resent += 1
             if frame.first + frame.count > self.sent_below:
                 self._left(frame.first + frame.count)
 
@@ -295,7 +301,8 @@ class Link(Outbox):
         """Send a payload, each chunk when there is credit for it. Returns the number of its last record."""
         if len(payload) > LAST_CHUNK_BYTES:
             return await self._send_chunks(route, payload, correlation, label)
-        if label is None and (number := self.add_to_bundle(route, payload, correlation)):
+        number = self.add_to_bundle(route, payload, correlation) if label is None else 0
+        if number:
             return number
         self._count_burst()
         if self.budget <= 0:
@@ -345,7 +352,7 @@ class Link(Outbox):
         return number
 
     def answer_large(self, route: Route, payload: bytes, correlation: int) -> None:
-        """Send an answer now, overdrawing credit. An answer in several chunks waits for credit and for its turn."""
+        """Send an answer now, overdrawing credit. An answer in several chunks waits for credit and the chunk lock."""
         if self.refuses_answer(route, len(payload), correlation, self._runtime.max_message_bytes):
             return
         if len(payload) > LAST_CHUNK_BYTES:
@@ -449,7 +456,7 @@ class Link(Outbox):
         self._transmit((encode(header),))
 
     def add_topic_control(self, control: TopicControl) -> None:
-        """Send the peer a note about a topic, with the next frame."""
+        """Send the peer a control message about a topic, with the next frame."""
         self.controls.append(control)
         self.schedule_flush()
 
@@ -519,9 +526,8 @@ class Link(Outbox):
         self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None
     ) -> None:
         flags = frame.flags
-        if (
-            not frame.record_groups and frame.receiver_session == self.session
-        ):  # no other process will accept this session
+        # No other process will accept this session.
+        if not frame.record_groups and frame.receiver_session == self.session:
             self._peer_takes_bundles = frame.bundle is not None
             if frame.bundle is None:
                 self._bundle_end = 0
@@ -529,7 +535,9 @@ class Link(Outbox):
             self.inbound.state.probed(now, frame.first)
         elif frame.record_groups:
             if not self.inbound.receive_records(now, frame, size, attachment, self):
-                return  # a duplicate, whose notes were read the first time; or out of order, and it will be sent again
+                # a duplicate, whose control messages were read the first time; or out of order, and it will be sent
+                # again
+                return
             if flags & FLAG_ACK_NOW:
                 self.inbound.state.ack_wanted(now)
             if frame.bundle is not None and self.closed is None and not self.inbound.takes_bundles():
@@ -643,7 +651,7 @@ class Link(Outbox):
         await self._dispatcher.delivery_status.handled(self, number)
 
     async def flush_control_messages(self) -> None:
-        """Wait until the peer has received all notes about topics. Raises ``PeerLost``."""
+        """Wait until the peer has received all control messages about topics. Raises ``PeerLost``."""
         self.append_control(AskOutcome(0))  # no record has this number: only its acknowledgement is wanted
         await self.acknowledged(self.next_record - 1)
 
@@ -656,7 +664,7 @@ class Link(Outbox):
         return self.next_record - self.sending.acked
 
     def _unacknowledged_record_groups(self) -> Iterator[tuple[int, RecordGroup]]:
-        """The runs that the peer has not acknowledged, each with the number of its first record."""
+        """The record groups that the peer has not acknowledged, each with the number of its first record."""
         number = self.sending.acked
         held = (
             record_group for frame in self.sending.held for record_group in decode_frame(frame.parts[0]).record_groups
@@ -758,7 +766,11 @@ class Link(Outbox):
 
 
 class InboundSession:
-    """The receiving side of a peer's sending session. It outlives its link, so that nothing is delivered twice."""
+    """The receiving side of a peer's sending session.
+
+    It drops duplicates, reassembles chunks and bundles, and passes the records to the dispatcher. It is also their
+    credit window: ``release`` grants the peer credit again. It outlives its link, so that nothing is delivered twice.
+    """
 
     __slots__ = ("_deliver", "_node_id", "_pinned", "_runtime", "_table", "is_over", "number", "reassembly", "state")
 
@@ -782,7 +794,7 @@ class InboundSession:
         """
         record_groups = frame.record_groups
         record_group = record_groups[0]
-        part = record_group.part  # ``decode_frame`` has checked that such a run is alone
+        part = record_group.part  # ``decode_frame`` has checked that such a record group is alone
         if part is not None:
             self.reassembly.check_total(part[0])  # before it is counted as received
         elif attachment is not None or frame.bundle is not None:
@@ -813,7 +825,8 @@ class InboundSession:
         for record_group, first in _urgent_first(frame):
             if is_large:  # else a mailbox would count its large messages as small, because other agents got many such
                 credit_bytes = sum(map(len, record_group.payloads)) // len(record_group.payloads) + 1
-            # The run may have waited for a connection, and for the handlers of the runs before it in the frame.
+            # The record group may have waited for a connection, and for the handlers of the record groups before it in
+            # the frame.
             has_ttl = record_group.ttl_ms and not REPLY <= record_group.kind <= FAILURE  # as in ``_expiry_of``
             age_ms = frame.age_ms + int((self._runtime.clock() - now) * 1000) if has_ttl else 0
             if not age_ms or self.is_in_time(age_ms, record_group, first, outbox):
@@ -824,7 +837,7 @@ class InboundSession:
         """Move the payloads from the attachment to their records. Raises ``ProtocolViolation``."""
         sizes = frame.bundle
         if not sizes:
-            raise ProtocolViolation("malformed_frame", "an attachment that belongs to no run")
+            raise ProtocolViolation("malformed_frame", "an attachment that belongs to no record group")
         if sum(sizes) != len(attachment):
             raise ProtocolViolation("malformed_frame", "a bundle of another size than its attachment")
         self.reassembly.check_total(max(sizes))
@@ -836,7 +849,9 @@ class InboundSession:
             wants_views = self._wants_views(record_group)
             is_pinned = is_pinned or wants_views
             for index, size in zip(range(len(payloads)), left, strict=False):
-                payload = attachment[end : (end := end + size)]
+                start = end
+                end += size
+                payload = attachment[start:end]
                 payloads[index] = payload if wants_views else bytes(payload)  # type: ignore[assignment]  # any buffer
         if is_pinned and isinstance(attachment, memoryview):
             self._pinned.append(weakref.ref(attachment.obj))
@@ -857,16 +872,17 @@ class InboundSession:
         )
 
     def is_in_time(self, age_ms: int, record_group: RecordGroup, first: int, outbox: Outbox) -> bool:
-        """Subtract the age from the run's ttl. Returns False, and notes the loss, if the ttl has run out."""
+        """Subtract the age from the records' ttl. Returns False, and records the loss, if they have expired."""
         if not record_group.ttl_ms or record_group.ttl_ms > age_ms:
             record_group.ttl_ms = max(0, record_group.ttl_ms - age_ms)
             return True
+        ttl_ms = record_group.ttl_ms
         self._runtime.losses.record(
             LossCause.EXPIRED,
             outbox.origin.id_prefix,
             first,
             record_count(record_group),
-            detail=f"its ttl of {record_group.ttl_ms} ms ran out: it waited {age_ms} ms for a connection, or on this node",
+            detail=f"its ttl of {ttl_ms} ms ran out: it waited {age_ms} ms for a connection, or on this node",
             from_node=self._node_id,
             from_agent=record_group.from_agent,
             to_agent=record_group.to_agent,
@@ -907,7 +923,7 @@ class InboundSession:
 
 
 def _urgent_first(frame: ReceivedFrame) -> list[tuple[RecordGroup, int]]:
-    """The frame's runs, urgent messages first, and the number each run begins with."""
+    """The frame's record groups, urgent messages first, and the number each record group begins with."""
     numbered: list[tuple[RecordGroup, int]] = []
     number = frame.first
     urgent = 0
@@ -922,7 +938,12 @@ def _urgent_first(frame: ReceivedFrame) -> list[tuple[RecordGroup, int]]:
 
 
 class LinkTable:
-    """The links of a node, one to each peer. A closed link is replaced on next use, by one with a new session."""
+    """The links of a node, one to each peer.
+
+    A link is made on first use. When it is closed, because the peer has restarted or was unreachable for too long, the
+    next use makes one with a new session. The table matches each incoming frame to its session, and drives the timers
+    of the links that have something to do, so idle peers cost nothing.
+    """
 
     def __init__(
         self,
@@ -945,15 +966,16 @@ class LinkTable:
         self._peer_disconnected = peer_disconnected
         self._addresses: dict[str, PeerAddress] = {}
         self._incarnations: dict[str, int] = {}  # as the membership knows them
-        self._awake: dict[Link, None] = {}  # links that are connected, or have something to do: ``tick`` looks at these
+        self._awake: dict[Link, None] = {}  # links that are connected, or have something to do: ``tick`` checks these
         self._unsettled: dict[Link, None] = {}  # links that must send an acknowledgement within a millisecond
         self._ack_timer: asyncio.TimerHandle | None = None
         self._inbound: dict[str, InboundSession] = {}  # of links that were closed, by peer
         self._last_session = runtime.incarnation - 1
         self._ahead_ms: dict[str, int] = {}  # by peer: how far its clock is ahead of this one's, if it is wrong
         self.on_link: list[Callable[[str], None]] = []  # called with a node when a new session with it begins
-        # Called with a node when either side has given up its session, and both go on. Each side has then forgotten
-        # what it kept for the other, and must ask again. It is called before any record of the new session is read.
+        # Called with a node when either side has given up its session, and both processes continue. Each side has then
+        # forgotten its state for the other, and must ask again. It is called before any record of the new session is
+        # read.
         self.on_renewed: list[Callable[[str], None]] = []
         self.on_connected: list[Callable[[str], None]] = []  # when this node connects to it, each time
         self.on_disconnected: list[Callable[[str], None]] = []  # when the connection to it is lost
@@ -990,16 +1012,15 @@ class LinkTable:
         link = Link(self, node_id, incarnation, self._last_session, address, inbound)
         self.by_node[node_id] = link
         if inbound is not None and inbound.number and not inbound.is_over:
-            link.append_control(
-                AskOutcome(0)
-            )  # any record shows the peer the new session, and is sent until it arrives
+            # Any record shows the peer the new session, and is sent until it arrives.
+            link.append_control(AskOutcome(0))
             self.report_renewed(node_id)
         for callback in self.on_link:
             callback(node_id)
         return link
 
     def renew(self, node_id: str) -> None:
-        """Tell a peer that is up that this node has given up their session, if it has. The peer may not know."""
+        """Notify a peer that is up that this node has given up their session, if it has. The peer may not know."""
         inbound = self._inbound.get(node_id)
         if inbound is not None and not inbound.is_over and inbound.number >= self._incarnations.get(node_id, 0):
             self.link_to_node(node_id)
@@ -1009,7 +1030,7 @@ class LinkTable:
             callback(node_id)
 
     def set_peer(self, node_id: str, incarnation: int, address: PeerAddress | None) -> None:
-        """Note a peer's incarnation, and its address if that is known."""
+        """Record a peer's incarnation, and its address if that is known."""
         if self._incarnations.get(node_id) != incarnation:
             self._incarnations[node_id] = incarnation
             self._addresses.pop(node_id, None)  # of the process before this one
@@ -1202,7 +1223,7 @@ class LinkTable:
         self._addresses.clear()  # links that are made from now on open no socket
 
 
-ASK_AGAIN: Final = Backoff(1.0, 16.0)  # an introduction takes milliseconds, or fails after 4 s
+ASK_AGAIN: Final = Backoff(1.0, 16.0)  # a handshake takes milliseconds, or fails after 4 s
 
 
 class AddressFinder:

@@ -1,4 +1,4 @@
-"""Messages between agents of one node: the next turn of the event loop delivers them, without encoding them."""
+"""Messages between agents of one node: the next tick of the event loop delivers them, without encoding them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LIGHT_LOAD_BYTES: Final = LOCAL_WINDOW_BYTES // 4  # an agent that holds less ge
 
 
 class _Account(Struct, eq=False):
-    """The credit that one agent holds. It is the creditor of the agent's messages."""
+    """The credit that one agent holds. It is the credit window of the agent's messages."""
 
     outbox: LocalOutbox
     agent_id: int
@@ -59,14 +59,14 @@ class LocalOutbox(Outbox):
         runtime.timers.add(self._handle_timeout)
 
     def flush_soonest(self) -> None:
-        """Deliver in the next turn of the loop: a handler must not run inside its sender's call."""
+        """Deliver in the next tick of the loop: a handler must not run inside its sender's call."""
         self.schedule_flush()
 
     def flush(self) -> None:
-        """Do nothing: the next turn of the loop delivers all records."""
+        """Do nothing: the next tick of the loop delivers all records."""
 
     def schedule_flush(self) -> None:
-        """Deliver all records in the next turn of the loop."""
+        """Deliver all records in the next tick of the loop."""
         if not self._flush_scheduled:
             self._flush_scheduled = True
             self._call_soon(self._dispatch)
@@ -84,9 +84,8 @@ class LocalOutbox(Outbox):
         for record_group, first in _urgent_first(record_groups, number):
             credit_bytes = sum(map(len, record_group.payloads)) // len(record_group.payloads) + RECORD_OVERHEAD_BYTES
             account = self._accounts.get(record_group.to_agent) or _Account(self, record_group.to_agent)
-            if held := self._dispatcher.deliver(
-                self, record_group, first, timestamp, credit_bytes, account
-            ):  # it may release others
+            # It may release others.
+            if held := self._dispatcher.deliver(self, record_group, first, timestamp, credit_bytes, account):
                 self._count(account, credit_bytes * held)
         self.refill(LOCAL_WINDOW_BYTES)  # nothing is pending now; what is held counts from here on
         self.update_credit(LOCAL_WINDOW_BYTES - self._held_bytes)
@@ -115,7 +114,9 @@ class LocalOutbox(Outbox):
         lightly_loaded.difference_update(self.full_mailboxes)
         room = FRAME_BYTES - self.pending_bytes
         passing = []
-        for waiter in self._waiters if lightly_loaded else ():
+        if not lightly_loaded:
+            return
+        for waiter in self._waiters:
             if room <= 0:
                 break
             if waiter.mailbox in lightly_loaded and not waiter.is_over():
@@ -127,7 +128,7 @@ class LocalOutbox(Outbox):
 
     @property
     def unacknowledged(self) -> int:
-        """Records that the next turn of the loop delivers."""
+        """Records that the next tick of the loop delivers."""
         return self.next_record - self._dispatched
 
     def answer_large(self, route: Route, payload: bytes, correlation: int) -> None:
@@ -200,7 +201,7 @@ class LocalOutbox(Outbox):
         await self.acknowledged(number)
 
     def send_control(self, control: ControlMessage) -> None:
-        """Give the note to this node itself."""
+        """Dispatch the control message on this node itself."""
         self._dispatcher.deliver_control(self, control)
 
     def request_outcome(self, number: int) -> None:
@@ -256,7 +257,10 @@ class LocalOutbox(Outbox):
 
 
 def _urgent_first(record_groups: list[RecordGroup], number: int) -> list[tuple[RecordGroup, int]]:
-    """The runs, urgent ones first, and the number that each begins with. The first one given begins with ``number``."""
+    """The record groups, urgent ones first, and the number that each begins with.
+
+    The first one given begins with ``number``.
+    """
     numbered = []
     for record_group in record_groups:
         numbered.append((record_group, number))

@@ -4,7 +4,7 @@
 answers when other nodes ask. ``EndedSessions`` remembers the last numbers of sessions that are over.
 
 Nothing is stored for a message unless its outcome is wanted. A message has been handled unless it waits in a mailbox,
-a handler works on it, or it is in the loss ledger.
+a handler works on it, or it is in the loss log.
 """
 
 from __future__ import annotations
@@ -150,14 +150,19 @@ class OutcomeListener(Protocol):
         """Take the outcome of these messages, which may be those of others."""
 
     def failed(self, outbox: Outbox, error: NetworkError) -> None:
-        """Take note that the session is over."""
+        """Handle the end of the session."""
 
     def unanswered(self, outbox: Outbox) -> Iterable[int]:
         """The numbers of the messages whose outcome is still wanted."""
 
 
 class DeliveryStatus:
-    """Finds out whether messages have been handled: for receipts of this node, and for other nodes that ask."""
+    """Finds out whether messages have been handled: for receipts of this node, and for other nodes that ask.
+
+    A link's acknowledgement only says that a message has arrived. A sender that wants to know more sends
+    ``AskOutcome``. The receiver answers with an ``OutcomeReport``, at once or when the handler has returned. So only
+    messages whose outcome is awaited cost anything.
+    """
 
     def __init__(self, runtime: NodeContext, mailboxes: Mailboxes, access_check: MessageAccessCheck) -> None:
         self._runtime = runtime
@@ -166,12 +171,11 @@ class DeliveryStatus:
         self._thread = LoopThread(runtime.loop)
         self.waiting: dict[Outbox, dict[int, list[asyncio.Future[None]]]] = {}
         self.listeners: list[OutcomeListener] = []
-        self._takes_counts: dict[
-            Outbox, bool
-        ] = {}  # False until its node has shown it, which earlier versions never do
-        self._unreported: dict[Outbox, list[int]] = {}  # handled in this turn of the loop, and asked for with a count
+        # False until its node has shown it, which earlier versions never do.
+        self._takes_counts: dict[Outbox, bool] = {}
+        self._unreported: dict[Outbox, list[int]] = {}  # handled in this tick of the loop, and asked for with a count
 
-    # -- the sender --------------------------------------------------------------------------------------------------
+    # -- the sender ----------------------------------------------------------------------------------------------------
 
     async def handled(self, outbox: Outbox, number: int) -> None:
         """Wait until a message sent over ``outbox`` has been handled. Raises ``MessageFailed``, ``PeerLost``."""
@@ -192,7 +196,7 @@ class DeliveryStatus:
                 del asked[number]
 
     def ask(self, outbox: Outbox, numbers: Iterable[int]) -> None:
-        """Ask after these messages, with one note for all that follow each other. The ``listeners`` get the answers."""
+        """Request the outcomes of these messages, with one request per range. The ``listeners`` get the answers."""
         if outbox not in self._takes_counts:
             self._takes_counts[outbox] = False
             outbox.send_control(AskOutcome(0, 1))  # no record has this number, so the answer comes at once
@@ -214,7 +218,9 @@ class DeliveryStatus:
         for listener in self.listeners:
             listener.on_outcomes(outbox, numbers, control.outcome, control.detail)
         asked = self.waiting.get(outbox, {})
-        for number in numbers if asked else ():
+        if not asked:
+            return
+        for number in numbers:
             for future in asked.pop(number, ()):
                 if future.done():
                     continue
@@ -252,10 +258,10 @@ class DeliveryStatus:
                 if not future.done():
                     future.set_exception(type(error)(*error.args))
 
-    # -- the receiver ------------------------------------------------------------------------------------------------
+    # -- the receiver --------------------------------------------------------------------------------------------------
 
     def asked(self, outbox: Outbox, control: AskOutcome) -> None:
-        """Answer a peer that asks after a message that it has sent here."""
+        """Answer a peer that requests the outcome of a message that it has sent here."""
         number = control.number
         if control.count:
             self._answer_for(outbox, range(number, number + control.count))
@@ -268,7 +274,7 @@ class DeliveryStatus:
         self.watch(outbox.origin, number, on_outcome)
 
     def _answer_for(self, outbox: Outbox, numbers: range) -> None:
-        """Tell at once which of these messages were handled, and the outcomes of the others when they are known."""
+        """Report at once which of these messages were handled, and the outcomes of the others when they are known."""
         origin = outbox.origin
         losses = self._runtime.losses
         if not numbers.start:

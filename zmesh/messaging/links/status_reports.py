@@ -1,6 +1,6 @@
 """Reports on messages by their ids, for this node and for other nodes that ask.
 
-Nothing is stored for a report: it follows from the message's number, the sessions, the mailboxes and the loss ledger.
+Nothing is stored for a report: it follows from the message's number, the sessions, the mailboxes and the loss log.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class MessageReports:
         self.sources: list[Callable[[str], Awaitable[MessageReport | None]]] = []  # asked first; the journal is one
         self.topics: list[Callable[[MessageIdParts, str], MessageReport | None]] = []  # report published messages
 
-    # -- over the mesh -----------------------------------------------------------------------------------------------
+    # -- over the mesh -------------------------------------------------------------------------------------------------
 
     def asked(self, outbox: Outbox, control: AskMessageReport) -> None:
         """Answer another node that asks."""
@@ -52,11 +52,11 @@ class MessageReports:
         if outbox.closed is None:
             outbox.append_control(replace(report, ticket=control.ticket, detail=report.detail[:MAX_DETAIL_CHARS]))
 
-    # -- of this node ------------------------------------------------------------------------------------------------
+    # -- of this node --------------------------------------------------------------------------------------------------
 
     async def find(self, message_id: str) -> MessageReport:
         """This node's report on a message, also from its journal."""
-        await asyncio.sleep(0)  # messages sent in this turn of the loop are known once they are flushed
+        await asyncio.sleep(0)  # messages sent in this tick of the loop are known once they are flushed
         return replace(await self._find(message_id), trace_id=self._runtime.tracing.trace_of(message_id))
 
     async def _find(self, message_id: str) -> MessageReport:
@@ -114,7 +114,8 @@ class MessageReports:
         if outbox is not None and outbox.origin.id_prefix == prefix:
             received = outbox.received_below
             origin = outbox.origin
-        if origin is not None and (location := self._delivery_status.location_of(origin, identity.number)):
+        location = "" if origin is None else self._delivery_status.location_of(origin, identity.number)
+        if location:
             return report_with(MessageState.DELIVERED, location)
         if identity.number >= received:
             text = "it has not arrived here" if received else "this node does not know it, or no longer"

@@ -1,1 +1,11 @@
-"""mailboxes."""
+"""Mailboxes: where received messages wait, and how their handlers run.
+
+Each agent has one mailbox. Messages arrive in *batches*. If the agent has a handler, it is called immediately, in the
+callback that has read the frame, and becomes a task only if it suspends. Otherwise, or at the concurrency limit, the
+batch waits in a bounded backlog. A message holds credit of its sender until it is handled, and a full mailbox either
+makes its senders wait or drops messages, as the agent's ``Overflow`` says.
+
+- ``mailbox``: ``Mailbox``, its ``Backlog``, and the node's running handlers.
+- ``batches``: ``Batch``, and the ``CreditWindow`` that gets its credit back.
+- ``handlers``: eager start of handlers, and the sending of their replies and streams.
+"""

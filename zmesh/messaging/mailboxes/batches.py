@@ -18,10 +18,10 @@ LIST_ITERATOR: Final[type] = type(iter(list[None]()))  # it knows how many are l
 
 
 class Batch(msgspec.Struct, eq=False, gc=False):
-    """Messages of one run on their way to one agent.
+    """The messages of one record group, on their way to one agent.
 
-    Each message uses ``credit_bytes`` bytes of credit, which ``credit_window`` gets back. Answers go to ``reply_to``,
-    which is None unless these are requests.
+    Each message uses ``credit_bytes`` of credit, which ``credit_window`` gets back. Answers go to ``reply_to``, which
+    is None unless these are requests.
     """
 
     messages: Iterator[ReceivedMessage]
@@ -29,7 +29,7 @@ class Batch(msgspec.Struct, eq=False, gc=False):
     credit_window: CreditWindow
     reply_to: Outbox | None
     credit_bytes: int
-    deadline: float | None  # by the plane's clock
+    deadline: float | None  # by the node's clock
     is_durable: bool = False  # a reader is done with such a message when it asks for the next one
     origin: Origin | None = None  # the session that the messages come from
     first: int = 0  # the number of the first message in that session
@@ -68,7 +68,7 @@ class Batch(msgspec.Struct, eq=False, gc=False):
         return cancelled is not None and all(number in cancelled for number in range(self.end - self.left, self.end))
 
     def rest(self) -> Batch:
-        """A batch with the remaining messages. Like this one it holds credit, or counts as parked."""
+        """A batch with the remaining messages. Like this one it holds credit, or counts as buffered."""
         return copy(self)
 
     def take_alone(self, message: ReceivedMessage) -> None:
@@ -122,7 +122,7 @@ class CreditWindow(Protocol):
 
 
 class NoCredit:
-    """The creditor of messages that use no credit: retained ones of this node, and those from its journal."""
+    """The credit window of messages that use no credit: retained ones of this node, and those from its journal."""
 
     def release(self, size: int) -> None:
         """Do nothing."""

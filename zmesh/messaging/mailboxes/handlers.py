@@ -196,7 +196,7 @@ class _TaskBody(msgspec.Struct, eq=False):
         yielded = self.yielded
         self.yielded = None
         if yielded is None and self.handoff is not None:
-            return coroutine.send(None)  # the handoff has let the loop take a turn, which is all that it asks for
+            return coroutine.send(None)  # the handoff has let the loop run a tick, which is all that it asks for
         return yielded
 
     def throw(self, error: Any, value: Any = None, traceback: Any = None) -> object:
@@ -261,7 +261,7 @@ class ResponseSender:
     def failure(
         self, outbox: Outbox, message: ReceivedMessage, error_type: str, error_text: str, details: bytes = b""
     ) -> None:
-        """Tell a requester that its request has failed, and why."""
+        """Notify a requester that its request has failed, and why."""
         if outbox.closed is None:
             route = answer_route(outbox, Kind.FAILURE, message.from_agent, self._agent_id)
             outbox.append_reply(route, message._number, encode_failure(error_type, error_text, details))
@@ -400,7 +400,7 @@ class ReadMessages:
         self._followed: dict[asyncio.Task[Any], None] = {}  # tasks that still worked when another one asked
 
     def begin(self, message: ReceivedMessage) -> None:
-        """Note that the current task has read this message."""
+        """Record that the current task has read this message."""
         self._open[asyncio.current_task()] = message
 
     def finish(self) -> None:

@@ -69,7 +69,7 @@ CREDIT: Final = Kind.CREDIT
 MIN_PROGRESS_INTERVAL_S: Final = 0.02  # between two PROGRESS records of a handler, even if its requester wants more
 DEFAULT_LIMIT: Final = 10_000  # messages; most mailboxes reach the limit of bytes first
 BUFFERED_WINDOWS: Final = 4  # per link: several agents may be slow at once, while another window is on its way to them
-# Handlers that begin to wait in one turn of the loop. Those with short waits then end before the next ones begin. A
+# Handlers that begin to wait in one tick of the loop. Those with short waits then end before the next ones begin. A
 # thousand at once would outlive the garbage collector's young generations, which doubles their cost.
 STARTS_PER_TICK: Final = 48
 START_S: Final = 20e-6  # about the time to start one
@@ -79,7 +79,16 @@ FAIL = Overflow.FAIL
 
 
 class Mailbox:
-    """The messages of one agent on this node."""
+    """The messages of one agent on this node, and the execution of its handler.
+
+    In the usual case nothing is queued: ``deliver`` calls the handler for each message of a batch in one coroutine. A
+    handler that suspends keeps that coroutine as its task, and a new one continues the batch. Once the concurrency
+    limit is reached, or the credit is scarce, the rest goes to the ``Backlog``. An agent without a handler reads the
+    backlog with ``next_message``.
+
+    The control plane recognizes a running handler on the stack by this file's name and the names ``_run`` and
+    ``_answer``.
+    """
 
     def __init__(
         self,
@@ -112,9 +121,8 @@ class Mailbox:
         self._waiting = 0  # handlers that continue as tasks
         self._in_flight = limits.in_flight
         self._held_bytes = 0  # link credit that the other messages being handled use
-        self.drops = (
-            limits.overflow is not BLOCK
-        )  # then published and local messages come with the creditor ``UNMETERED``
+        # Then published and local messages come with the credit window ``UNMETERED``.
+        self.drops = limits.overflow is not BLOCK
         self._free_bytes = 0  # of messages being handled that use no credit, because this mailbox drops
         self._max_free_bytes = limits.buffered_bytes.window_bytes
         self._progress_at: float | None = None  # set by ``sweep``, and reset when a handler returns
@@ -122,7 +130,7 @@ class Mailbox:
         self._is_multiplexed = False
         self._paused_at: float | None = None
         self._on_ready: Callable[[], None] | None = None
-        self._is_start_due = False  # of the backlog, in the next turn of the loop
+        self._is_start_due = False  # of the backlog, in the next tick of the loop
         self._current: Batch | None = None  # the batch whose handlers are being started
         self._readers: deque[asyncio.Future[None]] = deque()
         self._answers = ResponseSender(agent_id, self._load, max_bytes)
@@ -205,13 +213,17 @@ class Mailbox:
             begin = partial(self._trace, begin)
         if batch.deadline is not None and batch.reply_to is None:
             batch.messages = self._failures.in_time(batch.messages, batch.deadline, self.clock)
-        while (task := self._starter.step(begin(batch, work := RunningHandler(batch.reply_to)))) is not None:
+        while True:
+            work = RunningHandler(batch.reply_to)
+            task = self._starter.step(begin(batch, work))
+            if task is None:
+                break
             work.task = task
             in_flight += self._hold(batch, work)
             max_starts -= 1
             if (self._is_busy or (not max_starts and self._pause())) and not self.closed:
                 self._current = None
-                batch.messages = messages  # the rest is not checked before its turn comes
+                batch.messages = messages  # the rest is checked for expiry when it leaves the backlog
                 self.backlog.put_back(batch)
                 if self._watched.callbacks:
                     self._report_handled(batch, count)
@@ -223,7 +235,7 @@ class Mailbox:
         return in_flight
 
     def _pause(self) -> bool:
-        """Leave the rest of a batch to the next turn of the loop, unless waiting could make this mailbox drop it."""
+        """Leave the rest of a batch to the next tick of the loop, unless waiting could make this mailbox drop it."""
         if self.drops:
             return False
         self._paused_at = self.clock()
@@ -247,9 +259,10 @@ class Mailbox:
         else:
             self._handlers.began(work)
         self._waiting += 1
-        if (batch.is_of_link or self._is_multiplexed) and (
-            room := self._in_flight.reserve(batch.credit_window, batch.credit_bytes)
-        ):
+        room = 0
+        if batch.is_of_link or self._is_multiplexed:
+            room = self._in_flight.reserve(batch.credit_window, batch.credit_bytes)
+        if room:
             work.is_buffered = True
             if room > batch.credit_bytes and self._waiting < self._concurrency and not self._free_bytes:
                 return 0  # the usual case: the next handler may start
@@ -297,14 +310,17 @@ class Mailbox:
 
     def _report_handled(self, batch: Batch, before: int) -> None:
         """Report what was handled since the batch had ``before`` messages, to the senders that wait for that."""
-        origin, find, numbers = batch.origin, self._handlers.find, range(batch.end - before, batch.end - batch.left)
+        origin = batch.origin
+        find = self._handlers.find
+        numbers = range(batch.end - before, batch.end - batch.left)
         self._watched.report_handled(origin, numbers, lambda number: find(origin, number) is not None)
 
     async def _trace(
         self, begin: Callable[[Batch, RunningHandler], Coroutine[Any, Any, None]], batch: Batch, work: RunningHandler
     ) -> None:
         """Run ``begin``, which is ``_run`` or ``_answer``, in the trace of each message, and with its span."""
-        if batch.trace and (scope := self._tracing.without_spans(batch.trace)) is not None:
+        scope = self._tracing.without_spans(batch.trace) if batch.trace else None
+        if scope is not None:
             if batch.trace is OWN_TRACES:
                 batch.take_each(self._tracing.enter)
             with scope:
@@ -354,11 +370,14 @@ class Mailbox:
         always_awaitable = self._always_awaitable
         answer = self._answers.answer
         clock = self.clock
-        in_time_until = -inf if batch.is_stream else inf if deadline is None else deadline
+        in_time_until = inf if deadline is None else deadline
+        if batch.is_stream:
+            in_time_until = -inf  # a stream always goes through ``admit``
         token = DEADLINE.set(deadline) if always_awaitable else None  # once for the batch
         try:
             for request in batch.messages:
-                request._deadline, now = deadline, clock()
+                request._deadline = deadline
+                now = clock()
                 is_usual = batch.cancelled is None and batch.lost is None and batch.stream_state is None
                 if not ((is_usual and now <= in_time_until) or self._failures.admit(batch, request, now)):
                     continue
@@ -401,9 +420,8 @@ class Mailbox:
 
     def _start_backlog(self) -> None:
         tick_s = 0.0 if self._paused_at is None else self.clock() - self._paused_at
-        max_starts = max(
-            STARTS_PER_TICK, int(tick_s / START_S)
-        )  # so a loop with long turns gives handlers half of its time
+        # A loop with long ticks gives handlers half of its time.
+        max_starts = max(STARTS_PER_TICK, int(tick_s / START_S))
         self._is_start_due = False
         self._paused_at = None
         while self.backlog and not (self._is_busy or self._is_start_due or self.closed) and self._handler is not None:
@@ -464,10 +482,10 @@ class Mailbox:
         if not isinstance(error, asyncio.CancelledError):
             raise error
 
-    # -- requests that were given up ---------------------------------------------------------------------------------
+    # -- requests that were given up -----------------------------------------------------------------------------------
 
     def cancel(self, outbox: Outbox, numbers: dict[int, None]) -> None:
-        """Mark requests that were given up. Those that wait here are dropped when their turn comes."""
+        """Mark requests as cancelled. Those that wait here are dropped when they leave the backlog."""
         among = self._handlers.waiting.among
         batches = {batch: None for number in numbers for batch, _ in among(outbox.origin, range(number, number + 1))}
         for batch in batches:
@@ -484,13 +502,15 @@ class Mailbox:
         return self._unanswered.stream_state_of(outbox, number)
 
     def abandon(self, outbox: Outbox, reason: str) -> None:
-        """Mark the requests that came over ``outbox``, whose node is gone: they are dropped when their turn comes."""
+        """Mark the requests that came over ``outbox``, whose node is gone. They are dropped when they leave the
+        backlog.
+        """
         for batch in self.backlog:
             if batch.reply_to is outbox:
                 batch.lost = reason
         self._unanswered.abandon(outbox)
 
-    # -- iteration ---------------------------------------------------------------------------------------------------
+    # -- iteration -----------------------------------------------------------------------------------------------------
 
     def reply(self, message: ReceivedMessage, payload: Answer) -> Coroutine[Any, Any, None] | None:
         """Answer a request that was read. For a stream, returns the coroutine that sends its items."""
@@ -561,7 +581,7 @@ class Mailbox:
         return None
 
     def _remove(self, batch: Batch, count: int) -> None:
-        self.backlog.return_credit(batch, count)  # first, because ``stop_counting`` may park the rest of the batch
+        self.backlog.return_credit(batch, count)  # first, because ``stop_counting`` may buffer the rest of the batch
         self.backlog.stop_counting(batch, count)
 
     def _wake_reader(self) -> None:
@@ -611,7 +631,12 @@ class Mailbox:
 
 
 class Backlog:
-    """Messages that wait in one mailbox, by priority. Its limit ignores durable ones, which the journal limits."""
+    """The messages that wait in one mailbox, by priority, and what happens when there are too many.
+
+    With ``Overflow.BLOCK``, a full backlog applies backpressure to this agent's senders only; with the other policies
+    it drops messages. Waiting messages return their link credit early (``BufferedBytes``), so that one slow agent does
+    not block the other agents of its node. The limit ignores durable messages, which the journal limits.
+    """
 
     def __init__(
         self,
@@ -643,7 +668,7 @@ class Backlog:
 
     @property
     def load(self) -> int:
-        """About ``queued``, without a look at each batch."""
+        """An estimate of ``queued`` that does not visit each batch."""
         return max(len(self._queue), self._pressure.queued) if self._queue else 0
 
     @property
@@ -668,7 +693,7 @@ class Backlog:
                 batch.priority,
                 is_crowded=self._buffered_bytes.is_crowded(batch.credit_window),
             )
-        )  # this may park batches that wait here
+        )  # this may buffer batches that wait here
         self._queue.put(batch.priority, batch)
         if self._overflow is not BLOCK:
             self._drop(batch)
@@ -679,7 +704,7 @@ class Backlog:
     def put_back(self, batch: Batch) -> None:
         """Queue the rest of a batch as a batch of its own, because all handlers are busy.
 
-        The rest may be parked or dropped. The messages that are being handled keep the credit that they hold.
+        The rest may be buffered or dropped. The messages that are being handled keep the credit that they hold.
         """
         if not batch.count_left():
             return
@@ -708,7 +733,8 @@ class Backlog:
 
     def take(self) -> Batch:
         """Take the next batch. It still holds its credit, and counts until ``stop_counting``."""
-        self._waiting.remove(batch := self._queue.take())
+        batch = self._queue.take()
+        self._waiting.remove(batch)
         return batch
 
     def discard(self, batch: Batch) -> None:
@@ -730,7 +756,7 @@ class Backlog:
             self._notify_senders(self._pressure.departed(count, count * batch.credit_bytes, batch.priority))
 
     def return_credit(self, batch: Batch, count: int) -> None:
-        """Return the credit of these messages to their sender, or stop counting them as parked."""
+        """Return the credit of these messages to their sender, or stop counting them as buffered."""
         self._buffered_bytes.release(batch, count * batch.credit_bytes)
 
     def refuse(self, is_allowed: Callable[[ReceivedMessage], bool]) -> None:
@@ -763,7 +789,7 @@ class Backlog:
             outbox.send_control(AllowanceUpdate(self._agent_id, update.priority, update.allowance))
 
     def _buffer_messages_of(self, outbox: Outbox) -> None:
-        """Park the messages of a held sender, so that it has credit for messages to other agents."""
+        """Buffer the messages of a held sender, so that it has credit for messages to other agents."""
         for batch in self._queue:
             if (
                 batch.origin is not None
@@ -852,14 +878,14 @@ class BufferedBytes:
         return self.by_window.get(credit_window, 0) >= self._limit // 2
 
     def move(self, batch: Batch) -> None:
-        """Park a batch that holds credit, and give its credit back."""
+        """Buffer a batch that holds credit, and give its credit back."""
         size = batch.left * batch.credit_bytes
         if self.reserve(batch.credit_window, size):
             batch.is_buffered = True
             batch.credit_window.release(size)
 
     def release(self, batch: Batch, size: int) -> None:
-        """Give back what a batch holds: its place here, or credit."""
+        """Give back what a batch holds: buffer space, or credit."""
         if not batch.is_buffered:
             batch.credit_window.release(size)
             return
@@ -902,7 +928,8 @@ class FailureReporter:
     def failed(self, batch: Batch, message: ReceivedMessage, error: BaseException) -> None:
         if self._tracing.is_on:
             self._tracing.failed(error)
-        if batch.reply_to is not None and not batch.is_durable and (expected := describe_expected(error)):
+        expected = None if batch.reply_to is None or batch.is_durable else describe_expected(error)
+        if batch.reply_to is not None and expected is not None:
             self._answers.failure(batch.reply_to, message, *expected)
             return
         self._statistics.handlers_failed += 1
@@ -932,7 +959,7 @@ class FailureReporter:
         self._refuse_request(message, batch.reply_to, REFUSED if work.is_refused else CANCELLED, work.reason)
 
     def admit(self, batch: Batch, message: ReceivedMessage, now: float) -> bool:
-        """Whether to handle this request. If not, note the loss and tell the requester why."""
+        """Whether to handle this request. If not, record the loss and send the requester the reason."""
         deadline = message._deadline = batch.deadline
         if deadline is not None and now > deadline:
             self._failures.given_up(deadline, int(batch.is_wanted(message)))  # else it was counted when it was given up
@@ -963,7 +990,7 @@ class FailureReporter:
     def in_time(
         self, messages: Iterator[ReceivedMessage], deadline: float, clock: Callable[[], float]
     ) -> Iterator[ReceivedMessage]:
-        """Yield the messages that have not expired when their turn comes."""
+        """Yield the messages that have not expired by the time that they are needed."""
         for message in messages:
             if clock() > deadline:
                 self._lose(LossCause.EXPIRED, [message], "its ttl ran out before its handler could get it")
@@ -971,9 +998,7 @@ class FailureReporter:
                 yield message
 
     def overflowed(self, batch: Batch, messages: list[ReceivedMessage], *, notifies_sender: bool) -> None:
-        """Report messages that a full mailbox has dropped: to requesters, and with ``notifies_sender`` to other senders
-        too.
-        """
+        """Report dropped messages to their requesters, and with ``notifies_sender`` to other senders too."""
         if not messages:
             return
         text = f"the mailbox of agent {self._agent_id} was full"
@@ -1000,7 +1025,7 @@ class FailureReporter:
         who = rest[0].sender_node or ""
         group = rest[0].group
         text = explain_refusal(who, Act.PUBLISH, group) if group else explain_refused_message(who, self._agent_id)
-        if not batch.is_durable:  # a durable message goes back to the journal, which judges it
+        if not batch.is_durable:  # a durable message goes back to the journal, which checks it
             self._lose(LossCause.REFUSED, rest, text)
         for message in rest:
             self._refuse_request(message, batch.reply_to, REFUSED, text)
@@ -1105,7 +1130,7 @@ class RunningHandlers:
         self._running = {work: None for work in self._running if work.task is sparing}
         await self.starter.close(sparing, tasks)
 
-    # -- records about requests --------------------------------------------------------------------------------------
+    # -- records about requests ----------------------------------------------------------------------------------------
 
     def deliver(self, outbox: Outbox, record_group: RecordGroup, _credit_bytes: int, _credit_window: object) -> int:
         """Process CANCEL, CREDIT and WATCH records about requests that came over ``outbox``. They hold no credit.
@@ -1158,8 +1183,7 @@ class RunningHandlers:
     def requester_lost(self, outbox: Outbox, reason: str = "") -> None:
         """Cancel the handlers of requests that came over ``outbox``, because its node is gone.
 
-        ``reason`` is the reason that the requesters get if the node returns. It is empty if the session is over for
-        good.
+        The requesters get ``reason`` if the node returns. It is empty if the session is over for good.
         """
         for work in [work for work in self._works.values() if work.reply_to is outbox]:
             self._give_up(work, reason)
@@ -1180,10 +1204,10 @@ class RunningHandlers:
         """Cancel the handler of a message, if it waits. ``reason`` is the reason."""
         self._give_up(self.find(origin, number), reason)
 
-    # -- time --------------------------------------------------------------------------------------------------------
+    # -- time ----------------------------------------------------------------------------------------------------------
 
     def watch(self, work: RunningHandler | None) -> None:
-        """Send the requester signs of work from now on."""
+        """Send the requester keepalives from now on."""
         stream_state = work.message._stream_state if work is not None else None
         if work is None or stream_state is None or stream_state.interval_s == inf:
             return
@@ -1193,7 +1217,7 @@ class RunningHandlers:
         self.timers.wake()
 
     def handle_timeout(self, now: float) -> float:
-        """Cancel the handlers whose deadline has passed, and send signs of work. Returns when the next is due."""
+        """Cancel the handlers whose deadline has passed, and send keepalives. Returns when the next is due."""
         if now > self._earliest_deadline:
             self._stop_late(now)
         if now >= self._earliest_progress:
@@ -1245,7 +1269,11 @@ STUCK_S: Final = 30.0  # without a handler returning, while messages wait
 
 
 class Mailboxes(dict[int, Mailbox]):
-    """The mailboxes of this node, by agent."""
+    """The mailboxes of this node, by agent id, and what they share: buffer space and the running handlers.
+
+    A periodic sweep drops expired messages and reports agents whose handlers are stuck. When the policy changes,
+    waiting messages are authorized again.
+    """
 
     def __init__(self, runtime: NodeContext) -> None:
         super().__init__()
@@ -1270,7 +1298,8 @@ class Mailboxes(dict[int, Mailbox]):
         self._stuck = {}
         behind = [(agent_id, mailbox) for agent_id, mailbox in self.items() if mailbox.backlog]
         for agent_id, mailbox in behind:
-            if mailbox.backlog and (waited_s := mailbox.sweep(now)) >= STUCK_S:
+            waited_s = mailbox.sweep(now) if mailbox.backlog else 0.0
+            if waited_s >= STUCK_S:
                 self._stuck[agent_id] = None
                 reason = (
                     f"agent {agent_id} runs as many handlers as it may ({mailbox.running}), and none has returned for "
@@ -1318,7 +1347,8 @@ class Mailboxes(dict[int, Mailbox]):
     def policy_changed(self) -> None:
         """Drop the waiting messages, and end the streams, that the new policy forbids."""
         now = self._runtime.clock()
-        self._recheck_at, self._recheck_until = now, now + self._runtime.with_min_wait(UNKNOWN_S)
+        self._recheck_at = now
+        self._recheck_until = now + self._runtime.with_min_wait(UNKNOWN_S)
         self._runtime.timers.wake()
         self._undecided = None
         self._apply_policy(now)

@@ -1,3 +1,20 @@
-"""The wire format: encoding of frames, their limits and versions. The specification is docs/spec/."""
+"""The messaging protocols without I/O: wire formats and state machines.
+
+Nothing here opens a socket, reads a clock or waits. A state machine gets the time and a message as arguments, and
+returns *effects* that its driver, in a sibling package, carries out. So the same code runs in a node, in unit tests and
+in the simulator. docs/spec/ specifies the formats.
+
+- ``frames``: the frames of links and topics, and the control messages between nodes.
+- ``session``: ordered delivery between two nodes: numbers, acknowledgements, credit and reassembly.
+- ``streams``: flow control for streamed replies.
+- ``backpressure``: priority queues, and backpressure for a single full mailbox.
+- ``balancing``: load balancing, circuit breakers, failover and hedging.
+- ``loss_log``: a bounded log of lost messages.
+- ``topics``: reliable publish/subscribe, and retained messages.
+- ``topic_codec``: published messages that are sent over a link.
+- ``plumtree``, ``plumtree_codec``: epidemic broadcast trees, and their wire format.
+- ``durable``: the sender's and the receiver's side of durable messages.
+- ``work_queue``: durable work items that can be reassigned to another agent.
+"""
 
 __all__: list[str] = []

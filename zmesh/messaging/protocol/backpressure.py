@@ -1,8 +1,7 @@
-"""Queues and losses: priority queues, full mailboxes and the loss ledger (docs/design/06).
+"""Priority queues, and backpressure for one full mailbox (docs/design/06-the-life-of-a-message.md).
 
 In a ``PriorityQueue`` higher priorities overtake lower ones. A full mailbox makes its senders wait:
-``MailboxBackpressure`` is the receiver's half of that, ``FullMailbox`` the sender's. ``LossLog`` records messages that
-were not delivered or not handled.
+``MailboxBackpressure`` is the receiver's half of that, ``FullMailbox`` the sender's.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from msgspec import Struct
 from zmesh.errors import check
 
 PRIORITIES: Final = 4
-FAIRNESS_INTERVAL: Final = 8  # every eighth turn belongs to a lower priority, as for the Posts of durable messages
+FAIRNESS_INTERVAL: Final = 8  # every eighth choice goes to a lower priority, as for durable batches
 
 T = TypeVar("T")
 
@@ -25,7 +24,7 @@ T = TypeVar("T")
 class PriorityQueue(Generic[T]):
     """A queue in which higher priorities overtake lower ones, without starving them. Within a priority the order holds.
 
-    The highest priority goes first, except in every eighth turn, which belongs to the lower priority that was served
+    The highest priority goes first, except for every eighth choice, which goes to the lower priority that was served
     least recently.
     """
 
@@ -34,9 +33,9 @@ class PriorityQueue(Generic[T]):
     def __init__(self) -> None:
         self._queues: tuple[deque[T], ...] = tuple(deque[T]() for _ in range(PRIORITIES))
         self.length = 0  # hot paths read it, because ``bool`` and ``len`` would call a method
-        self._last = 0  # the only priority with items when ``choose`` last looked
+        self._last = 0  # the only priority with items at the last call of ``choose``
         self._contests = 0
-        self._served = [0] * PRIORITIES  # by priority: the turn in which it was last served as a lower one
+        self._served = [0] * PRIORITIES  # by priority: ``_contests`` when it was last served as a lower one
 
     def __len__(self) -> int:
         return self.length
@@ -60,7 +59,7 @@ class PriorityQueue(Generic[T]):
         self.length += 1
 
     def choose(self) -> int:
-        """The priority whose turn it is now. Raises ``IndexError`` if the queue is empty."""
+        """The priority to serve now. Raises ``IndexError`` if the queue is empty."""
         if len(self._queues[self._last]) == self.length:
             return self._last  # the usual case: all items have one priority
         waiting = [priority for priority, queue in enumerate(self._queues) if queue]
@@ -80,7 +79,7 @@ class PriorityQueue(Generic[T]):
         return queue[0] if queue else None
 
     def next(self) -> T:
-        """The item whose turn it is. It stays in the queue, but its turn is used. Raises ``IndexError``."""
+        """The item to serve now. It stays in the queue, but counts as served. Raises ``IndexError``."""
         return self._queues[self.choose()][0]
 
     def take_from(self, priority: int) -> T:
@@ -90,7 +89,7 @@ class PriorityQueue(Generic[T]):
         return item
 
     def take(self) -> T:
-        """Take the item whose turn it is. Raises ``IndexError`` if the queue is empty."""
+        """Take the item to serve now. Raises ``IndexError`` if the queue is empty."""
         return self.take_from(self.choose())
 
     def discard(self, priority: int, item: T) -> None:
@@ -127,7 +126,7 @@ W = TypeVar("W", bound=Ticketed)
 
 
 class TicketQueue(PriorityQueue[W]):
-    """A queue that accepts items back: their tickets give them their old place."""
+    """A queue that accepts items back: their tickets give them their old position."""
 
     __slots__ = ()
 
@@ -152,7 +151,7 @@ Waiter = TypeVar("Waiter", bound=Waiting)
 
 
 class FullMailbox(Generic[Waiter]):
-    """The sender's half of back-pressure: messages from one node to an agent whose mailbox is full wait here."""
+    """The sender's half of backpressure: messages from one node to an agent whose mailbox is full wait here."""
 
     def __init__(self) -> None:
         self.level = -1  # messages with a priority up to this wait
@@ -195,7 +194,8 @@ class FullMailbox(Generic[Waiter]):
             who = self._waiting.take_from(priority)
             if who.is_over():
                 continue
-            self._left -= priority <= self.level
+            if priority <= self.level:
+                self._left -= 1
             gone.append(who)
         return gone
 
@@ -225,7 +225,7 @@ class _HeldSource(Struct):
 
 
 class MailboxBackpressure(Generic[S]):
-    """The receiver's half of back-pressure: tells the senders of one full mailbox to wait, and when to continue.
+    """The receiver's half of backpressure: tells the senders of one full mailbox to wait, and when to continue.
 
     The window of a link limits what a whole node takes in. Without more, messages for one slow agent would fill it and
     block those for all other agents. So the senders to a full mailbox are told to hold their messages for it. Messages
@@ -298,7 +298,7 @@ class MailboxBackpressure(Generic[S]):
         return self.allot_room()
 
     def passed(self, source: S, count: int) -> list[SenderAllowance[S]]:
-        """Note ``count`` messages that went straight to a handler: their source may have no more messages to hold."""
+        """Count ``count`` messages that went straight to a handler: their source may have no more messages to hold."""
         return [*self.arrived(source, count, 0), *self.departed(count, 0)] if source in self.held else []
 
     def free(self) -> list[SenderAllowance[S]]:
@@ -315,7 +315,7 @@ class MailboxBackpressure(Generic[S]):
         return self._urgent * 4 >= self._limit or self._urgent_bytes * 4 >= self._limit_bytes
 
     def allot_room(self) -> list[SenderAllowance[S]]:
-        """Share out the free room. A sender that still has more than half of its share is told nothing."""
+        """Divide the free room among the held senders. One that still has more than half of its part gets no update."""
         room = min(self._limit - self.queued, (self._limit_bytes - self.queued_bytes) // self._size)
         allotment = max(1, room // len(self.held))
         updates: list[SenderAllowance[S]] = []

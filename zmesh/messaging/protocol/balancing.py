@@ -30,7 +30,7 @@ WINDOW_S: Final = 10.0
 MIN_OUTCOMES: Final = 20  # a failure rate of fewer says nothing
 MAX_FAILURE_RATE: Final = 0.5
 COOL_DOWN: Final = Backoff(1.0, 30.0)
-JITTER: Final = 0.1  # share of the cool-down: nodes whose breakers opened together must not retry together
+JITTER: Final = 0.1  # fraction of the cool-down: nodes whose breakers opened together must not retry together
 
 
 class BreakerState(enum.Enum):
@@ -179,7 +179,7 @@ def rendezvous_score(agent_id: int, key: str) -> int:
 
 
 class Chooser(Generic[T]):
-    """The strategies for one capability, and their state between choices.
+    """The load-balancing strategies for one capability, and their state between choices.
 
     Pass the candidates in the order of their agent ids, at least one, and as the same list object until they change.
     """
@@ -249,7 +249,9 @@ class Chooser(Generic[T]):
         first = int(random() * count)
         second = int(random() * (count - 1))
         one = candidates[first]
-        other = candidates[second + (second >= first)]
+        if second >= first:
+            second += 1  # skip the first, so that the two differ
+        other = candidates[second]
         return one if one.load + one.outstanding <= other.load + other.outstanding else other
 
     def _weighted(self, candidates: Sequence[T], _key: str) -> T:
@@ -288,7 +290,7 @@ SMOOTHING_GAIN: Final = 1 / 8  # of a measurement in the smoothed round trip, as
 class AckTimer:
     """How long a peer has left records unacknowledged, and how long is usual for its link.
 
-    The wait begins anew with each acknowledgement, so a line that is merely full is not late.
+    The wait restarts with each acknowledgement, so a link that is merely saturated is not late.
     """
 
     __slots__ = ("_acked", "_min_s", "_oldest_at", "_round_trip_s", "idle_s", "late_after_s", "waited_s")
@@ -316,7 +318,7 @@ class AckTimer:
         self._oldest_at = oldest_at
 
     def _measured(self, round_trip_s: float) -> None:
-        round_trip_s = min(round_trip_s, 2 * self.late_after_s)  # an outage says nothing about the line
+        round_trip_s = min(round_trip_s, 2 * self.late_after_s)  # an outage says nothing about the link
         self._round_trip_s += SMOOTHING_GAIN * (round_trip_s - self._round_trip_s)
         self.late_after_s = max(self._min_s, LATE_ROUND_TRIPS * self._round_trip_s)
 
@@ -383,7 +385,7 @@ class RequestPlan:
         return self._ask(now) if self._may_ask() and len(self._open) < MAX_AT_ONCE else ()
 
     def all_late(self, now: float) -> Sequence[PlanEffect]:
-        """Ask one more agent, because the nodes of all open attempts are late. Those attempts go on."""
+        """Ask one more agent, because the nodes of all open attempts are late. Those attempts continue."""
         if len(self._open) >= MAX_WHILE_LATE or self._asked >= MAX_ATTEMPTS:
             return ()
         self._is_exhausted = False
@@ -403,7 +405,7 @@ class RequestPlan:
         return self._finish()
 
     def nobody_left(self, attempt: int) -> Sequence[PlanEffect]:
-        """Note that there is no agent left to ask for this attempt."""
+        """Record that there is no agent left to ask for this attempt."""
         del self._open[attempt]
         self._asked -= 1  # ``all_late`` may try again, for an agent that has come meanwhile
         self._is_exhausted = True

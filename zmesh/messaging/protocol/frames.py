@@ -1,7 +1,13 @@
-"""Frames of the data plane (docs/spec/03-data-plane.md).
+"""The wire format of the data plane (docs/spec/03-data-plane.md).
 
-A frame carries numbered records. Records that differ only in their payloads share a *run*, whose columns are lists.
-That is why a 64-byte message needs only 66 bytes, and about 35 ns to encode or decode.
+A *frame* is one ZeroMQ message, and carries numbered *records*. Records that differ only in their payloads share a
+``RecordGroup``, whose columns are lists. That is why a 64-byte message needs only 66 bytes, and about 35 ns to encode
+or decode.
+
+After the frames of links and topics, this module defines the payloads of the records that nodes exchange for
+themselves: control messages, durable batches, retained pages, and the credit and progress of requests. All structures
+are MessagePack arrays, so field names are not on the wire. Earlier versions ignore additional elements, so a field can
+be added at the end.
 """
 
 from __future__ import annotations
@@ -48,7 +54,7 @@ TraceHeaders = Annotated[dict[_TraceText, _TraceText], Meta(max_length=MAX_TRACE
 
 
 class Kind(enum.IntEnum):
-    """The kind of the records in a run."""
+    """The kind of the records in a record group."""
 
     MESSAGE = 0
     REQUEST = 1
@@ -62,7 +68,7 @@ class Kind(enum.IntEnum):
     PROGRESS = 9  # a handler is working on the request; the payload is empty, or made by ``encode_progress``
     CREDIT = 10  # how many items of a STREAM may be sent; the payload is made by ``encode_credit``
     WATCH = 11  # asks for PROGRESS while a handler works on the request; the payload is made by ``encode_watch``
-    CONTROL = 12  # notes between nodes about messages: a ``ControlMessage``
+    CONTROL = 12  # control messages between nodes: the payload is a ``ControlMessage``
     QUEUED = 13  # like MESSAGE, to one member of a queue: the payload begins with the group's name, NUL, and the key
     TREE = 15  # broadcasts that nodes forward: ``zmesh.registry.protocol.codec``
     STATE = 16  # shared state: the first byte names the service that the rest is for (``zmesh/state/channel.py``)
@@ -72,7 +78,7 @@ class Kind(enum.IntEnum):
 
 
 class TopicControlKind(enum.IntEnum):
-    """The kinds of notes between a publisher and a subscriber. Each comment begins with the sender."""
+    """The kinds of control messages between a publisher and a subscriber. Each comment begins with the sender."""
 
     SUBSCRIBED = 0  # publisher: the subscription is active, and the next message has the number ``position``
     POSITION = 1  # subscriber: all messages below ``position`` have arrived
@@ -86,7 +92,7 @@ class TopicControlKind(enum.IntEnum):
 
 
 class TopicControl(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A note about a topic. ``incarnation`` is the publisher's."""
+    """A control message about a topic. ``incarnation`` is the publisher's."""
 
     kind: TopicControlKind
     topic: _Topic
@@ -98,8 +104,8 @@ class RecordGroup(msgspec.Struct, array_like=True, gc=False):
     """Consecutive records that differ only in their columns.
 
     A large payload, or a chunk of one, is the frame's attachment. Then ``payloads`` is empty, ``part`` is
-    ``(total_bytes, offset)``, and the frame has no other run. ``ids`` and ``timestamps`` are None unless the sender's
-    user has set them. Otherwise they are derived from the records' numbers and the frame.
+    ``(total_bytes, offset)``, and the frame has no other record group. ``ids`` and ``timestamps`` are None unless the
+    sender's user has set them. Otherwise they are derived from the records' numbers and the frame.
     """
 
     kind: Kind
@@ -116,13 +122,18 @@ class RecordGroup(msgspec.Struct, array_like=True, gc=False):
 
 
 class TracedRecordGroup(RecordGroup):
-    """A run that may belong to a trace. The additional last element is ignored by nodes that do not support traces."""
+    """A record group that may belong to a trace.
+
+    The additional last element is ignored by nodes that do not support traces.
+    """
 
     trace: TraceHeaders | None = None
 
 
 class MultiTraceRecordGroup(TracedRecordGroup):
-    """A run whose messages may each have a trace that is not sampled. Then ``parents`` has their ``traceparent``.
+    """A record group whose messages may each have a trace that is not sampled.
+
+    Then ``parents`` has their ``traceparent``.
 
     Nodes that do not know this element take all messages for parts of ``trace``, which is that of the first.
     """
@@ -131,14 +142,14 @@ class MultiTraceRecordGroup(TracedRecordGroup):
 
 
 def traced(record_group: RecordGroup, headers: TraceHeaders) -> TracedRecordGroup:
-    """Return the same run with the headers of its trace."""
+    """Return the same record group with the headers of its trace."""
     traced_group = TracedRecordGroup(*msgspec.structs.astuple(record_group))
     traced_group.trace = headers
     return traced_group
 
 
 def trace_of(record_group: RecordGroup | TopicRecordGroup | DurableRecord) -> TraceHeaders | None:
-    """The headers of the trace to which a run or a durable message belongs."""
+    """The headers of the trace to which a record group or a durable message belongs."""
     return getattr(record_group, "trace", None)
 
 
@@ -175,7 +186,7 @@ class BundleFrame(Frame):
 
 
 class ReceivedFrame(BundleFrame):
-    """A received frame, whose runs may belong to traces."""
+    """A received frame, whose record groups may belong to traces."""
 
     record_groups: list[MultiTraceRecordGroup]  # type: ignore[assignment]  # a list is invariant, but nothing is added to this one
 
@@ -195,7 +206,10 @@ class TracedTopicRecordGroup(TopicRecordGroup):
 
 
 class RankedTopicRecordGroup(TracedTopicRecordGroup):
-    """A run whose priority may not be NORMAL. All runs of a frame have the same, and earlier versions ignore it."""
+    """A record group whose priority may not be NORMAL.
+
+    All record groups of a frame have the same, and earlier versions ignore it.
+    """
 
     priority: _Priority = 1
     after: _Number = 0  # from HIGH on: the first number of the topic's last frame with this priority or a higher one
@@ -222,7 +236,7 @@ class BroadcastOptions(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class TopicFrameWithOptions(TopicFrame):
-    """A frame with a single message and its terms. Nodes that do not support terms read a plain ``TopicFrame``."""
+    """A frame with a single message and its options. Nodes that do not support options read a plain ``TopicFrame``."""
 
     options: BroadcastOptions | None = None
 
@@ -258,7 +272,7 @@ _details_decoder = LateDecoder(_DetailedFailure)
 _elements_decoder = LateDecoder(list[msgspec.Raw])
 _AGE: Final = BundleFrame.__struct_fields__.index("age_ms")
 
-# Whether the runs of a kind have correlations. A tuple by kind, because each frame is checked.
+# Whether the record groups of a kind have correlations. A tuple by kind, because each frame is checked.
 _HAS_CORRELATIONS: Final = tuple(
     Kind.REPLY <= kind <= Kind.FAILURE or Kind.CANCEL <= kind <= Kind.WATCH for kind in range(max(Kind) + 1)
 )
@@ -329,10 +343,10 @@ def _check_header(frame: ReceivedFrame) -> None:
     if bool(frame.record_groups) == bool(frame.flags & FLAG_PROBE or not frame.first):
         raise ProtocolViolation("malformed_frame", "records without a number, or a number without records")
     if frame.bundle or (frame.record_groups and frame.bundle is not None):
-        places = [payload for record_group in frame.record_groups for payload in record_group.payloads][
+        placeholders = [payload for record_group in frame.record_groups for payload in record_group.payloads][
             : len(frame.bundle)
         ]
-        if len(places) < len(frame.bundle) or any(places) or not places:
+        if len(placeholders) < len(frame.bundle) or any(placeholders) or not placeholders:
             raise ProtocolViolation("malformed_frame", "a bundle that does not match the records of its frame")
 
 
@@ -340,7 +354,7 @@ def _check_columns(record_group: MultiTraceRecordGroup, record_groups: int) -> N
     if record_group.part is not None:
         _check_part(record_group, record_groups)
     elif not record_group.payloads:
-        raise ProtocolViolation("malformed_frame", "empty run")
+        raise ProtocolViolation("malformed_frame", "empty record group")
     for column in (record_group.ids, record_group.timestamps, record_group.parents):
         if column is not None and len(column) != record_count(record_group):
             raise ProtocolViolation("malformed_frame", "columns of unequal length")
@@ -350,10 +364,10 @@ def _check_correlations(record_group: RecordGroup) -> None:
     correlations = record_group.correlations
     if correlations is None or not _HAS_CORRELATIONS[record_group.kind]:
         raise ProtocolViolation("malformed_frame", "correlations belong to what concerns requests, and only to that")
-    if len(correlations) != (len(record_group.payloads) or 1):  # a run without payloads has a part
+    if len(correlations) != (len(record_group.payloads) or 1):  # a record group without payloads has a part
         raise ProtocolViolation("malformed_frame", "columns of unequal length")
     if record_group.kind is _STREAM and min(correlations) < 0:
-        raise ProtocolViolation("malformed_frame", "a stream that begins before its beginning")
+        raise ProtocolViolation("malformed_frame", "stream request has a negative offset")
 
 
 def _check_part(record_group: RecordGroup, record_groups: int) -> None:
@@ -361,8 +375,8 @@ def _check_part(record_group: RecordGroup, record_groups: int) -> None:
     if record_group.payloads or offset >= total:
         raise ProtocolViolation("malformed_frame", "attachment outside of its message")
     if record_groups > 1:
-        # Each run would get the attachment, so that a small frame could fill the memory.
-        raise ProtocolViolation("malformed_frame", "an attachment's run shares its frame")
+        # Each record group would get the attachment, so that a small frame could fill the memory.
+        raise ProtocolViolation("malformed_frame", "an attachment's record group shares its frame")
 
 
 def decode_topic_frame(data: bytes | memoryview) -> ReceivedTopicFrame:
@@ -383,12 +397,12 @@ def decode_topic_frame(data: bytes | memoryview) -> ReceivedTopicFrame:
     if not count:
         raise ProtocolViolation("malformed_frame", "topic frame without messages")
     if frame.options is not None and count != 1:
-        raise ProtocolViolation("malformed_frame", "the terms of one message, with several")
+        raise ProtocolViolation("malformed_frame", "broadcast options in a frame with several messages")
     return frame
 
 
 def options_of(frame: TopicFrame) -> BroadcastOptions | None:
-    """The terms of a frame's message, if its user has set any."""
+    """The options of a frame's message, if its user has set any."""
     return frame.options if isinstance(frame, TopicFrameWithOptions) else None
 
 
@@ -420,8 +434,8 @@ def decode_failure(payload: bytes) -> tuple[str, str]:
     return failure.error_type, failure.error_text
 
 
-# The payloads of CONTROL records: notes between nodes about messages (docs/spec/03, section 11). They arrive in
-# order, and none is lost while the session lasts, so no node repeats a question.
+# The payloads of CONTROL records: control messages between nodes (docs/spec/03, section 11). They arrive in order, and
+# none is lost while the session lasts, so no node repeats a request.
 
 MAX_DETAIL_CHARS = 500
 
@@ -495,7 +509,7 @@ class AskPolicy(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
     """Asks a node for the policy that it enforces. Only for nodes whose record has ``has_policies``."""
 
     ticket: _Number
-    # Earlier versions ignore the following fields, and those behind ``refusals`` in the next two notes.
+    # Earlier versions ignore the following fields, and those behind ``refusals`` in the next two control messages.
     wants_history: bool = False
     wanted: _Number = 0  # the number of a policy in the history
 
@@ -526,7 +540,7 @@ class RefusalsLeft(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2
 
 
 # Checkpoints: the ends of audit logs, which nodes countersign for each other. One has at most 4,096 bytes, usually 700.
-# Like AskPolicy, these notes are only for nodes whose record has ``has_policies``.
+# Like AskPolicy, these control messages are only for nodes whose record has ``has_policies``.
 
 MAX_CHECKPOINTS: Final = 12
 _LogId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
@@ -547,7 +561,7 @@ class AskCheckpoints(msgspec.Struct, array_like=True, frozen=True, gc=False, tag
 
     ticket: _Number
     node_id: _NodeName
-    # A signed beginning of a log, taken first (``zmesh/security/auditing/reset.py``). Earlier versions ignore it.
+    # A signed reset of a log, applied first (``zmesh/security/auditing/reset.py``). Earlier versions ignore it.
     beginning: Annotated[bytes, Meta(max_length=8192)] = b""
 
 
@@ -559,7 +573,7 @@ class CheckpointReport(msgspec.Struct, array_like=True, frozen=True, gc=False, t
 
     ticket: _Number
     proofs: Annotated[list[Annotated[bytes, Meta(max_length=4096)]], Meta(max_length=MAX_CHECKPOINTS)]
-    refusal: _Detail | None = None  # why the beginning was not accepted, or ""; None if the sender has seen none
+    refusal: _Detail | None = None  # why the reset was not accepted, or ""; None if the sender has seen none
 
 
 MAX_REPORTED: Final = 100  # peers, and agents, in one report, which is one record
@@ -589,7 +603,7 @@ class ActivityReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag
     errors: Annotated[list[tuple[_AgentId, _Timestamp, _Detail]], Meta(max_length=MAX_REPORTED)] = []
 
 
-MAX_REPORTED_MEMBERS: Final = 1024  # memberships in one note
+MAX_REPORTED_MEMBERS: Final = 1024  # memberships in one control message
 
 
 class ReportedMember(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -607,7 +621,7 @@ class AskMembers(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=13)
 
 
 class MembersReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=14):
-    """The answer, in several notes if it is long, and then each change."""
+    """The answer, in several control messages if it is long, and then each change."""
 
     members: Annotated[list[ReportedMember], Meta(max_length=MAX_REPORTED_MEMBERS)]
     is_last: bool = True  # of an answer
@@ -678,7 +692,7 @@ class AuditReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=20
     error: _Detail = ""  # with the last part: why entries are missing
 
 
-# The next notes are only for nodes whose record has ``supports_rulings``.
+# The next control messages are only for nodes whose record has ``supports_rulings``.
 
 _Digest = Annotated[int, Meta(ge=0)]
 
@@ -699,7 +713,7 @@ class RulingsReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
 
 
 class AskInventory(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=24):
-    """Asks a holder of the authority for its inventory, from the entry with this index on."""
+    """Asks an issuer for its inventory, from the entry with this index on."""
 
     ticket: _Number
     first: _Number
@@ -715,11 +729,11 @@ class InventoryPage(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
 
 
 class InventoryChanged(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=26):
-    """Tells another holder of the authority that the sender has issued something, so that it asks."""
+    """Notifies another issuer that the sender has issued something, so that it requests the inventory."""
 
 
 class SlotRequest(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=27):
-    """``from_agent`` can use so many more turns of ``agent``, and gives ``unused`` ones back (docs/spec/14)."""
+    """``from_agent`` can use ``slots`` more slots of ``agent``, and returns ``unused`` ones (docs/spec/14)."""
 
     agent: _AgentId
     from_agent: _AgentId
@@ -729,7 +743,7 @@ class SlotRequest(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=27
 
 
 class SlotGrant(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=28):
-    """``agent`` keeps a place for the next request of ``to_agent``."""
+    """``agent`` has reserved a concurrency slot for the next request of ``to_agent``."""
 
     agent: _AgentId
     to_agent: _AgentId
@@ -785,9 +799,11 @@ def decode_control(data: bytes) -> ControlMessage:
 
 
 # The payloads of DURABLE_BATCH and DURABLE_ACK records: durable messages between nodes (docs/spec/07-durable.md).
+# A *sequence* is the messages of one sender's journal to one agent with one priority. A *producer id* identifies the
+# process that has numbered a message.
 
 JOURNAL_ID_BYTES: Final = 16
-MAX_DURABLE_BATCH: Final = 4096  # messages in one Post, streams or messages in one note
+MAX_DURABLE_BATCH: Final = 4096  # messages in one batch; sequences or messages in one acknowledgement
 MAX_ERROR_CHARS: Final = 4096
 
 _JournalId = Annotated[bytes, Meta(min_length=JOURNAL_ID_BYTES, max_length=JOURNAL_ID_BYTES)]
@@ -795,12 +811,12 @@ _SequenceNumber = Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
 
 
 class DurableRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """One message. ``ttl_ms`` is its remaining lifetime when the Post is made, 0 for no limit."""
+    """One durable message. ``ttl_ms`` is its remaining lifetime when the batch is made, 0 for no limit."""
 
     to_agent: _AgentId
     priority: _Priority
     number: _SequenceNumber
-    after: _Number  # number of the message before it in its stream that was not given up; 0 if there is none
+    after: _Number  # number of the previous message of its sequence that was not given up; 0 if there is none
     from_agent: _AgentId
     message_type: _MessageType
     timestamp: _Timestamp  # ms since the epoch, by the sender's clock
@@ -818,27 +834,27 @@ class TracedDurableRecord(DurableRecord, frozen=True):
     trace: TraceHeaders | None = None
 
 
-MAX_TARGET_CHARS: Final = 4096  # of the text that names a capability or a queue
+MAX_TARGET_CHARS: Final = 4096  # of the string that names a capability or a queue
 
 
 class DurableBatchOptions(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What holds for the messages of a Post from index ``at`` on, until the next terms."""
+    """What applies to the messages of a batch from index ``at`` on, until the next options."""
 
     at: _Number
     producer_id: _Number  # of the process that has numbered them; 0 if it is not known
-    oldest: _Number  # the sender has no message of their stream below this number
-    target: Annotated[str, Meta(max_length=MAX_TARGET_CHARS)] = ""  # the capability or the queue of shared messages
+    oldest: _Number  # the sender has no message of their sequence below this number
+    target: Annotated[str, Meta(max_length=MAX_TARGET_CHARS)] = ""  # the capability or queue, if reassignable
     attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # that each has had at other agents
     is_poison_candidate: bool = False  # a node was lost while it had them
-    origin: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""  # the node whose jobs the sender has taken over
+    origin: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""  # the node whose work items the sender has taken over
 
 
 class DurableBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Messages from one sender's journal, in the order of their streams."""
+    """Messages from one sender's journal, in the order of their sequences."""
 
     journal_id: _JournalId
     messages: Annotated[list[DurableRecord], Meta(min_length=1, max_length=MAX_DURABLE_BATCH)]
-    producer_id: _Number = 0  # of the sender's process. Earlier versions omit and ignore this, and the terms
+    producer_id: _Number = 0  # of the sender's process. Earlier versions omit and ignore this, and the options
     options: Annotated[list[DurableBatchOptions], Meta(max_length=MAX_DURABLE_BATCH)] = []
 
 
@@ -847,7 +863,7 @@ class _ReceivedDurableBatch(DurableBatch, frozen=True):
 
 
 class SequencePosition(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The state of a stream: the receiver has stored its messages up to the number ``last``."""
+    """The state of a sequence: the receiver has stored its messages up to the number ``last``."""
 
     to_agent: _AgentId
     priority: _Priority
@@ -866,18 +882,18 @@ class DurableOutcome(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class SequenceSpan(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The messages of a stream from ``first`` to ``last`` that were numbered in one epoch."""
+    """The messages of a sequence from ``first`` to ``last`` that were numbered by one producer."""
 
     to_agent: _AgentId
     priority: _Priority
     producer_id: _Number
     first: _Number
     last: _Number
-    attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # in ``DurableBatchAck.tried``
+    attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # in ``DurableBatchAck.attempts``
 
 
 class AssignmentUpdate(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The messages of a stream, up to ``last``, that the receiver must still handle, as ranges that include their ends.
+    """The messages of a sequence, up to ``last``, that the receiver must still handle, as inclusive ranges.
 
     The sender has given the others to other agents.
     """
@@ -886,37 +902,37 @@ class AssignmentUpdate(msgspec.Struct, array_like=True, frozen=True, gc=False):
     priority: _Priority
     last: _Number
     left: Annotated[list[tuple[_SequenceNumber, _SequenceNumber]], Meta(max_length=MAX_DURABLE_BATCH)]
-    # The epochs that the sender remembers, each with its last number. It says nothing about other messages.
+    # The producer ids that the sender remembers, each with its last number. Other messages are not covered.
     known: Annotated[list[tuple[_Number, _Number]], Meta(max_length=MAX_DURABLE_BATCH)] = []
 
 
 class DurableBatchAck(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The answer to Posts of a journal, and notes in both directions about shared messages.
+    """The answer to the batches of one journal, and the exchange in both directions about reassignable messages.
 
-    It reports up to which number each stream is ``kept``, where messages are missing, and which were handled.
+    It reports up to which number each sequence is stored (``acked``), where messages are missing, and which were
+    handled.
     """
 
     journal_id: _JournalId
     acked: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
     gaps: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
     handled: Annotated[list[DurableOutcome], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # all messages of these streams up to ``last`` have ended
+    # all messages of these sequences up to ``last`` have ended
     ended: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    asked: Annotated[
-        list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)
-    ] = []  # answered by ``shares`` or ``ended``
-    assignments: Annotated[
-        list[AssignmentUpdate], Meta(max_length=MAX_DURABLE_BATCH)
-    ] = []  # from the sender of the messages
-    # duplicates up to ``last``, of an earlier epoch: unlike ``kept``, this says nothing about the end of the stream
+    # Answered by ``assignments`` or ``ended``.
+    asked: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    # From the sender of the messages.
+    assignments: Annotated[list[AssignmentUpdate], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    # duplicates up to ``last``, of an earlier producer: unlike ``acked``, this says nothing about the end of the
+    # sequence
     duplicates: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # the stream has other messages under the numbers from ``first`` to ``last``: the sender must give new ones
+    # the sequence has other messages under the numbers from ``first`` to ``last``: the sender must give new ones
     conflicts: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    attempts: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []  # the attempts of shared messages
-    # from the sender, who would give messages to other agents: answered by ``gone``, ``tried`` and ``released``
+    attempts: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []  # of reassignable messages
+    # from the sender, who would give messages to other agents: answered by ``gone``, ``attempts`` and ``released``
     reclaimed: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
     gone: Annotated[list[SequenceSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []  # have ended here, or were handed on
-    # no message after ``last`` has begun, and none begins before the sender has sent ``shares``
+    # no message after ``last`` has begun, and none begins before the sender has sent ``assignments``
     released: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
 
 

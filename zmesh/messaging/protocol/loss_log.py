@@ -1,4 +1,8 @@
-"""Was in life."""
+"""A bounded log of the messages that were not delivered or not handled: which, why and when.
+
+An entry is one message, or consecutive messages of a session that were lost for the same cause. The counts are
+complete, although old entries are evicted.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +19,8 @@ from msgspec.structs import replace
 
 from zmesh.base.public import exported_from
 
-# The loss ledger: which messages were not delivered or not handled, why and when. It is bounded; its counts are
-# complete.
-#
-# An entry is one message, or successive messages of a session that were lost in the same way. An entry beyond the limit
-# replaces the oldest one. For the session of the replaced entry, the ledger keeps the number below which entries may be
-# missing. So it can tell a message that was not lost from one whose entry is gone.
-
 MAX_ENTRIES: Final = 10_000  # some 5 MiB
-MAX_SESSIONS: Final = 1_000  # sessions for which the ledger remembers where entries were replaced
+MAX_SESSIONS: Final = 1_000  # sessions for which the loss log remembers where entries were replaced
 MAX_SUPERSEDED_LISTED: Final = 20  # such entries come all the time, and must not hide the others
 MAX_DETAIL: Final = 500  # characters; a handler's error may be of any length
 
@@ -33,7 +30,7 @@ class LossCause(enum.StrEnum):
     """Why a message was not delivered, or not handled."""
 
     PEER_LOST = "peer_lost"  # the receiving node went away, or restarted, before it acknowledged
-    UNKNOWN_AGENT = "unknown_agent"  # the node is there, the agent is not
+    UNKNOWN_AGENT = "unknown_agent"  # the node is up, but does not have the agent
     EXPIRED = "expired"  # its ttl ran out
     CANCELLED = "cancelled"  # a request that was given up, or whose requester was lost, before its handler began
     AGENT_CLOSED = "agent_closed"  # it waited in the mailbox of an agent that was closed
@@ -76,7 +73,9 @@ class _Entry(Struct):
 class LossLog:
     """The last ``limit`` losses, and the number of all losses by cause.
 
-    Superseded messages have as many entries of their own, so that they replace no others.
+    An entry beyond the limit evicts the oldest one. For the session of the evicted entry, the log keeps the number
+    below which entries may be missing. So it can distinguish a message that was not lost from one whose entry is gone.
+    Superseded messages have as many entries of their own, so that they evict no others.
     """
 
     def __init__(self, limit: int = MAX_ENTRIES) -> None:

@@ -240,7 +240,7 @@ class OriginTree:
         self.asked: str | None = None  # the neighbour that was sent the last Graft
         self.retry_at = 0.0  # until then, ``asked`` has time to answer
         self.missing_at: float | None = None  # when to request announced messages that have not arrived
-        self.announce_at: float | None = None  # when to tell neighbours that are not children
+        self.announce_at: float | None = None  # when to notify neighbours that are not children
         self.held: deque[BroadcastFrame] = deque()
         self.held_bytes = 0
 
@@ -298,7 +298,7 @@ class Announcer:
         self._changed: dict[OriginTree, None] = {}
 
     def schedule(self, now: float, tree: OriginTree) -> None:
-        """Note that a tree has a new position to announce."""
+        """Record that a tree has a new position to announce."""
         if tree.announce_at is None:
             tree.announce_at = now + self._delay_s
             self._changed[tree] = None
@@ -311,8 +311,9 @@ class Announcer:
         due = [tree for tree in due if tree.announce_at is not None]  # the other incarnations have ended
         for tree in due:
             tree.announce_at = None
-        for neighbour in self._neighbours.names if due else ():
-            self.announce_to(neighbour, due)
+        if due:
+            for neighbour in self._neighbours.names:
+                self.announce_to(neighbour, due)
 
     def next_deadline(self) -> float | None:
         return min((tree.announce_at for tree in self._changed if tree.announce_at is not None), default=None)
@@ -387,7 +388,11 @@ class HeldFrames:
 
 
 class TreeRepair:
-    """Builds and repairs the trees by Prune and Graft."""
+    """Builds and repairs the trees by Prune and Graft.
+
+    A duplicate frame shows a redundant edge, which is pruned. An announced frame that does not arrive in time shows a
+    missing edge: the announcer is grafted, becomes the parent, and sends the missing frames.
+    """
 
     def __init__(self, neighbours: Neighbours, hold: HeldFrames, announcer: Announcer, settings: TreeSettings) -> None:
         self._neighbours = neighbours
@@ -530,7 +535,7 @@ class OriginTrees:
         del self._by_origin[tree.origin]
 
     def adopt(self, origin: str, incarnation: int, position: int) -> None:
-        """Note that messages below ``position`` were received by PUB/SUB."""
+        """Record that messages below ``position`` were received by PUB/SUB."""
         tree = self.known(origin, incarnation)
         if self.is_newer(origin, incarnation):
             tree = self.begin(origin, incarnation, position, ())
@@ -565,7 +570,7 @@ class Plumtree:
     are missing. The first frame of an origin goes to all neighbours. A node answers a second copy with ``Prune``, so
     that a tree remains.
 
-    ``SendTo`` needs links that keep order and lose nothing while both nodes live. If a link begins anew, ``add`` its
+    ``SendTo`` needs links that keep order and lose nothing while both nodes live. If a link restarts, ``add`` its
     neighbour again. Messages of nodes that are not neighbours are ignored.
     """
 
@@ -634,19 +639,19 @@ class Plumtree:
     # -- origins -------------------------------------------------------------------------------------------------------
 
     def forget(self, origin: str) -> list[TreeEffect]:
-        """Forget an origin that is gone for good."""
+        """Forget an origin that is permanently gone."""
         tree = self.trees.of(origin)
         if tree is not None and tree is not self.own:
             self._end(tree)
         return self.neighbours.take_effects()
 
     def adopt(self, origin: str, incarnation: int, position: int) -> None:
-        """Note that messages below ``position`` were received by PUB/SUB, so this node is not new."""
+        """Record that messages below ``position`` were received by PUB/SUB, so this node is not new."""
         self.is_new = False
         self.trees.adopt(origin, incarnation, position)
 
     def settle(self) -> None:
-        """Note that this node is not new: it skips no messages of the origins that it learns of."""
+        """Record that this node is not new: it skips no messages of the origins that it learns of."""
         self.is_new = False
 
     def _stream_of(self, origin: str, incarnation: int, sender: str) -> OriginTree | None:
@@ -862,23 +867,25 @@ class Rings:
                 del ring[bisect_left(ring, (position, name))]
 
     def walks(self, name: str, steps: int) -> Iterator[Iterator[str]]:
-        """The other members in both directions from a name's place on each ring, at most ``steps`` each."""
-        for number, ring in enumerate(self._rings) if self._unplaced else ():
-            ring.extend((view.places(other)[number], other) for other in self._unplaced)
-            ring.sort()
+        """The other members in both directions from a name's position on each ring, at most ``steps`` each."""
+        if self._unplaced:
+            for number, ring in enumerate(self._rings):
+                ring.extend((view.places(other)[number], other) for other in self._unplaced)
+                ring.sort()
         self._unplaced.clear()
         for ring, position in zip(self._rings, view.places(name), strict=True):
             at = bisect_left(ring, (position, name))
             is_present = at < len(ring) and ring[at][1] == name
-            others = len(ring) - is_present
-            for start, direction in ((at + is_present, 1), (at - 1, -1)):
+            own_entries = 1 if is_present else 0
+            others = len(ring) - own_entries
+            for start, direction in ((at + own_entries, 1), (at - 1, -1)):
                 yield (ring[(start + direction * i) % len(ring)][1] for i in range(min(steps, others)))
 
 
 TRY_S: Final = 0.5  # at least, without an answer; then the next member is tried as well
 LONGEST_TRY_S: Final = 10.0  # however slow the answers of others were
 TRY_ANSWERS: Final = 3.0  # a member gets so many times as long as the last one has needed
-TRY_DECAY: Final = 0.75  # each quick answer shortens the wait to this share
+TRY_DECAY: Final = 0.75  # each quick answer shortens the wait to this fraction
 RETRY_S: Final = 5.0  # after a greeting with the shortest wait, a member that did not answer is tried again
 MAX_STEPS: Final = 128  # on one ring: with nine of ten members dead, one node in a million finds no neighbour
 
@@ -939,7 +946,7 @@ class Overlay:
     # -- events from other nodes ---------------------------------------------------------------------------------------
 
     def heard(self, now: float, name: str) -> bool:
-        """Note a message from a member. Returns whether it had been given up, and must be added and greeted again."""
+        """Record a message from a member. Returns whether it had been given up, and must be added and greeted again."""
         tried = self._tried.get(name)
         if tried is None or tried.answers:
             return False
@@ -980,7 +987,7 @@ class Overlay:
         return True
 
     def down(self, now: float, name: str) -> bool:
-        """Note a lost connection. Returns whether the member was a neighbour. It is tried again later."""
+        """Record a lost connection. Returns whether the member was a neighbour. It is tried again later."""
         tried = self._tried.get(name)
         if tried is None or not tried.is_neighbour:
             return False

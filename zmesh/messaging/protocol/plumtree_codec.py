@@ -1,4 +1,8 @@
-"""Was in control."""
+"""The wire format of broadcast trees: the payloads of TREE records (docs/spec/08-broadcast-trees.md).
+
+The messages of ``plumtree.py`` are encoded as they are, except ``Gossip``. It carries the frame exactly as its origin
+has published and signed it, so that every node on the path can verify it.
+"""
 
 from __future__ import annotations
 

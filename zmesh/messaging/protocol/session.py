@@ -52,7 +52,8 @@ class Reassembly:
         if offset == 0 and len(chunk) == total:
             return chunk  # in one piece: it may arrive between the chunks of another message
         if offset == 0:
-            self.abandoned += bool(self._buffer.tell())
+            if self._buffer.tell():
+                self.abandoned += 1
             self._buffer = BytesIO()
             self._total = total
         buffer = self._buffer
@@ -145,7 +146,7 @@ class ReceiveSession:
         self.ack_at = now
 
     def consumed(self, now: float, size: int) -> None:
-        """Note that handlers have taken ``size`` bytes, which can be granted as credit again."""
+        """Record that handlers have taken ``size`` bytes, which can be granted as credit again."""
         self.consumed_bytes += size
         if self.consumed_bytes > self.received_bytes:
             check(False, "more consumed than received")
@@ -255,10 +256,14 @@ class SendSession:
             self.limit = limit
         if ack > self.acked:
             held = self.held
-            while held and (end := held[0].first + held[0].count) <= ack:
+            while held:
+                end = held[0].first + held[0].count
+                if end > ack:
+                    break
                 self.acked = end
                 held.popleft()
             if self.acked != ack:
+                end = held[0].first + held[0].count
                 raise ProtocolViolation("impossible_ack", f"acknowledges {ack}, inside the frame that ends at {end}")
             self._probe_wait_s = PROBE_WAIT.first_s
             self._probe_at = now + PROBE_WAIT.first_s if held else None

@@ -1,6 +1,6 @@
 """Flow control for streams, the answers that consist of many items (docs/spec/03-data-plane.md, section 8.2).
 
-``StreamSource`` is the handler's end, ``StreamSink`` the consumer's. Within a session, ``core.delivery`` ensures that
+``StreamSource`` is the handler's end, ``StreamSink`` the consumer's. Within a session, ``session.py`` ensures that
 items arrive once and in order. When the session is lost, the consumer sends its request again, and continues with the
 first item that it has not received.
 """

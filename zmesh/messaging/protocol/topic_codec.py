@@ -1,7 +1,8 @@
-"""The payloads of UNICAST records: published messages that travel over a link (docs/spec/05-broadcast.md, section 10).
+"""The payloads of UNICAST records: published messages that are sent over a link (docs/spec/05-broadcast.md, section
+10).
 
-A parcel is a *note*. A large payload is its *body*, a record of its own directly before the note, so that nobody has to
-copy it into the note or out of it.
+A unicast message is a *header*. A large payload is its *body*, a record of its own directly before the header, so that
+nobody has to copy it into the header or out of it.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from zmesh.base.limits import GROUP_NAME_BYTES, MAX_NUMBER, MAX_TOPIC_BYTES
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.protocol.frames import TraceHeaders
 
-# in the ``message_type`` of a UNICAST run
+# in the ``message_type`` of a UNICAST record group
 HEADER = 0
 BODY = 1
 MAX_ASKED: Final = 64  # subjects in one question: with the longest names and keys, half a frame
@@ -87,9 +88,9 @@ _decoder = LateDecoder(UnicastMessage)
 
 
 def decode_unicast(data: bytes) -> UnicastMessage:
-    """Decode a note. Raises only ``ProtocolViolation``."""
+    """Decode a header. Raises only ``ProtocolViolation``."""
     try:
         message: UnicastMessage = _decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise ProtocolViolation("malformed_note", f"parcel: {error}") from None
+        raise ProtocolViolation("malformed_note", f"unicast message: {error}") from None
     return message

@@ -4,8 +4,8 @@ PUB/SUB drops messages silently. So messages are numbered for each topic and inc
 report their position. The publisher holds frames until the slowest subscriber has them, and gaps are repaired over the
 links.
 
-``TopicPublisher`` and ``TopicSubscriber`` are the two sides. ``PatternIndex`` finds the patterns that match a group's
-name. ``RetainedStore`` stores the last messages for agents that join late, and ``ReplayMachine`` fetches them.
+``TopicPublisher`` and ``TopicSubscriber`` are the two sides. ``RetainedStore`` stores the last messages for agents that
+join late, and ``ReplayMachine`` fetches them.
 """
 
 from __future__ import annotations
@@ -51,9 +51,8 @@ MAX_HELD_FRAMES: Final = 512
 
 
 class PublisherSignal(enum.Enum):
-    """The kinds of notes to a subscriber.
-
-    ``zmesh.messaging.protocol.frames.TopicControlKind`` has their numbers on the wire.
+    """What a publisher signals to a subscriber. ``frames.TopicControlKind`` has the same names, with their wire
+    numbers.
     """
 
     SUBSCRIBED = "subscribed"
@@ -62,7 +61,7 @@ class PublisherSignal(enum.Enum):
 
 
 class NotifySubscriber(Struct, frozen=True):
-    """Send a subscriber this note. ``position`` is a message number."""
+    """Send a subscriber this signal. ``position`` is a message number."""
 
     node_id: str
     signal: PublisherSignal
@@ -121,7 +120,11 @@ class PastTopic(Struct, frozen=True):
 
 
 class TopicPublisher:
-    """Holds the published frames of a topic, and sends subscribers those that they miss."""
+    """The publisher's side of one topic: a retransmission buffer, and the position of each subscriber.
+
+    A frame is held until all subscribers have reported a position beyond it, and is sent again on request. The held
+    bytes are limited by the window, so the slowest subscriber sets the pace, until it lags for too long.
+    """
 
     __slots__ = (
         "_away",
@@ -252,7 +255,7 @@ class TopicPublisher:
             self.release()
 
     def receive_position(self, now: float, node_id: str, position: int) -> bool:
-        """Note that a subscriber has every message below ``position``. Returns whether all have all messages now."""
+        """Record that a subscriber has every message below ``position``. Returns whether all have all messages now."""
         subscriber = self.subscribers.get(node_id) or self._subscriber(now, node_id, position)
         end = self.next_record
         if subscriber.position < position <= end:
@@ -324,7 +327,10 @@ class TopicPublisher:
         kept = acked
         if self._away:
             kept = min((s.position for s in self.subscribers.values() if not s.lagging), default=acked)
-        while held and (end := held[0].first + held[0].count) <= acked:
+        while held:
+            end = held[0].first + held[0].count
+            if end > acked:
+                break
             if end > kept and self.held_bytes <= self._window // 2 and len(held) <= MAX_HELD_FRAMES // 2:
                 break
             self.held_bytes -= len(held.popleft().data)
@@ -358,7 +364,7 @@ class Lost(Struct, frozen=True):
 
 
 class Overtaken(Struct, frozen=True):
-    """It is the turn of ``count`` urgent messages, which were delivered ahead of it."""
+    """The position has passed ``count`` urgent messages, which were delivered earlier, out of order."""
 
     count: int
 
@@ -374,7 +380,12 @@ SubscriberEffect = Deliver[T] | Lost | Overtaken | ReportPosition
 
 
 class TopicSubscriber(Generic[T]):
-    """Puts a topic's frames in order, detects gaps, and requests repairs or counts the losses."""
+    """The subscriber's side of one topic: puts frames in order, detects gaps, and requests repairs.
+
+    Frames that arrive after a gap are buffered until it is repaired, or until the publisher declares it gone and it is
+    counted as lost. Position reports act as acknowledgements and as credit: they are withheld while handlers hold half
+    of the window.
+    """
 
     __slots__ = (
         "_buffered",
@@ -464,7 +475,7 @@ class TopicSubscriber(Generic[T]):
     def receive_subscribed(self, now: float, position: int) -> list[SubscriberEffect[T]]:
         """Process the answer to the subscription: every message from ``position`` on must be delivered.
 
-        Only this note decides where to begin: a TAIL or a frame may belong to an earlier subscription.
+        Only this signal decides where to begin: a TAIL or a frame may belong to an earlier subscription.
         """
         effects: list[SubscriberEffect[T]] = []
         if self.expected is None:
@@ -474,14 +485,17 @@ class TopicSubscriber(Generic[T]):
         return effects
 
     def receive_position(self, now: float, position: int) -> None:
-        """Note that everything below ``position`` has been published (TAIL)."""
+        """Record that everything below ``position`` has been published (TAIL)."""
         self.known_end = max(self.known_end, position)
         if self.expected is not None:
             self._watch_gap(now)
             self._position_at = now
 
     def receive_gone(self, now: float, position: int) -> list[SubscriberEffect[T]]:
-        """Count messages below ``position`` as lost: the publisher no longer holds them. Parked frames are not lost."""
+        """Count messages below ``position`` as lost: the publisher no longer holds them.
+
+        Buffered frames are not lost.
+        """
         effects: list[SubscriberEffect[T]] = []
         while self.expected is not None and self.expected < position:
             hole_end = min(position, *self._buffered) if self._buffered else position
@@ -502,7 +516,8 @@ class TopicSubscriber(Generic[T]):
         if self._repair_at is not None and now >= self._repair_at and not self._has_no_room:
             is_repeated = self.expected < self._repair_end
             self._repair_wait_s = REPAIR_WAIT.longer(self._repair_wait_s) if is_repeated else REPAIR_WAIT.first_s
-            self._repair_at, self._repair_end = now + self._repair_wait_s, self.known_end
+            self._repair_at = now + self._repair_wait_s
+            self._repair_end = self.known_end
             return [ReportPosition(self.expected, repair=True)]
         # No position is reported while handlers hold half of the window, so that the publisher waits: this is the
         # backpressure.
@@ -558,7 +573,7 @@ class TopicSubscriber(Generic[T]):
             self._position_at = now + POSITION_DELAY_S
 
     def _start_of_contiguous(self, end: int) -> int:
-        """The first number of the parked frames that reach up to ``end`` without a gap: they can be delivered."""
+        """The first number of the buffered frames that reach up to ``end`` without a gap: they can be delivered."""
         for first in sorted(self._buffered, reverse=True):
             if first + self._buffered[first][0] == end:
                 end = first
@@ -571,7 +586,10 @@ class TopicSubscriber(Generic[T]):
             self._buffered_bytes += size
 
     def _deliver_buffered(self, now: float, effects: list[SubscriberEffect[T]]) -> None:
-        while self._buffered and (first := min(self._buffered)) <= (self.expected or 0):
+        while self._buffered:
+            first = min(self._buffered)
+            if first > (self.expected or 0):
+                break
             count, size, frame = self._buffered.pop(first)
             self._buffered_bytes -= size
             if first == self.expected:  # otherwise it overlaps another frame, which no correct publisher sends
@@ -679,7 +697,7 @@ class RetainedStore:
             del self._by_key[record.key]
 
 
-# -- recall: an agent that joins late fetches retained messages before it gets live ones -------------------------------
+# -- replay: an agent that joins late fetches retained messages before it gets live ones -------------------------------
 #
 # ``live_from`` is the number of the agent's first live message. Retained messages below it are requested page by page,
 # each page repeatedly until it arrives. Meanwhile the driver holds live messages back. Retained messages from

@@ -1,1 +1,11 @@
-"""routes."""
+"""Routing: which agent gets a message that is addressed to a capability.
+
+Load balancing is done by the sender, without a broker. Each node knows from the registry which agents offer a
+capability, and chooses among them by the strategy that the caller names. It avoids agents whose circuit breaker is
+open, and nodes that are late with their acknowledgements. Routes are cached until the mesh changes.
+
+- ``router``: the candidates for each capability, their load and their circuit breakers.
+- ``cache``: the cached routes of an agent, which are the fast path of ``Agent.send``.
+- ``load_reports``: how busy agents are, as heartbeats report it.
+- ``slow_peers``: detects late nodes sooner than the failure detector does.
+"""

@@ -1,8 +1,8 @@
 """The cached routes of messages, whatever their options and their destination.
 
-A message's *terms* are its type, priority, ttl and trace. A sender keeps the route of its last message to each agent.
-The next message with the same terms uses it, and joins its run. One with other terms gets a new route to the same
-outbox. Neither has to look up the agent, and only terms that are new are checked.
+A message's *options* are its type, priority, ttl and trace. A sender keeps the route of its last message to each agent.
+The next message with the same options uses it, and joins its record group. One with other options gets a new route to
+the same outbox. Neither has to look up the agent, and only options that are new are checked.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class MessageRoutes:
 
     def __init__(self, max_message_bytes: int) -> None:
         self.max_bytes = min(max_message_bytes, INLINE_BYTES)  # of a message that is sent at once
-        # ``Agent.send`` appends to these without a further look, so none has a trace or leads to a full mailbox.
+        # ``Agent.send`` appends to these without a further check, so none has a trace or leads to a full mailbox.
         self.by_agent: dict[object, Route] = {}
         self._others: dict[object, Route] = {}  # those that do
         self.by_capability: dict[object, CapabilityRoute] = {}
@@ -109,7 +109,7 @@ def with_options(
     message_type: MessageType,
     trace: TraceHeaders | None,
 ) -> Route:
-    """``route`` if it has these terms, else a new route to the same agent. Raises ``UsageError``."""
+    """``route`` if it has these options, else a new route to the same agent. Raises ``UsageError``."""
     is_alike = (
         priority is route.priority
         and message_type is route.message_type
@@ -126,10 +126,11 @@ def with_options(
 class CapabilityRoute:
     """The sends of one agent to one capability, at nearly the speed of sends by id.
 
-    Successive messages to one agent share a run in the frame, which costs several times less than a run for each. So
-    the longer an agent sends without a pause, the more messages in a row go to the same destination: one at a time at
-    first, and later up to a quarter of what each destination has had, at most ``MAX_STREAK``. A message with other
-    terms ends such a stretch. A change of the mesh ends this object, and the next send makes another.
+    Successive messages to one agent share a record group in the frame, which costs several times less than a record
+    group for each. So the longer an agent sends without a pause, the more messages in a row go to the same destination:
+    one at a time at first, and later up to a quarter of what each destination has had, at most ``MAX_STREAK``. A
+    message with other options ends such a streak. A change of the mesh ends this object, and the next send makes
+    another.
     """
 
     __slots__ = (
@@ -169,7 +170,10 @@ class CapabilityRoute:
         trace: TraceHeaders | None,
     ) -> Receipt | None:
         """As ``MessageRoutes.set_no_delay``, to the chosen agent."""
-        if type(payload) is not bytes or (size := len(payload)) > self._max_bytes:
+        if type(payload) is not bytes:
+            return None
+        size = len(payload)
+        if size > self._max_bytes:
             return None
         route = self._route
         if (

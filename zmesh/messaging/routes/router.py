@@ -1,8 +1,4 @@
-"""Routing by capability: chooses the agent that gets a message or a request.
-
-``Router`` chooses, by the strategies and circuit breakers of ``zmesh.messaging.protocol.balancing``. The candidates for
-a capability are determined once after each change of the mesh.
-"""
+"""Routing by capability: chooses the agent that gets a message or a request (docs/design/05-routing.md)."""
 
 from __future__ import annotations
 
@@ -34,8 +30,9 @@ logger = logging.getLogger("zmesh.messaging.routing")
 
 
 MAX_AWAITED_LINKS: Final = 64  # links whose credit one sender waits for at once
-CONCURRENCY_KEY: Final = "function.concurrency"  # in the metadata of an agent that gives turns
-LOAD_PULSES: Final = 3  # then a load counts as 0: else an agent that is avoided, and so never answers, stays avoided
+CONCURRENCY_KEY: Final = "function.concurrency"  # in the metadata of an agent that grants concurrency slots
+# After so many idle intervals a load counts as 0. Else an agent that is avoided, and so never answers, stays avoided.
+LOAD_EXPIRY_INTERVALS: Final = 3
 KEYED: Final = (Choice.RENDEZVOUS, Choice.STICKY)
 LOAD_AWARE: Final = frozenset((Choice.LEAST_OUTSTANDING, Choice.POWER_OF_TWO, Choice.STICKY))
 
@@ -60,7 +57,7 @@ class Destination(Target):
     def __init__(self, agent_id: int, node_id: str, incarnation: int) -> None:
         super().__init__(agent_id, node_id)
         self.incarnation = incarnation
-        self.limit = 0  # its concurrency if it gives turns
+        self.limit = 0  # its concurrency if it grants slots; else 0
         self.loaded_at = -inf  # when ``load`` was set
         self.report: Loads = ()  # of its node, as last read
         self.outbox: Outbox | None = None  # until the mesh changes
@@ -74,7 +71,7 @@ class Destination(Target):
 
 
 class _Pool:
-    """The candidates for one capability. None if the mesh has changed, so that they must be determined anew."""
+    """The candidates for one capability. None if the mesh has changed, so that they must be determined again."""
 
     __slots__ = ("admitted", "candidates", "chooser", "punctual")
 
@@ -86,7 +83,13 @@ class _Pool:
 
 
 class Router:
-    """Chooses among the agents of the mesh."""
+    """The client-side load balancer of a node.
+
+    For each capability, the router gets the candidates from the registry, once after each change of the mesh. For each
+    choice it leaves out those with an open circuit breaker or a late node, and applies the caller's strategy
+    (``protocol/balancing.py``) to the rest. Callers report each request with ``begin`` and ``ended``, which keeps the
+    breakers and the counts of outstanding requests up to date.
+    """
 
     def __init__(
         self, runtime: NodeContext, links: LinkTable, registry: Registry, local: Outbox, loads: LoadReports
@@ -113,7 +116,7 @@ class Router:
     def _check_slow_peers(self, now: float) -> float:
         return self.slow_peers.check(now) if self._destinations or self.slow_peers.nodes else inf
 
-    # -- choosing ----------------------------------------------------------------------------------------------------
+    # -- choosing ------------------------------------------------------------------------------------------------------
 
     def choose(self, capability: Capability, from_agent: int, excluding: Collection[Destination] = ()) -> Destination:
         """An active agent with the capability. Raises ``UnknownAgent``, ``UsageError``, ``Refused``."""
@@ -131,9 +134,8 @@ class Router:
             candidates = [candidate for candidate in candidates if candidate not in excluding]
             if not candidates:
                 raise UnknownAgent(f"every active agent with the capability {capability.name!r} has been tried")
-        if self.slow_peers.nodes and (
-            excluding or choice not in KEYED
-        ):  # a key stays with its agent through a short delay
+        # A key stays with its agent through a short delay.
+        if self.slow_peers.nodes and (excluding or choice not in KEYED):
             candidates = self._punctual(pool, candidates)
             if choice == Choice.STICKY and any(tried.node_id in self.slow_peers.nodes for tried in excluding):
                 choice = Choice.LEAST_OUTSTANDING
@@ -209,7 +211,8 @@ class Router:
         try:
             while True:
                 other = self.choose(capability, from_agent, full)
-                if has_room(open_outbox := self.outbox_to(other), other.agent_id):
+                open_outbox = self.outbox_to(other)
+                if has_room(open_outbox, other.agent_id):
                     return other, open_outbox
                 full.append(other)
         except UnknownAgent:
@@ -259,7 +262,8 @@ class Router:
             if known is None or known.incarnation != incarnation:
                 known = self._destinations[agent_id, node_id] = Destination(agent_id, node_id, incarnation)
                 self._loads_due = -inf
-            known.weight, known.distance = weight, self._registry.distance_to(node_id)
+            known.weight = weight
+            known.distance = self._registry.distance_to(node_id)
             limit = self._registry.agents_of(node_id)[agent_id].metadata.get(CONCURRENCY_KEY, "")
             known.limit = int(limit[:9]) if limit.isdecimal() else 0
             found.append(known)
@@ -316,8 +320,10 @@ class Router:
     def _catch_up(self, choice: Choice) -> None:
         if self._sending:
             self.settle()
-        if choice == Choice.POWER_OF_TWO and (now := self.clock()) >= self._loads_due:
-            self._read_loads(now)
+        if choice == Choice.POWER_OF_TWO:
+            now = self.clock()
+            if now >= self._loads_due:
+                self._read_loads(now)
 
     def _read_loads(self, now: float) -> None:
         """Bring all loads up to date. A heartbeat wakes no node at rest, so whoever uses them asks first."""
@@ -332,7 +338,7 @@ class Router:
                 destination.report = report
                 destination.loaded_at = now
                 destination.load = self._loads.load_of(agent_id, node_id)
-            elif now - destination.loaded_at > LOAD_PULSES * self._timers.idle_interval_s:
+            elif now - destination.loaded_at > LOAD_EXPIRY_INTERVALS * self._timers.idle_interval_s:
                 destination.load = 0
 
     def sent(self, destination: Destination, outbox: Outbox, last: int, count: int) -> None:
@@ -349,7 +355,7 @@ class Router:
                 del self._sending[destination]
 
     def mesh_changed(self) -> None:
-        """Let all candidates be determined anew, and forget agents that are gone."""
+        """Invalidate all candidates, and forget agents that are gone."""
         self._pools = {name: pool for name, pool in self._pools.items() if self._registry.is_offered(name)}
         for pool in self._pools.values():
             pool.candidates = None
@@ -360,12 +366,13 @@ class Router:
                 self._broken.pop(destination, None)
                 self._sending.pop(destination, None)
 
-    # -- views -------------------------------------------------------------------------------------------------------
+    # -- views ---------------------------------------------------------------------------------------------------------
 
     def routes(self, capability: str | None) -> list[RouteInfo]:
         """See ``AgentNetwork.routes``."""
         self.settle()
-        self._read_loads(now := self.clock())
+        now = self.clock()
+        self._read_loads(now)
         infos = []
         for agent in self._registry.agents(capability):
             agent_id = agent.agent_id

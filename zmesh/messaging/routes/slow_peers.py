@@ -1,7 +1,7 @@
 """Finds the nodes that are late with their acknowledgements, long before the membership suspects them.
 
-``SlowPeerDetector`` looks at the links in each tick while something is open, so sending and receiving cost nothing
-more. ``AckTimer`` in ``messaging/protocol/balancing.py`` decides what is late.
+``SlowPeerDetector`` checks the links periodically while something is open, so sending and receiving cost nothing more.
+``AckTimer`` in ``messaging/protocol/balancing.py`` decides what is late.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from zmesh.messaging.links.link import Link, LinkTable
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.balancing import MIN_LATE_S, AckTimer
 
-LONGEST_STEP_S: Final = 2 * TICK_S  # if this node has stood still, acknowledgements may wait unread in its sockets
+LONGEST_STEP_S: Final = 2 * TICK_S  # if this node was stalled, acknowledgements may wait unread in its sockets
 MIN_WAIT_DIVISOR: Final = 30  # of ``least_wait_s``: machines that are known to stall get a second
 WATCHER_S: Final = 1e-4  # between two rounds of the watchers, for each: thousands must not keep the loop busy
 ACKNOWLEDGED_FACTOR: Final = 3  # for a request that the node has acknowledged: repeating it wastes the work done so far
@@ -45,7 +45,9 @@ class SlowPeerDetector:
         """Returns when to call this again."""
         step_s = TICK_S if self._checked_at == inf else min(now - self._checked_at, LONGEST_STEP_S)
         self._checked_at = now
-        before, self._timers, nodes = self._timers, {}, dict[str, None]()
+        before = self._timers
+        self._timers = {}
+        nodes: dict[str, None] = {}
         for link in self._links.awake():
             timer = self._timers[link] = before.get(link) or AckTimer(self._min_s)
             sending = link.sending

@@ -1,4 +1,4 @@
-"""``HedgedRequest``: an idempotent request to a capability, which goes to another agent if the first is lost or slow."""
+"""Failover and hedging: an idempotent request goes to another agent if the first is lost or slow."""
 
 from __future__ import annotations
 
@@ -56,7 +56,8 @@ class HedgedRequest:
             raise UsageError("a request is awaited in a task of asyncio")
         self._plan.begin(now)
         self._record_attempt(0, first)
-        self._waiting, cancellations = caller, caller.cancelling()
+        self._waiting = caller
+        cancellations = caller.cancelling()
         watchers[self._check_late] = None
         try:
             self._set_timer(now)
@@ -113,7 +114,9 @@ class HedgedRequest:
 
     def _perform(self, effects: Sequence[PlanEffect]) -> None:
         """Carry out what the plan says. Attempts are cancelled only when the request ends, which ``run`` does."""
-        for effect in effects if self._decisive is None else ():
+        if self._decisive is not None:
+            return
+        for effect in effects:
             if isinstance(effect, AskAgent):
                 self._begin(effect.attempt)
             elif isinstance(effect, FinishRequest):
@@ -162,7 +165,8 @@ class HedgedRequest:
         end = self._ends[self._decisive or 0]
         if isinstance(end, BaseException):
             raise end
-        self._statistics.hedges_won += self._decisive in self._hedges
+        if self._decisive in self._hedges:
+            self._statistics.hedges_won += 1
         return end
 
 

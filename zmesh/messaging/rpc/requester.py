@@ -1,8 +1,6 @@
-"""The one way of a request, whatever its options and its destination.
+"""The path of every request, whatever its options and its destination.
 
-``RequestSettings`` are the options as one value, checked once. ``Requester.ask`` sends a request to one agent, by the
-route that is cached for this agent and these terms. ``Requester.ask_any`` chooses an agent by its capability, and calls
-``ask``.
+``RequestSettings`` holds the options as one value, which is validated once and serves as a key of the route cache.
 """
 
 from __future__ import annotations
@@ -47,7 +45,7 @@ class RequestOptions(TypedDict, total=False):
     """Ask a second agent if the first has not answered after this many seconds. Only with ``idempotent``."""
 
     idle_timeout_s: float
-    """Fail after this long without an answer, progress, or a sign of work. The handler's node sends signs of work by
+    """Fail after this long without an answer, progress, or a keepalive. The handler's node sends keepalives by
     itself while the handler waits. Without ``timeout_s`` the request may last as long as they arrive."""
 
     on_progress: OnProgress
@@ -82,7 +80,8 @@ def _checked_settings(kind: Kind, priority: MessagePriority, /, **options: Any) 
     hedge_after_s = options.get("hedge_after_s")
     check_options(0, MessageType.QUERY, priority, 0)
     check_seconds(idle_timeout_s=idle_s)
-    check_hedge(idempotent := options.get("idempotent", False), hedge_after_s)
+    idempotent = options.get("idempotent", False)
+    check_hedge(idempotent, hedge_after_s)
     return RequestSettings(kind, priority, idle_s or inf, idempotent, hedge_after_s)
 
 
@@ -91,7 +90,12 @@ UntilKnown = Callable[[int | Capability, float], Awaitable[float]]
 
 
 class Requester:
-    """Sends the requests of one agent, and opens its streams."""
+    """Sends the requests of one agent, and opens its streams.
+
+    ``ask`` sends a request to one agent, by the route that is cached for that agent and those settings, and waits for
+    the answer. ``ask_any`` first chooses an agent by capability, waits for a slot if the agent limits its concurrency,
+    and fails over where that is safe.
+    """
 
     def __init__(
         self,
@@ -104,11 +108,12 @@ class Requester:
         until_known: UntilKnown,
         outbox_to: Callable[[int], Outbox],
     ) -> None:
-        """``outbox_to`` finds the way to an agent whose node is alive, and sees to it that ``routes`` gets emptied."""
+        """``outbox_to`` returns the outbox to an agent whose node is alive, and arranges for ``routes`` to be
+        invalidated.
+        """
         self.agent_id = agent_id
-        self.routes: dict[
-            tuple[int, RequestSettings, int], Route
-        ] = {}  # by agent, terms and ttl; until the mesh changes
+        # By agent, settings and ttl; until the mesh changes.
+        self.routes: dict[tuple[int, RequestSettings, int], Route] = {}
         self.runtime = plane.runtime
         self.requests = plane.requests
         self.router = router
@@ -263,7 +268,8 @@ class Requester:
                 tried.append(chosen)
                 if len(tried) == MAX_ATTEMPTS:
                     raise
-                closed, timeout_s = error, deadline - clock()
+                closed = error
+                timeout_s = deadline - clock()
             self.runtime.statistics.requests_failed_over += 1
 
     def _ask_chosen(

@@ -1,8 +1,8 @@
-"""The caller's side of turns: requests to agents with a limited ``concurrency`` wait here until one of them has room.
+"""The caller's side of concurrency slots. ``slots.py`` is the worker's side; docs/design/17-functions.md has the
+reasons.
 
-The requests of one agent to one capability form a line. The line tells each candidate how many turns it could use, and
-gives each turn that arrives to its first request. A turn that nobody needs any more goes back. ``places.py`` is the
-worker's side, and docs/design/17-functions.md has the reasons.
+Requests to agents with a limited ``concurrency`` wait here, at the caller, until one of those agents has room. So no
+request is stuck behind a long call while another worker is idle.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from zmesh.messaging.protocol.frames import SlotGrant, SlotRequest
 from zmesh.messaging.routes.router import Destination, Router
 from zmesh.registry.registry import Registry
 
-ASK_ALL_S: Final = 0.01  # a request asks one agent at first, so that an idle pool keeps no places in vain
+ASK_ALL_S: Final = 0.01  # a request asks one agent at first, so that an idle pool reserves no slots in vain
 ASK_AGAIN_S: Final = 1.0  # an agent forgets a caller that was frozen, or whose session it has lost
 TIMER_STEP_S: Final = 0.001  # a timer of uvloop may be this early
 # With the other choices the caller has said which agent it wants, so the request waits there.
 ANY_AGENT: Final = frozenset((Choice.ROUND_ROBIN, Choice.RANDOM, Choice.LEAST_OUTSTANDING, Choice.POWER_OF_TWO))
-# In the tasks of ``map``, which queues many requests on purpose: a timeout begins anew whenever the line moves.
+# In the tasks of ``map``, which queues many requests on purpose: the timeout restarts whenever the queue moves.
 RESTARTS_TIMEOUT: Final = ContextVar("zmesh_is_patient", default=False)
 
 _Key = tuple[int, str, int]  # the caller, and the node and the id of the agent that it asks
@@ -49,10 +49,10 @@ class _WaitQueue:
         self.from_agent = from_agent
         self.capability = capability
         self.waiters: list[_Waiter] = []  # by rank
-        self.moved_at = now  # when a request last got its turn
+        self.moved_at = now  # when a request last got a slot
         self.asks: dict[Destination, _Ask] = {}
         self.candidates: Collection[Destination] = ()
-        self.is_due = False  # it is reviewed in the next turn of the loop
+        self.is_due = False  # it is reconciled in the next tick of the loop
 
     def remove(self, waiter: _Waiter) -> None:
         at = bisect_left(self.waiters, waiter)
@@ -60,7 +60,7 @@ class _WaitQueue:
             del self.waiters[at]
 
     def give(self, destination: Destination, now: float) -> bool:
-        """Give a turn to the first request that can use it. Returns whether there is one."""
+        """Give a granted slot to the first request that can use it. Returns whether there is one."""
         for at, waiter in enumerate(self.waiters):
             if not waiter.grant.done() and destination not in waiter.excluding:
                 del self.waiters[at]
@@ -70,7 +70,7 @@ class _WaitQueue:
         return False
 
     def demand_for(self, destination: Destination, max_slots: int) -> tuple[int, int]:
-        """How many turns of an agent the line can use, up to ``max_slots``, and the priority of the first."""
+        """How many slots of an agent the queue can use, up to ``max_slots``, and the priority of the first."""
         slots = priority = 0
         for waiter in self.waiters:
             if slots == max_slots:
@@ -82,7 +82,7 @@ class _WaitQueue:
 
 
 class _Ask:
-    """What a line has told one agent."""
+    """What a wait queue has requested from one agent."""
 
     __slots__ = ("destination", "priority", "queue", "sent_at", "slots", "unused")
 
@@ -90,12 +90,17 @@ class _Ask:
         self.queue = queue
         self.destination = destination
         self.slots = self.priority = 0  # that the agent still owes
-        self.unused = 0  # turns to give back
+        self.unused = 0  # granted slots to give back
         self.sent_at = 0.0
 
 
 class SlotRequester:
-    """The lines of this node's agents."""
+    """Queues the requests of this node's agents until a worker grants a slot.
+
+    The requests of one agent to one capability form a wait queue. The queue sends each candidate a ``SlotRequest`` with
+    the number of slots that it could use, and gives each ``SlotGrant`` to its first request. A grant that nobody needs
+    any more is returned.
+    """
 
     def __init__(self, plane: DataPlane, registry: Registry, router: Router) -> None:
         self._runtime = plane.runtime
@@ -112,7 +117,7 @@ class SlotRequester:
     async def wait(
         self, to: Capability, from_agent: int, priority: int, timeout_s: float, excluding: Collection[Destination] = ()
     ) -> tuple[Destination, float]:
-        """Wait until an agent keeps a place for this request, which must then be sent at once.
+        """Wait until an agent has reserved a slot for this request, which must then be sent at once.
 
         Returns the agent, and what is left of the timeout. Raises ``RequestTimeout``, and as ``Router.choose`` does.
         """
@@ -155,7 +160,7 @@ class SlotRequester:
                 timer.cancel()
 
     def _give_back(self, destination: Destination, from_agent: int) -> None:
-        """Return a turn whose request is not sent."""
+        """Return a granted slot whose request is not sent."""
         ask = self._asks.get((from_agent, destination.node_id, destination.agent_id))
         if ask is not None:
             ask.unused += 1
@@ -172,7 +177,7 @@ class SlotRequester:
 
     def _receive_grant(self, outbox: Outbox, control: SlotGrant) -> None:
         ask = self._asks.get((control.to_agent, outbox.origin.node_id, control.agent))
-        if ask is None:  # not at once: within a node, the agent is still handing out its places
+        if ask is None:  # not at once: within a node, the agent is still granting its slots
             self._runtime.loop.call_soon(self._refuse_grant, outbox, control)
             return
         queue = ask.queue
@@ -198,12 +203,14 @@ class SlotRequester:
             self._runtime.loop.call_soon(self._reconcile, queue)
 
     def _reconcile(self, queue: _WaitQueue) -> None:
-        """Tell each agent how many turns the line wants of it now."""
-        queue.is_due, now = False, self._runtime.clock()
+        """Update the number of slots that the queue requests from each agent."""
+        queue.is_due = False
+        now = self._runtime.clock()
         candidates = self._candidates(queue) if queue.waiters else ()
         queue.candidates = dict.fromkeys(candidates)
         is_overdue = bool(queue.waiters) and now - min(queue.waiters[0].since, queue.waiters[-1].since) >= ASK_ALL_S
-        if is_overdue and (unlimited := [each for each in candidates if not each.limit]):  # these always have room
+        unlimited = [each for each in candidates if not each.limit]  # these always have room
+        if is_overdue and unlimited:
             while queue.give(unlimited[next(self._rotation) % len(unlimited)], now):
                 pass
         quotas = self._quotas([each for each in candidates if each.limit], inf if is_overdue else len(queue.waiters))
@@ -221,19 +228,19 @@ class SlotRequester:
             if not (isinstance(error, UnknownAgent) and any(agent.healthy for agent in silent)):
                 _fail(queue.waiters, error)
             return ()
-        last = queue.waiters[-1]  # one that has been sent before is rare, and has queued anew
+        last = queue.waiters[-1]  # one that has been sent before is rare, and has queued again
         if last.excluding and all(each in last.excluding for each in candidates):
             _fail([last], UnknownAgent(f"every active agent with the capability {queue.capability!r} was tried"))
         return candidates
 
     def _quotas(self, candidates: list[Destination], requests: float) -> dict[Destination, int]:
-        """The most turns to ask of each agent, so that ``requests`` are spread over those that seem least busy."""
+        """The most slots to ask of each agent, so that ``requests`` are spread over those that seem least busy."""
         if requests >= sum(each.limit for each in candidates):
             return {each: each.limit for each in candidates}
         first = next(self._rotation) % len(candidates)
         order = sorted(candidates[first:] + candidates[:first], key=lambda each: each.outstanding / each.limit)
         even, more = divmod(int(requests), len(order))
-        return {each: min(each.limit, even + (at < more)) for at, each in enumerate(order)}
+        return {each: min(each.limit, even + 1 if at < more else even) for at, each in enumerate(order)}
 
     def _ask(self, queue: _WaitQueue, destination: Destination, slots: int, priority: int, now: float) -> None:
         key = queue.from_agent, destination.node_id, destination.agent_id

@@ -1,8 +1,4 @@
-"""The worker's side of turns: an agent that runs a limited number of calls keeps a free place for a waiting caller.
-
-``turns.py`` is the caller's side. A call that comes without a turn is never refused: it waits here, in one order with
-the callers that wait elsewhere. So a turn that is lost or late costs time, and never a call.
-"""
+"""The worker's side of concurrency slots. ``slot_requests.py`` is the caller's side."""
 
 from __future__ import annotations
 
@@ -19,8 +15,8 @@ from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.outbox import Outbox, ReceivedMessage
 from zmesh.messaging.protocol.frames import SlotGrant, SlotRequest
 
-RESERVATION_S: Final = 0.5  # how long a place stays free for a call that does not come: its caller may be frozen
-MAX_CALLERS: Final = 4096  # that wait for the turns of one agent; the others are heard when they ask again
+RESERVATION_S: Final = 0.5  # how long a slot stays reserved for a call that does not come: its caller may be frozen
+MAX_CALLERS: Final = 4096  # that wait for the slots of one agent; the others are heard when they ask again
 
 Caller = tuple[str, int]  # a node, and its agent
 Rank = tuple[int, int]  # the negative priority, and a number that grows: the least goes first
@@ -34,7 +30,12 @@ class _Want(NamedTuple):
 
 
 class Slots:
-    """The places of one agent."""
+    """The concurrency limit of one agent: a priority semaphore for which remote callers can wait.
+
+    When a slot becomes free, it is reserved for the first waiting caller, which gets a ``SlotGrant`` and then sends its
+    request. A call that comes without a grant is never refused: it waits here, in one order with the callers that wait
+    elsewhere. So a grant that is lost or late costs time, but never a call.
+    """
 
     def __init__(self, limit: int, clock: Callable[[], float]) -> None:
         self._limit = limit
@@ -44,15 +45,15 @@ class Slots:
         self._calls: list[tuple[Rank, asyncio.Future[None]]] = []  # a heap of those that wait here
         self._cancelled = 0  # since the heap was last cleaned
         self._wants: dict[Caller, _Want] = {}
-        self._reserved: dict[Caller, deque[float]] = {}  # until when each place is kept
+        self._reserved: dict[Caller, deque[float]] = {}  # until when each slot is reserved
 
     async def enter(self, message: ReceivedMessage) -> None:
-        """Wait for a place. ``leave`` must follow."""
+        """Wait for a slot. ``leave`` must follow."""
         if not self._claim((message.sender_node or "", message.from_agent)):
             await self.take(message.priority)
 
     async def take(self, priority: MessagePriority = MessagePriority.NORMAL) -> None:
-        """``enter``, for work that has no turn, such as a job."""
+        """``enter``, for work that has no grant, such as a job."""
         if self._free:
             self._free -= 1
             return
@@ -72,7 +73,7 @@ class Slots:
         self._hand_out()
 
     def forgo(self, message: ReceivedMessage) -> None:
-        """Free the place that was kept for a call that does not run."""
+        """Free the slot that was reserved for a call that does not run."""
         if self._claim((message.sender_node or "", message.from_agent)):
             self.leave()
 
@@ -88,7 +89,7 @@ class Slots:
         self._hand_out()
 
     def expire(self, now: float) -> float:
-        """Free the places whose calls have not come: their callers must ask again. Returns when the next is due."""
+        """Free the slots whose calls have not come: their callers must ask again. Returns when the next is due."""
         for caller in [caller for caller, reserved in self._reserved.items() if reserved[0] <= now]:
             self._free += len(self._reserved.pop(caller))
             self._wants.pop(caller, None)
@@ -96,7 +97,7 @@ class Slots:
         return min((reserved[0] for reserved in self._reserved.values()), default=inf)
 
     def close(self) -> None:
-        """Give no more turns. Calls that are here still get their places."""
+        """Grant no more slots to remote callers. Calls that wait here still get theirs."""
         self._wants.clear()
         self.expire(inf)
 
@@ -120,12 +121,14 @@ class Slots:
             caller = min(self._wants, key=lambda caller: self._wants[caller].rank, default=None)
             if caller is not None and not (self._calls and self._calls[0][0] < self._wants[caller].rank):
                 self._reserve_for(caller)
-            elif not (future := heappop(self._calls)[1]).done():
-                self._free -= 1
-                future.set_result(None)
+            else:
+                _, future = heappop(self._calls)
+                if not future.done():
+                    self._free -= 1
+                    future.set_result(None)
 
     def _reserve_for(self, caller: Caller) -> None:
-        """Give a caller a turn, and move it behind the others."""
+        """Grant a caller a slot, and move it behind the others."""
         rank, slots, outbox, grant = self._wants.pop(caller)
         if outbox.closed is not None:
             return
@@ -137,7 +140,7 @@ class Slots:
 
 
 class SlotServer:
-    """The agents of this node that give turns."""
+    """Passes slot requests to the ``Slots`` of the local agent that they are for, if the policy allows the caller."""
 
     def __init__(self, plane: DataPlane) -> None:
         self._runtime = plane.runtime
@@ -161,7 +164,7 @@ class SlotServer:
             return
         if node_id == own or self._runtime.access.would_admit(node_id, control.from_agent, own, control.agent, ""):
             slots.receive_request(outbox, control)
-        elif control.slots:  # no place is kept: the call comes, and gets its refusal
+        elif control.slots:  # no slot is reserved: the call comes, and gets its refusal
             outbox.send_control(SlotGrant(control.agent, control.from_agent))
 
     def _expire(self, now: float) -> float:

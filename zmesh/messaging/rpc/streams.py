@@ -1,4 +1,8 @@
-"""``Stream``: the answer to one request in items."""
+"""``Stream``: the caller's side of an answer that arrives in items.
+
+The stream grants the handler credit as its reader takes items (``protocol/streams.py``). It counts the items that have
+arrived, so after a lost or late node it can send its request again, with an offset, to the same agent or another.
+"""
 
 from __future__ import annotations
 
@@ -162,7 +166,7 @@ class Stream:
                 self._followed.wake()
 
     async def _avoid_late_node(self) -> None:
-        """Ask another agent if this one's node is late, and keep whichever of the two goes on first."""
+        """Ask another agent if this one's node is late, and keep whichever of the two delivers first."""
         agent_id = self._next_agent
         self._next_agent = None
         opened = self._opened
