@@ -109,7 +109,7 @@ def test_a_lock_is_given_by_priority_and_nobody_starves() -> None:
         turn_to_send_chunks_and_then_room_in_a_mailbox,
     ],
 )
-def test_the_place_of_a_sender_that_is_cancelled_goes_to_the_next(
+def test_the_room_of_a_sender_that_is_cancelled_goes_to_the_next(
     make: Callable[[], tuple[Wait, Callable[[], None]]],
 ) -> None:
     async def steps() -> None:
@@ -117,8 +117,8 @@ def test_the_place_of_a_sender_that_is_cancelled_goes_to_the_next(
         first, second = asyncio.ensure_future(wait()), asyncio.ensure_future(wait())
         await asyncio.sleep(0)
         grant()  # enough for one of them
-        first.cancel()  # before it could go on
-        await until(second.done, "the other sender goes on")
+        first.cancel()  # before it could continue
+        await until(second.done, "the other sender continues")
         assert first.cancelled()
         await second
 

@@ -15,7 +15,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 import zmesh
-from tests.messaging.test_message_routes import DESTINATIONS, seven_and_nine
+from tests.messaging.routes.test_cache import DESTINATIONS, seven_and_nine
 from tests.support.meshes import SimulatedMesh, simulated
 
 UNSAMPLED = {"traceparent": f"00-{7:032x}-{7:016x}-00"}
@@ -81,7 +81,9 @@ async def test_each_message_of_a_burst_has_its_own_trace_and_is_sampled_once(
 
 
 @simulated
-async def test_unsampled_messages_share_a_run_only_if_their_options_are_the_same(mesh: SimulatedMesh, sdk: Sdk) -> None:
+async def test_unsampled_messages_share_a_record_group_only_if_their_options_are_the_same(
+    mesh: SimulatedMesh, sdk: Sdk
+) -> None:
     sdk(sampling.DEFAULT_OFF)
     got: list[zmesh.AgentMessage] = []
     a, b, seven = await seven_and_nine(mesh, got.append)
@@ -95,7 +97,7 @@ async def test_unsampled_messages_share_a_run_only_if_their_options_are_the_same
         await agent.send(to, priority=priority, ttl_ms=ttl_ms, message_type=kind)
     await asyncio.sleep(1)
     came = [(one.from_agent, one.to_agent, one.priority, one.ttl and 60_000, one.message_type) for one in got]
-    assert came == [(agent.agent_id, *terms) for agent, *terms in sent]
+    assert came == [(agent.agent_id, *options) for agent, *options in sent]
 
 
 @pytest.mark.parametrize(("sampler", "spans"), [(sampling.ALWAYS_ON, 2), (sampling.DEFAULT_ON, 0)])

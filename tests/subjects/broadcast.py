@@ -90,14 +90,14 @@ class PublisherProcess(Process):
         self.is_user_active = True
         self.channels: dict[str, Stream] = {}
         self._names = subscribers
-        self._notes: dict[str, Stream] = {}
+        self._controls: dict[str, Stream] = {}
         self._frames: dict[bytes, Published] = {}
         self._chance = host.random("user")
         self._pause_s = self._chance.choice(PAUSES_S)
 
     def start(self, now: float) -> None:
         for name in self._names:
-            self._notes[name] = Stream(self.host, name, _nothing, is_lasting=True)
+            self._controls[name] = Stream(self.host, name, _nothing, is_lasting=True)
             self.channels[name] = Stream(self.host, name, partial(self._subscribed, name))
         self.host.after(self._chance.random(), self._act)
 
@@ -119,7 +119,7 @@ class PublisherProcess(Process):
         return self.machine.next_deadline()
 
     def rejoin(self, now: float, name: str) -> None:
-        """Deliver a new subscription before the note that the old one has ended."""
+        """Deliver a new subscription before the control message that the old one has ended."""
         self._subscribed(name, now)
         self.machine.remove(name)
 
@@ -160,9 +160,9 @@ class PublisherProcess(Process):
                 self.host.observe(effect)
             elif isinstance(effect, SendRepair):
                 for data in effect.frames:
-                    self._notes[effect.node_id].send(self._frames[data[:8]])
+                    self._controls[effect.node_id].send(self._frames[data[:8]])
             else:
-                self._notes[effect.node_id].send(effect)
+                self._controls[effect.node_id].send(effect)
 
 
 class SubscriberProcess(Process):
@@ -175,7 +175,7 @@ class SubscriberProcess(Process):
         self.machine = self.machine_class(WINDOW_BYTES)
         self.are_handlers_stopped = False
         self._publisher = publisher
-        self._in_hand: deque[int] = deque()
+        self._in_flight: deque[int] = deque()
         self._chance = host.random("handlers")
         self._pause_s = self._chance.choice(PAUSES_S)
 
@@ -204,7 +204,7 @@ class SubscriberProcess(Process):
     def rejoin(self, now: float) -> None:
         """Unsubscribe and subscribe again at once."""
         self.machine = self.machine_class(WINDOW_BYTES)
-        self._in_hand.clear()
+        self._in_flight.clear()
         self.host.after(ASK_AGAIN_S, self._ask_again)
 
     def _ask_again(self) -> None:
@@ -219,7 +219,7 @@ class SubscriberProcess(Process):
                 continue
             self.host.observe(Heard(effect, self.machine.expected or 0))
             if isinstance(effect, Deliver):
-                self._in_hand.append(effect.frame.size)
+                self._in_flight.append(effect.frame.size)
                 self.machine.held_bytes += effect.frame.size
         self.host.observe(Heard(None, self.machine.expected or 0))
 
@@ -227,8 +227,8 @@ class SubscriberProcess(Process):
         if self._chance.random() < 0.1:
             self._pause_s = self._chance.choice(PAUSES_S)
         for _ in range(0 if self.are_handlers_stopped else self._chance.randint(1, 4)):
-            if self._in_hand:
-                self.machine.released(self.host.now, self._in_hand.popleft())
+            if self._in_flight:
+                self.machine.released(self.host.now, self._in_flight.popleft())
         self.host.after(self._chance.expovariate(1.0 / self._pause_s), self._handle)
 
 
@@ -240,7 +240,7 @@ def _nothing(_now: float) -> None:
 
 # Every record is delivered once and in order, or counted as lost; none is lost early.
 
-MOST_IN_HAND = 3 * WINDOW_BYTES + MAX_SIZE  # what had no place left, and what was parked
+MAX_IN_FLIGHT = 3 * WINDOW_BYTES + MAX_SIZE  # what had no place left, and what was buffered
 BLOCKED_LIMIT_S = 20.0  # a stopped subscriber is given up after 5 s; other faults may come on top
 
 
@@ -300,7 +300,7 @@ class Accounts(Checker):
             self._demand(self.world.now - self._room_at < BLOCKED_LIMIT_S, "a stopped subscriber stops the publisher")
         for host in self.world.hosts.values():
             if isinstance(host.process, SubscriberProcess):
-                self._demand(host.process.machine.held_bytes <= MOST_IN_HAND, "its handlers' queue grows", host)
+                self._demand(host.process.machine.held_bytes <= MAX_IN_FLIGHT, "its handlers' queue grows", host)
 
     def _heard(self, host: Host, account: Account, heard: Heard) -> None:
         effect = heard.effect
@@ -449,7 +449,7 @@ class NamedPublisherProcess(PublisherProcess):
 
     def start(self, now: float) -> None:
         for name in self._names:
-            self._notes[name] = Stream(self.host, name, _nothing_lost)
+            self._controls[name] = Stream(self.host, name, _nothing_lost)
             self.channels[name] = Stream(self.host, name, partial(self._connected, name))
         self.host.after(self._chance.random(), self._act)
 
@@ -458,17 +458,19 @@ class NamedPublisherProcess(PublisherProcess):
             self._hear_by_pattern(sender, now)
         elif isinstance(message, SubscribePattern):
             self._hear_by_pattern(sender, now)
-            self._notes[sender].send(PatternConfirmed())
+            self._controls[sender].send(PatternConfirmed())
         else:
             if isinstance(message, SubscribeAgain):
                 self._by_name[sender] = None
             super().receive(now, sender, message)
 
     def rejoin(self, now: float, name: str) -> None:
-        """The node's new subscription to the pattern comes, and after it its notes of having left pattern and name."""
+        """The node's new subscription to the pattern comes, and after it its control messages of having left pattern
+        and name.
+        """
         self._by_name.pop(name, None)
         self._hear_by_pattern(name, now)
-        self._notes[name].send(PatternConfirmed())
+        self._controls[name].send(PatternConfirmed())
         del self._by_pattern[name]
         self.machine.remove(name)
 
@@ -476,7 +478,7 @@ class NamedPublisherProcess(PublisherProcess):
         self._hear_by_pattern(name, now)
         if name in self._by_name:
             self._subscribed(name, now)
-        self._notes[name].send(PatternConfirmed())
+        self._controls[name].send(PatternConfirmed())
 
     def _hear_by_pattern(self, name: str, now: float) -> None:
         self._by_pattern[name] = None

@@ -41,7 +41,7 @@ class Journal(Struct):
 
     sent: list[int] = field(default_factory=list)
     delivered: list[int] = field(default_factory=list)
-    in_hand: deque[int] = field(default_factory=deque)  # sizes of frames that handlers have
+    in_flight: deque[int] = field(default_factory=deque)  # sizes of frames that handlers have
     overdrawn: int = 0
 
 
@@ -78,7 +78,7 @@ class DeliveryProcess(Process):
             verdict = self.receiving.receive(now, message.first, len(message.records), message.size)
             if verdict is Verdict.DELIVER:
                 self.journal.delivered.extend(message.records)
-                self.journal.in_hand.append(message.size)
+                self.journal.in_flight.append(message.size)
                 self.host.observe(message.first)
         self._settle(now)
 
@@ -122,10 +122,10 @@ class DeliveryProcess(Process):
         self.stream.send(self._frames[held.first])
 
     def _handle(self) -> None:
-        in_hand = self.journal.in_hand
+        in_flight = self.journal.in_flight
         for _ in range(self._chance.randint(1, 4)):
-            if in_hand:
-                self.receiving.consumed(self.host.now, in_hand.popleft())
+            if in_flight:
+                self.receiving.consumed(self.host.now, in_flight.popleft())
         self._settle(self.host.now)
         pause_s = self._pause_s if self.is_user_active else PAUSES_S[1]
         self.host.after(self._chance.expovariate(1.0 / pause_s), self._handle)
@@ -160,13 +160,13 @@ class Exactly(Checker):
     def stepped(self) -> None:
         one, other = (host.process for host in self._ends)
         if isinstance(one, DeliveryProcess) and isinstance(other, DeliveryProcess):
-            self._judge(self._ends[0], one, other)
-            self._judge(self._ends[1], other, one)
+            self._check(self._ends[0], one, other)
+            self._check(self._ends[1], other, one)
 
-    def _judge(self, host: Host, node: DeliveryProcess, peer: DeliveryProcess) -> None:
+    def _check(self, host: Host, node: DeliveryProcess, peer: DeliveryProcess) -> None:
         """After every step, so that it comes to one comparison of each kind: no calls, no sums where nothing is."""
         sent, delivered = node.journal.sent, peer.journal.delivered
-        sending, in_hand = node.sending, peer.journal.in_hand
+        sending, in_flight = node.sending, peer.journal.in_flight
         count, overdrawn = len(delivered), node.journal.overdrawn
         most = MOST_BYTES + overdrawn if overdrawn > 0 else MOST_BYTES
         if count > len(sent) or delivered[-4:] != sent[count - 4 if count > 4 else 0 : count]:
@@ -175,7 +175,7 @@ class Exactly(Checker):
             self.world.fail(host, "holds more for its peer than allowed")
         if sending.sent_bytes > sending.limit + MAX_SIZE:
             self.world.fail(host, "more sent than granted")
-        if in_hand and sum(in_hand) > most:
+        if in_flight and sum(in_flight) > most:
             self.world.fail(host, "the receiver is made to hold more than its window")
         if sending.acked - 1 > count:
             self.world.fail(host, "acknowledged, and not delivered")

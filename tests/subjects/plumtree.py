@@ -163,7 +163,7 @@ class Account(Struct):
     missed: int = 0
 
 
-class Ledger(Checker):
+class DeliveryLog(Checker):
     """Follows what is published, delivered, and counted as lost."""
 
     def __init__(self, world: World) -> None:
@@ -237,7 +237,7 @@ def _pair(world: World, fault: Fault) -> tuple[Host, Host] | None:
 
 
 def _call(host: Host, method: Callable[..., None], peer: str) -> None:
-    if isinstance(host.process, TreeProcess):  # paused or not: it takes it when it goes on
+    if isinstance(host.process, TreeProcess):  # paused or not: it takes it when it continues
         host.call(getattr(host.process, method.__name__), peer)
 
 
@@ -300,7 +300,7 @@ class PlumtreeSubject(Subject):
         names = names_of(self.scenario.nodes)
         for name in names:
             self.world.add(name, partial(self.process_class, neighbours=neighbours_of(names, name)))
-        self.world.watch(Ledger(self.world))
+        self.world.watch(DeliveryLog(self.world))
         for host in self.world.hosts.values():
             host.start()
 

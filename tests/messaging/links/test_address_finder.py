@@ -20,7 +20,7 @@ def test_however_often_a_way_is_wanted_it_is_asked_for_at_once_and_then_less_and
     assert finder.asked == [(at, "b") for at in (0.0, 1.0, 3.0, 7.0, 15.0, 31.0, 47.0, 63.0, 79.0, 95.0)]
 
 
-def test_each_node_is_asked_for_by_itself_and_anew_once_it_was_found() -> None:
+def test_each_node_is_asked_for_by_itself_and_again_once_it_was_found() -> None:
     finder = Finder()
     finder.addresses.want("b")
     finder.addresses.want("c")

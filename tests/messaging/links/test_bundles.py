@@ -19,7 +19,7 @@ def payload(number: int) -> bytes:
     return bytes([number]) * SIZE
 
 
-class Lent(bytearray):
+class Pinned(bytearray):
     """Stands for a slot of the shared memory."""
 
 
@@ -60,7 +60,7 @@ class Pair:
     def _carry(source: Bench, target: Bench) -> list[int]:
         carried, source.cables[0].parts = source.cables[0].parts, []
         for data, *pieces in carried:
-            target.plane.links.receive_frame("b", bytes(data), memoryview(Lent(b"".join(pieces))) if pieces else None)
+            target.plane.links.receive_frame("b", bytes(data), memoryview(Pinned(b"".join(pieces))) if pieces else None)
         frames = [decode_frame(data) for data, *_ in carried]
         return [len(frame.bundle or ()) for frame in frames if frame.record_groups]
 

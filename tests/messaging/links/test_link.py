@@ -111,12 +111,12 @@ def test_the_age_of_a_message_counts_from_when_it_was_sent_however_often_it_is_s
     run(steps)
 
 
-def test_a_link_that_is_closed_and_made_anew_still_knows_what_has_come() -> None:
+def test_a_link_that_is_closed_and_recreated_still_knows_what_has_come() -> None:
     async def steps(bench: Bench) -> None:
         mailbox = bench.plane.mailboxes.open(9, None, 1, 100, Overflow.BLOCK)
         bench.receive(1, b"first")
         bench.plane.links.close("b", "it could not be reached for long")
-        bench.receive(1, b"first")  # node "b" has no acknowledgement, and its session goes on
+        bench.receive(1, b"first")  # node "b" has no acknowledgement, and its session continues
         bench.receive(2, b"second")
         messages = [await mailbox.next_message() for _ in range(mailbox.queued)]
         assert [message.payload for message in messages if message is not None] == [b"first", b"second"]
@@ -154,12 +154,12 @@ def test_who_waits_for_a_session_that_ends_is_told_and_the_next_session_is_anoth
     run(steps)
 
 
-def test_who_asks_after_a_message_as_another_is_told_gets_an_answer_too() -> None:
+def test_who_asks_about_a_message_as_another_is_told_gets_an_answer_too() -> None:
     async def steps(bench: Bench) -> None:
         link = bench.send(b"asked after twice")
         first = asyncio.ensure_future(link.handled(1))
         await asyncio.sleep(0)
-        second = asyncio.ensure_future(link.handled(1))  # it begins before the first goes on
+        second = asyncio.ensure_future(link.handled(1))  # it begins before the first continues
         for _ in range(2):  # node "b" answers each question
             bench.plane.dispatcher.deliver_control(link, OutcomeReport(1, "handled", ""))
             await asyncio.sleep(0)

@@ -119,7 +119,7 @@ async def test_without_the_age_of_frames_it_does(home: Path, monkeypatch: pytest
     assert (received, lost) == ([b"before", b"brief", b"patient"], [])
 
 
-async def handled_late(home: Path, in_one_run: bool) -> tuple[list[bytes], list[tuple[LossCause, int]]]:
+async def handled_late(home: Path, in_one_record_group: bool) -> tuple[list[bytes], list[tuple[LossCause, int]]]:
     """What a handler gets of ten messages that came at once, and that blocks with the fourth until they are too old."""
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
@@ -136,24 +136,26 @@ async def handled_late(home: Path, in_one_run: bool) -> tuple[list[bytes], list[
         ttl_ms = int(LIVES_S * 1000)
         route = Route(outbox, Kind.MESSAGE, 9, 7, 1, 1, ttl_ms)
         for number in range(10):
-            outbox.append(route if in_one_run else Route(outbox, Kind.MESSAGE, 9, 7, 1, 1, ttl_ms), b"%d" % number)
+            outbox.append(
+                route if in_one_record_group else Route(outbox, Kind.MESSAGE, 9, 7, 1, 1, ttl_ms), b"%d" % number
+            )
         await until(lambda: len(got) + b.statistics().lost_expired == 11, "all have ended")
         return got[1:], causes(b)
 
 
-@pytest.mark.parametrize("in_one_run", [False, True])
+@pytest.mark.parametrize("in_one_record_group", [False, True])
 @in_loop
 async def test_what_expires_while_the_handler_has_those_before_is_not_handed_to_it(
-    home: Path, in_one_run: bool
+    home: Path, in_one_record_group: bool
 ) -> None:
-    got, lost = await handled_late(home, in_one_run)
+    got, lost = await handled_late(home, in_one_record_group)
     assert 0 < len(got) < 10
     assert lost == [(LossCause.EXPIRED, 1)] * (10 - len(got))
 
 
 @pytest.mark.slow
 @in_loop
-async def test_without_a_look_before_each_handler_it_would_be(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_without_a_check_before_each_handler_it_would_be(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "zmesh.messaging.mailboxes.mailbox.FailureReporter.in_time", lambda self, messages, *arguments: messages
     )

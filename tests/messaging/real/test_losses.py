@@ -1,4 +1,4 @@
-"""Each message that is not delivered or not handled is in the loss ledger, with its cause, on the node that lost it."""
+"""Each message that is not delivered or not handled is in the loss log, with its cause, on the node that lost it."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def test_an_unknown_agent_a_failing_handler_and_a_closed_agent_are_told_ap
 
         seven, _ = await agents(a, b, b_handler=fail)
         failed = await seven.send(9, b"x")
-        await until(lambda: causes(b) == [LossCause.HANDLER_ERROR], "the failure is in the ledger")
+        await until(lambda: causes(b) == [LossCause.HANDLER_ERROR], "the failure is in the loss log")
         (loss,) = b.losses()
         assert (loss.message_id, loss.detail) == (failed.message_id, "ValueError: no")
         assert (loss.from_node, loss.from_agent, loss.to_node, loss.to_agent, loss.count) == ("a", 7, "b", 9, 1)
@@ -39,17 +39,17 @@ async def test_an_unknown_agent_a_failing_handler_and_a_closed_agent_are_told_ap
         receipts = [await seven.send(11, b"%d" % number) for number in range(3)]
         await receipts[-1].delivered(PATIENCE_S)
         await eleven.close()
-        await until(lambda: causes(b)[1:] == [LossCause.AGENT_CLOSED], "what waited is in the ledger")
+        await until(lambda: causes(b)[1:] == [LossCause.AGENT_CLOSED], "what waited is in the loss log")
         assert (b.losses()[1].message_id, b.losses()[1].count) == (receipts[0].message_id, 3)
         link = link_of(a, "b")
         link.append(Route(link, Kind.MESSAGE, 11, 7, 1, 1, 0), b"for nobody")
-        await until(lambda: causes(b)[2:] == [LossCause.UNKNOWN_AGENT], "what came for nobody is in the ledger")
+        await until(lambda: causes(b)[2:] == [LossCause.UNKNOWN_AGENT], "what came for nobody is in the loss log")
         assert (b.statistics().lost_handler_error, b.statistics().lost_agent_closed) == (1, 3)
         assert b.statistics().lost_unknown_agent == 1
 
 
 @in_loop
-async def test_what_expires_in_a_mailbox_is_in_the_ledger(home: Path) -> None:
+async def test_what_expires_in_a_mailbox_is_in_the_loss_log(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         seven, nine = await agents(a, b)
@@ -63,12 +63,12 @@ async def test_what_expires_in_a_mailbox_is_in_the_ledger(home: Path) -> None:
 
 
 @in_loop
-async def test_what_a_node_that_is_gone_did_not_acknowledge_is_in_the_ledger_of_its_sender(home: Path) -> None:
+async def test_what_a_node_that_is_gone_did_not_acknowledge_is_in_the_loss_log_of_its_sender(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         seven, _ = await agents(a, b)
         await (await seven.send(9, b"x")).delivered(PATIENCE_S)
-        receipt = await seven.send(9, b"y")  # it has not left yet: this is one turn of the loop
+        receipt = await seven.send(9, b"y")  # it has not left yet: this is one tick of the loop
         give_up_peer(a, "b")
         (loss,) = a.losses()
         assert (loss.cause, loss.message_id, loss.to_node) == (LossCause.PEER_LOST, receipt.message_id, "b")
@@ -116,7 +116,7 @@ async def test_last_chunk_takes_a_small_rest_and_still_names_its_message(home: P
         assert [loss.message_id for loss in a.losses()] == [lost.message_id]
 
 
-def test_every_cause_has_a_counter_and_nobody_counts_beside_the_ledger() -> None:
+def test_every_cause_has_a_counter_and_nobody_counts_beside_the_loss_log() -> None:
     assert {f"lost_{cause}" for cause in LossCause} == {
         name for name in zmesh.Statistics.__struct_fields__ if name.startswith("lost_")
     }

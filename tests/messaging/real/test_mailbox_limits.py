@@ -44,18 +44,18 @@ class Pusher:
         await asyncio.gather(self.task, return_exceptions=True)
 
 
-def is_paced(node: zmesh.AgentNetwork, agent_id: int) -> bool:
+def is_held_back(node: zmesh.AgentNetwork, agent_id: int) -> bool:
     held = inspect_node(node)
     return any(agent_id in each.full_mailboxes for each in [*held.links.values(), held.local] if each is not None)
 
 
 async def pair_with(
-    mesh: Mesh, is_local: bool, settings: dict[str, Any] | None = None, **terms: Any
+    mesh: Mesh, is_local: bool, settings: dict[str, Any] | None = None, **options: Any
 ) -> tuple[zmesh.AgentNetwork, zmesh.Agent, zmesh.Agent]:
-    """Agent 7 of ``a``, and agent 10 with these terms on ``b``, or on ``a`` too."""
+    """Agent 7 of ``a``, and agent 10 with these options on ``b``, or on ``a`` too."""
     a, b = await mesh.node("a", **settings or {}), await mesh.node("b", **settings or {})
     seven, _ = await agents(a, b)
-    ten = await (a if is_local else b).register_agent(10, **terms)
+    ten = await (a if is_local else b).register_agent(10, **options)
     await a.registry.wait_for_agent(10, PATIENCE_S)
     return a, seven, ten
 
@@ -66,7 +66,7 @@ async def test_senders_wait_for_a_full_mailbox_and_nothing_is_lost_or_out_of_ord
     async with Mesh(home) as mesh:
         a, seven, ten = await pair_with(mesh, is_local, mailbox_limit=50)
         pusher = Pusher(seven, 10)
-        await until(lambda: is_paced(a, 10), "its sender is held back")
+        await until(lambda: is_held_back(a, 10), "its sender is held back")
         got: list[int] = []
         most, has_sunk = 0, False
         receiver = next(node for node in mesh.nodes if 10 in inspect_node(node).mailboxes)
@@ -97,7 +97,7 @@ async def others_are_served(home: Path, patience_s: float = 3.0, handler: Handle
         await (await seven.send(9, b"first")).delivered(PATIENCE_S)
         # All of the window is under way before the other node can say anything.
         pushers = [Pusher(seven, 9, 2000, yields=False) for _ in range(3)]
-        await until(lambda: is_paced(a, 9) or inspect_node(a).links["b"].waiting_senders, "messages to nine wait")
+        await until(lambda: is_held_back(a, 9) or inspect_node(a).links["b"].waiting_senders, "messages to nine wait")
         try:
             async with asyncio.timeout(patience_s):
                 for number in range(500):
@@ -148,9 +148,9 @@ async def test_requests_begun_at_once_to_a_slow_agent_do_not_hold_up_those_to_ot
         await a.registry.wait_for_agent(11, PATIENCE_S)
         async with asyncio.TaskGroup() as group:
             begun = [group.create_task(begin(seven, b"%d" % number + bytes(16 * KIB))) for number in range(400)]
-            await until(lambda: is_paced(a, 9), "nine is full")
+            await until(lambda: is_held_back(a, 9), "nine is full")
             await seven.request(11, timeout_s=PATIENCE_S)
-            # They still go on in the order in which they were begun.
+            # They still continue in the order in which they were begun.
             assert [int(message.payload.rstrip(b"\0")) for message in await read(nine, 400)] == list(range(400))
             for task in begun:
                 task.cancel()
@@ -187,7 +187,7 @@ async def test_without_holds_it_would(home: Path, monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.slow
 @in_loop
-async def test_without_the_parking_what_was_under_way_would(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_without_buffering_what_was_under_way_would(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(BufferedBytes, "park", lambda *arguments: False)
     assert not await others_are_served(home)
 
@@ -205,14 +205,14 @@ async def test_all_that_wait_for_a_mailbox_get_their_share(home: Path) -> None:
             # Nothing holds a sender back while its link connects: it would pile up more than is read below.
             await (await senders[-1].send(10)).delivered(PATIENCE_S)
         pushers = [Pusher(agent, 10) for agent in senders for _ in range(2)]
-        await until(lambda: all(is_paced(node, 10) for node in (a, b, c)), "all are held back")
+        await until(lambda: all(is_held_back(node, 10) for node in (a, b, c)), "all are held back")
         by: dict[str | None, int] = {}
         async with asyncio.timeout(PATIENCE_S):
             for number in range(8000):
                 message = await anext(ten)
                 if number >= 2000:
                     by[message.sender_node] = by.get(message.sender_node, 0) + 1
-        # Equal shares are core/life's to show (tests/messaging/protocol/life/test_pressure.py): the sender at home is
+        # Equal shares are tested in protocol/backpressure/test_full_mailbox.py: the sender at home is
         # quicker here.
         assert sorted(by, key=str) == ["a", "b", "c"]
         assert min(by.values()) > 300
@@ -222,7 +222,7 @@ async def test_all_that_wait_for_a_mailbox_get_their_share(home: Path) -> None:
 
 @PLACES
 @in_loop
-async def test_a_mailbox_that_fills_while_a_message_is_in_hand_goes_on(home: Path, is_local: bool) -> None:
+async def test_a_mailbox_that_fills_while_a_message_is_in_flight_continues(home: Path, is_local: bool) -> None:
     async with Mesh(home) as mesh:
         got = 0
 
@@ -243,7 +243,9 @@ async def test_a_mailbox_that_fills_while_a_message_is_in_hand_goes_on(home: Pat
 
 @PLACES
 @in_loop
-async def test_who_was_held_back_goes_on_although_its_messages_never_wait_any_more(home: Path, is_local: bool) -> None:
+async def test_who_was_held_back_continues_although_its_messages_never_wait_any_more(
+    home: Path, is_local: bool
+) -> None:
     async with Mesh(home) as mesh:
         gate = asyncio.Event()
 
@@ -251,7 +253,7 @@ async def test_who_was_held_back_goes_on_although_its_messages_never_wait_any_mo
             await gate.wait()
 
         _, seven, _ = await pair_with(mesh, is_local, ONE, handler=handle, mailbox_limit=4)
-        for _ in range(5):  # one in hand, and as many as there may be, each by itself
+        for _ in range(5):  # one in flight, and as many as there may be, each by itself
             receipt = await seven.send(10)
             await receipt.delivered(PATIENCE_S)
         gate.set()
@@ -282,7 +284,7 @@ async def test_what_is_dropped_while_handlers_are_busy_is_told(
         for number in range(1, 21):
             receipts.append(await seven.send(10, b"%d" % number, priority=priorities[number % len(priorities)]))
         owner = a if is_local else mesh.nodes[1]
-        await until(lambda: owner.statistics().lost_overflow == 16, "all that are too many are in the ledger")
+        await until(lambda: owner.statistics().lost_overflow == 16, "all that are too many are in the loss log")
         gate.set()
         for number, receipt in enumerate(receipts):
             try:
@@ -300,11 +302,11 @@ async def test_an_agent_that_is_closed_frees_those_that_wait_for_it(home: Path, 
     async with Mesh(home) as mesh:
         a, seven, ten = await pair_with(mesh, is_local, mailbox_limit=10)
         pusher = Pusher(seven, 10)
-        await until(lambda: is_paced(a, 10), "its sender is held back")
+        await until(lambda: is_held_back(a, 10), "its sender is held back")
         await ten.close()
         with pytest.raises(zmesh.UnknownAgent):
             await pusher.task
-        assert not is_paced(a, 10)
+        assert not is_held_back(a, 10)
 
 
 @in_loop
@@ -312,7 +314,7 @@ async def test_who_waits_for_a_mailbox_is_told_when_its_node_is_lost_or_its_ttl_
     async with Mesh(home) as mesh:
         a, seven, _ = await pair_with(mesh, False, mailbox_limit=10)
         pusher = Pusher(seven, 10)
-        await until(lambda: is_paced(a, 10), "its sender is held back")
+        await until(lambda: is_held_back(a, 10), "its sender is held back")
         with pytest.raises(zmesh.MessageFailed, match="expired"):
             await seven.send(10, b"x", ttl_ms=20)
         with pytest.raises(zmesh.RequestTimeout):
@@ -331,7 +333,7 @@ async def test_an_urgent_message_overtakes_in_the_mailbox_and_passes_a_hold(home
     async with Mesh(home) as mesh:
         a, seven, ten = await pair_with(mesh, is_local, mailbox_limit=50)
         pusher = Pusher(seven, 10)
-        await until(lambda: is_paced(a, 10), "its sender is held back")
+        await until(lambda: is_held_back(a, 10), "its sender is held back")
         for number in range(3):
             await (await seven.send(10, b"urgent %d" % number, priority=HIGH)).delivered(PATIENCE_S)
         async with asyncio.timeout(PATIENCE_S):
@@ -481,13 +483,13 @@ WRONG: list[tuple[dict[str, Any], str]] = [
 ]
 
 
-@pytest.mark.parametrize(("terms", "text"), WRONG)
+@pytest.mark.parametrize(("options", "text"), WRONG)
 @in_loop
-async def test_wrong_terms_are_refused(home: Path, terms: dict[str, Any], text: str) -> None:
+async def test_wrong_options_are_refused(home: Path, options: dict[str, Any], text: str) -> None:
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
         with pytest.raises(zmesh.ConfigurationError, match=text):
-            await a.register_agent(10, **terms)
+            await a.register_agent(10, **options)
         await a.register_agent(10)
 
 

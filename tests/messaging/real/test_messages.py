@@ -356,7 +356,7 @@ async def test_messages_within_a_node_never_touch_a_socket(home: Path, loop: str
 
 @in_loop
 async def test_a_handler_may_send_to_its_own_agent_without_end(home: Path) -> None:
-    """The queue is emptied once a loop turn: a handler that answers itself recurses into nothing and starves nobody."""
+    """The queue is emptied once a loop tick: a handler that answers itself recurses into nothing and starves nobody."""
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
         counted = 0

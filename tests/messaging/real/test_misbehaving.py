@@ -55,7 +55,7 @@ async def late_released(message: zmesh.AgentMessage) -> memoryview:
 
 @pytest.mark.parametrize("bad", [released, odd, late_odd, late_released])
 @in_loop
-async def test_whatever_a_handler_does_its_requester_is_told_and_the_node_goes_on(home: Path, bad: Any) -> None:
+async def test_whatever_a_handler_does_its_requester_is_told_and_the_node_continues(home: Path, bad: Any) -> None:
     def handler(message: zmesh.AgentMessage) -> Any:
         return bad(message) if message.payload == b"bad" else message.payload
 

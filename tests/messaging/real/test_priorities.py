@@ -95,7 +95,7 @@ async def test_without_the_reserve_it_waits_for_credit_as_well(home: Path, monke
 
 
 @in_loop
-async def test_who_waits_for_credit_goes_on_by_priority_and_in_order(home: Path) -> None:
+async def test_who_waits_for_credit_continues_by_priority_and_in_order(home: Path) -> None:
     async with Mesh(home) as mesh, full(mesh, 200) as link:
         for number in range(20):
             link.send(b"low %d" % number, LOW)
@@ -123,7 +123,7 @@ async def test_an_urgent_message_passes_between_the_chunks_of_a_large_one(home: 
 
 
 @in_loop
-async def test_large_messages_take_their_turn_by_priority(home: Path) -> None:
+async def test_large_messages_are_sent_by_priority(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair(window_bytes=64 * KIB)
         seven, nine = await agents(a, b)
@@ -140,7 +140,7 @@ async def test_large_messages_take_their_turn_by_priority(home: Path) -> None:
 
 @pytest.mark.parametrize("is_local", [False, True], ids=["remote", "local"])
 @in_loop
-async def test_of_what_leaves_in_one_turn_the_urgent_is_handled_first(home: Path, is_local: bool) -> None:
+async def test_of_what_leaves_in_one_tick_the_urgent_is_handled_first(home: Path, is_local: bool) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         got: list[bytes] = []

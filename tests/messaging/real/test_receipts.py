@@ -29,7 +29,7 @@ QUEUED, SENT, DELIVERED, HANDLED, FAILED = MessageState
 
 
 class Gate:
-    """A handler that waits until it is let go on, and fails where it is told to."""
+    """A handler that waits until it is released, and fails where it is told to."""
 
     def __init__(self) -> None:
         self.may_go = asyncio.Event()
@@ -199,7 +199,7 @@ async def test_what_is_asked_after_survives_a_connection_that_breaks(home: Path)
 
 
 @in_loop
-async def test_a_loss_that_was_driven_out_of_the_ledger_is_not_taken_for_handled(
+async def test_a_loss_that_was_driven_out_of_the_loss_log_is_not_taken_for_handled(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("zmesh.messaging.losses.LossLog", lambda: LossLog(2))
@@ -235,7 +235,7 @@ async def test_without_looking_for_where_a_message_is_it_would_be_taken_for_hand
 
 
 @in_loop
-async def test_without_a_review_of_what_handlers_have_had_nobody_is_told(
+async def test_without_a_check_of_what_handlers_have_had_nobody_is_told(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(losses.AwaitedOutcomes, "review", lambda *arguments: None)
@@ -291,7 +291,7 @@ async def test_a_durable_message_is_followed_in_the_same_way(home: Path) -> None
 
 
 @in_loop
-async def test_what_nobody_asks_after_leaves_nothing_behind(home: Path) -> None:
+async def test_what_nobody_asks_about_leaves_nothing_behind(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         seven, _ = await agents(a, b, b_handler=lambda message: None)

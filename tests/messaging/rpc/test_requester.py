@@ -1,4 +1,4 @@
-"""Requests that are made in one turn of the loop share runs, and each still is what it would be alone."""
+"""Requests that are made in one tick of the loop share record groups, and each still is what it would be alone."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def number_of(message: AgentMessage) -> int:
 
 @pytest.mark.parametrize("options", [{}, {"priority": MessagePriority.HIGH}, {"idempotent": True, "idle_timeout_s": 5}])
 @simulated
-async def test_a_burst_is_shared_evenly_and_travels_in_one_run_for_each_agent(
+async def test_a_burst_is_shared_evenly_and_travels_in_one_record_group_for_each_agent(
     mesh: SimulatedMesh, options: dict[str, Any]
 ) -> None:
     got: list[AgentMessage] = []

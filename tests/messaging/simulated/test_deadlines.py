@@ -1,4 +1,4 @@
-"""What ends a request, and when: its deadline, its handler's silence, a node that stands still."""
+"""What ends a request, and when: its deadline, its handler's silence, a node that is stalled."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ async def test_nothing_is_asked_once_the_deadline_has_passed(mesh: SimulatedMesh
     assert said == ["the deadline of the request that is being handled has passed: its requester no longer waits"]
 
 
-# -- signs of work -----------------------------------------------------------------------------------------------------
+# -- keepalives --------------------------------------------------------------------------------------------------------
 
 
 async def _works(message: zmesh.AgentMessage) -> bytes:
@@ -178,10 +178,10 @@ async def test_silence_and_deadline_are_both_kept(mesh: SimulatedMesh) -> None:
 
 @simulated
 async def test_what_waits_for_its_handler_is_not_at_work(mesh: SimulatedMesh) -> None:
-    go_on = asyncio.Event()
+    proceed = asyncio.Event()
 
     async def handler(message: zmesh.AgentMessage) -> bytes:
-        await go_on.wait()
+        await proceed.wait()
         return b"done"
 
     a, b = await mesh.pair(handler_concurrency=1)
@@ -192,7 +192,7 @@ async def test_what_waits_for_its_handler_is_not_at_work(mesh: SimulatedMesh) ->
         await seven.request(9, idle_timeout_s=0.2)
     behind = asyncio.create_task(seven.request(9, timeout_s=PATIENCE_S, idle_timeout_s=PATIENCE_S))
     await until(lambda: b.statistics().messages_delivered == 3, "the last one waits for the handler")
-    go_on.set()
+    proceed.set()
     assert [answer.payload for answer in await asyncio.gather(first, behind)] == [b"done", b"done"]
 
 

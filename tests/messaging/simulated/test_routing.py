@@ -120,7 +120,7 @@ def storms(seeds: int) -> Iterator[World]:
 
 
 @pytest.mark.slow
-def test_what_may_run_once_is_given_to_one_and_the_rest_goes_on_elsewhere() -> None:
+def test_what_may_run_once_is_given_to_one_and_the_rest_continues_elsewhere() -> None:
     worlds = list(storms(2))
     assert [wrong for world in worlds for wrong in world.wrongs()] == []
     assert sum(world.failed_over for world in worlds) > 0
@@ -141,7 +141,7 @@ def test_the_storm_finds_it_where_every_request_is_given_to_another(monkeypatch:
 
 
 @pytest.mark.slow
-def test_the_storm_finds_it_where_a_queue_does_not_go_on_with_another(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_storm_finds_it_where_a_queue_does_not_continue_with_another(monkeypatch: pytest.MonkeyPatch) -> None:
     def forgetful(self: Queues, node_id: str) -> None:
         return None
 

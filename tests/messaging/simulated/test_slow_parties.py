@@ -125,7 +125,7 @@ async def test_a_concurrency_is_positive_and_needs_a_handler(mesh, options):
 @pytest.mark.parametrize("overflow", [Overflow.DROP_OLDEST, Overflow.DROP_NEWEST, Overflow.FAIL])
 @pytest.mark.parametrize("is_local", [False, True])
 @directed
-async def test_viewers_that_drop_do_not_slow_the_publisher(mesh, overflow, is_local):
+async def test_conflating_subscribers_that_drop_do_not_slow_the_publisher(mesh, overflow, is_local):
     (a, b, camera), worker = await pair(mesh, is_local=is_local), Worker(3)
     for agent_id in (2, 3, 4):
         await member(b, agent_id, handler=worker, mailbox_limit=1, overflow=overflow)
@@ -179,7 +179,7 @@ async def test_an_agent_that_does_not_read_silences_no_other_and_learns_what_it_
 @pytest.mark.slow
 @pytest.mark.parametrize("is_local", [False, True])
 @directed
-async def test_a_slow_agent_that_goes_on_misses_nothing(mesh, is_local):
+async def test_a_slow_agent_that_continues_misses_nothing(mesh, is_local):
     (a, b, publisher), worker = await pair(mesh, is_local=is_local), Worker(0.3)
     await member(b, 2, handler=worker, concurrency=1)
     await member(b, 3, handler=lambda message: None)
@@ -196,8 +196,8 @@ async def test_a_slow_agent_that_goes_on_misses_nothing(mesh, is_local):
 @directed
 async def test_a_publisher_waits_for_a_node_only_until_it_is_known_to_be_dead(mesh, way):
     a, b, publisher = await pair(mesh)
-    viewer = await b.agent(2, handler=lambda message: None)
-    await b.call(viewer.join_group, "news", queue="one" if way == "queue" else None)
+    subscriber = await b.agent(2, handler=lambda message: None)
+    await b.call(subscriber.join_group, "news", queue="one" if way == "queue" else None)
     await asyncio.sleep(1)
     send = (publisher.broadcast,) if way == "broadcast" else (publisher.publish, "news")
     await a.call(*send, b"")

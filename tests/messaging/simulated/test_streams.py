@@ -50,7 +50,7 @@ async def listen(place: Place, heard: list[list[int]]) -> None:
 
 
 def streams_of(seed: int) -> list[list[int]]:
-    """What is heard while one teller after the other is killed, and other things go wrong; the last may go on."""
+    """What is heard while one teller after the other is killed, and other things go wrong; the last may continue."""
     heard: list[list[int]] = []
 
     async def scenario(simulation: Simulation) -> None:

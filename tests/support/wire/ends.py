@@ -1,4 +1,4 @@
-"""What every decoder must do where a message ends too early, or goes on."""
+"""What every decoder must do where a message ends too early, or continues."""
 
 from __future__ import annotations
 

@@ -30,25 +30,28 @@ def _plain(traced: RecordGroup | TopicRecordGroup | DurableRecord) -> RecordGrou
     return PLAIN[type(traced)](*fields) if trace is None else traced
 
 
-def _run_as_sent(run: MultiTraceRecordGroup) -> RecordGroup:
-    return _plain(TracedRecordGroup(*astuple(run)[:-1])) if run.parents is None else run
+def _record_group_as_sent(record_group: MultiTraceRecordGroup) -> RecordGroup:
+    return _plain(TracedRecordGroup(*astuple(record_group)[:-1])) if record_group.parents is None else record_group
 
 
 def frame_as_sent(frame: Frame) -> Frame:
     """Without its bundle and its age, too, if it has none."""
-    fields = replace(frame, record_groups=[_run_as_sent(run) for run in frame.record_groups])
+    fields = replace(frame, record_groups=[_record_group_as_sent(record_group) for record_group in frame.record_groups])
     if fields.bundle is not None:
         return fields
     return AgedFrame(*astuple(fields)[:-1]) if fields.age_ms else Frame(*astuple(fields)[:-2])
 
 
 def topic_frame_as_sent(frame: TopicFrame) -> TopicFrame:
-    runs = [
-        run if run.priority != 1 else _plain(TracedTopicRecordGroup(*astuple(run)[:-2])) for run in frame.record_groups
+    record_groups = [
+        record_group if record_group.priority != 1 else _plain(TracedTopicRecordGroup(*astuple(record_group)[:-2]))
+        for record_group in frame.record_groups
     ]
-    *fields, terms = astuple(replace(frame, record_groups=runs))
-    return TopicFrame(*fields) if terms is None else TopicFrameWithOptions(*fields, terms)
+    *fields, options = astuple(replace(frame, record_groups=record_groups))
+    return TopicFrame(*fields) if options is None else TopicFrameWithOptions(*fields, options)
 
 
-def post_as_sent(post: DurableBatch) -> DurableBatch:
-    return DurableBatch(post.journal_id, [_plain(message) for message in post.messages], post.producer_id, post.options)
+def batch_as_sent(batch: DurableBatch) -> DurableBatch:
+    return DurableBatch(
+        batch.journal_id, [_plain(message) for message in batch.messages], batch.producer_id, batch.options
+    )

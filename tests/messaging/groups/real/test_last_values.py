@@ -22,13 +22,13 @@ async def publish(agent: zmesh.Agent, group: str, *values: tuple[str, bytes]) ->
     await receipt.delivered(PATIENCE_S)
 
 
-def publishers_ignore_recalls(monkeypatch: pytest.MonkeyPatch) -> None:
+def publishers_ignore_replays(monkeypatch: pytest.MonkeyPatch) -> None:
     """From now on, no publisher answers who asks for retained messages."""
     receive = Publisher.receive_control
 
-    def deaf(self: Publisher, node_id: str, note: Any) -> None:
-        if not note.kind.name.startswith("REPLAY"):
-            receive(self, node_id, note)
+    def deaf(self: Publisher, node_id: str, control: Any) -> None:
+        if not control.kind.name.startswith("REPLAY"):
+            receive(self, node_id, control)
 
     monkeypatch.setattr(Publisher, "receive_control", deaf)
 
@@ -107,7 +107,7 @@ async def test_no_gap_and_nothing_twice_while_it_is_published(home: Path, patter
         names = [pattern] if pattern == "log" else [f"log.{room}" for room in "xyz"]
         is_over = False
 
-        async def go_on() -> int:
+        async def proceed() -> int:
             number = 0
             while not is_over:
                 for name in names:
@@ -117,7 +117,7 @@ async def test_no_gap_and_nothing_twice_while_it_is_published(home: Path, patter
                     await asyncio.sleep(0 if number < 20_000 else 0.01)  # never more than is retained
             return number
 
-        publishing = asyncio.create_task(go_on())
+        publishing = asyncio.create_task(proceed())
         ears = []
         for number in range(6):
             await asyncio.sleep(0.02)
@@ -241,7 +241,7 @@ async def test_wrong_wishes_are_told(home: Path) -> None:
 async def test_an_agent_that_is_closed_or_leaves_meanwhile_blocks_nothing(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    publishers_ignore_recalls(monkeypatch)
+    publishers_ignore_replays(monkeypatch)
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         a.retain("log")

@@ -36,7 +36,7 @@ async def test_another_process_hears_a_group_in_order_and_misses_nothing(home: P
 
 @pytest.mark.slow
 @in_loop
-async def test_a_process_that_is_stopped_counts_what_it_missed_when_it_goes_on(home: Path) -> None:
+async def test_a_process_that_is_stopped_counts_what_it_missed_when_it_continues(home: Path) -> None:
     file = home / "heard"
     async with Mesh(home) as mesh:
         a = await mesh.node("a", timings=USUAL_WAITS)

@@ -92,12 +92,12 @@ async def test_one_of_a_queue_gets_each_message_and_everybody_else_all(home: Pat
 async def test_handled_waits_for_the_handler(home: Path, loop: str) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
-        go_on, begun, done = asyncio.Event(), 0, 0
+        proceed, begun, done = asyncio.Event(), 0, 0
 
         async def handle(message: zmesh.AgentMessage) -> None:
             nonlocal begun, done
             begun += 1
-            await go_on.wait()
+            await proceed.wait()
             done += 1
 
         await (await a.register_agent(1, handler=handle)).join_group(GROUP, queue=QUEUE)
@@ -109,7 +109,7 @@ async def test_handled_waits_for_the_handler(home: Path, loop: str) -> None:
         for receipt in receipts:
             await receipt.delivered(PATIENCE_S)
         assert await asyncio.wait([handled], timeout=0.1) == (set(), {handled})
-        go_on.set()
+        proceed.set()
         await handled
         assert done == 3
 

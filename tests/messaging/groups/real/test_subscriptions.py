@@ -125,10 +125,10 @@ async def test_a_restarted_subscriber_is_not_told_of_where_the_one_before_had_co
         for payload in (b"1", b"2"):
             await (await agent.publish("rooms.hall", payload)).sent()
             publisher.subscribed("late", topic_of("rooms.*"))
-        assert {note.position for note in link.controls if note.topic == topic_of("rooms.hall")} == {2}
+        assert {control.position for control in link.controls if control.topic == topic_of("rooms.hall")} == {2}
         publisher.forget_peer("late")
         publisher.subscribed("late", topic_of("rooms.*"))
-        assert {note.position for note in link.controls if note.topic == topic_of("rooms.hall")} == {3}
+        assert {control.position for control in link.controls if control.topic == topic_of("rooms.hall")} == {3}
 
 
 @in_loop

@@ -286,8 +286,10 @@ async def test_without_a_rule_a_new_group_is_missed(
         assert b"rooms.one" not in ear.heard
 
 
-async def hears_after_a_note_came_late(home: Path) -> bool:
-    """Whether a name is heard although a note of having left came after the new subscription; "end" is heard anyhow."""
+async def hears_after_a_late_unsubscribe(home: Path) -> bool:
+    """Whether a name is heard although a control message of having left came after the new subscription; "end" is heard
+    anyhow.
+    """
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         ear = await member(b, 10, "rooms.*", "end")
@@ -306,11 +308,13 @@ async def hears_after_a_note_came_late(home: Path) -> bool:
 
 
 @in_loop
-async def test_a_late_note_of_having_left_is_set_right(home: Path) -> None:
-    assert await hears_after_a_note_came_late(home)
+async def test_a_late_control_message_of_having_left_is_set_right(home: Path) -> None:
+    assert await hears_after_a_late_unsubscribe(home)
 
 
 @in_loop
-async def test_without_the_note_on_a_new_connection_it_is_not(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_without_the_control_message_on_a_new_connection_it_is_not(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(Subscriptions, "reconnected", lambda self, node_id: None)
-    assert not await hears_after_a_note_came_late(home)
+    assert not await hears_after_a_late_unsubscribe(home)

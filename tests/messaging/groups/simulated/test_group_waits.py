@@ -10,7 +10,7 @@ import pytest
 import zmesh
 from tests.messaging.groups.real.test_broadcast_trees import broadcast, trees_of
 from tests.messaging.groups.real.test_groups import Ear
-from tests.messaging.groups.real.test_last_values import publish, publishers_ignore_recalls
+from tests.messaging.groups.real.test_last_values import publish, publishers_ignore_replays
 from tests.messaging.groups.real.test_subscriptions import groups_at
 from tests.messaging.groups.real.test_wildcards import groups_of, member
 from tests.messaging.groups.real.test_wildcards import publish as publish_names
@@ -80,7 +80,7 @@ async def test_leaving_waits_only_so_long_for_one_that_is_silent(
 async def test_a_publisher_that_does_not_answer_is_waited_for_no_longer_than_so(
     mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    publishers_ignore_recalls(monkeypatch)
+    publishers_ignore_replays(monkeypatch)
     a, b = await mesh.pair()
     a.retain("log")
     publisher = await a.register_agent(1)
@@ -157,13 +157,13 @@ async def test_names_that_are_used_once_are_forgotten(
 async def miss_some(
     mesh: SimulatedMesh, group: str | None
 ) -> tuple[list[int], list[zmesh.MissedMessages], int, list[zmesh.Incident]]:
-    """What agent 9 heard of 400 messages while its handler stood still, what it was told, and what its node counted."""
-    go_on = asyncio.Event()
+    """What agent 9 heard of 400 messages while its handler was stalled, what it was told, and what its node counted."""
+    proceed = asyncio.Event()
     heard: list[int] = []
     missed: list[zmesh.MissedMessages] = []
 
     async def slow(message: zmesh.AgentMessage) -> None:
-        await go_on.wait()
+        await proceed.wait()
         heard.append(int.from_bytes(message.payload[:8], "big"))
 
     a, b = await mesh.pair(window_bytes=64 * KIB, handler_concurrency=1)
@@ -176,7 +176,7 @@ async def miss_some(
         await (seven.broadcast(payload) if group is None else seven.publish(group, payload))
     feed = groups_at(b).subscriptions.feed("a", topic_of(group))
     await until(lambda: feed.subscriber.known_end > 400, "all has been published, and b knows")
-    go_on.set()
+    proceed.set()
     await until(lambda: len(heard) + b.statistics().lost_topic_gap >= 400, "all are accounted for")
     return heard, missed, b.statistics().lost_topic_gap, list(inspect_node(a).incidents)
 

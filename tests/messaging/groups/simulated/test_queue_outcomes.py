@@ -1,4 +1,4 @@
-"""A publisher asks after the messages of a queue in ranges, and each still gets its own outcome."""
+"""A publisher asks about the messages of a queue in ranges, and each still gets its own outcome."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def test_each_message_of_a_range_has_its_own_outcome(mesh: SimulatedMesh, 
     if member == "of an earlier version":  # which does not see the count
         dispatcher = node_of(b).plane.dispatcher
         asked = dispatcher.delivery_status.asked
-        dispatcher.register_control(AskOutcome, lambda outbox, note: asked(outbox, AskOutcome(note.number)))
+        dispatcher.register_control(AskOutcome, lambda outbox, control: asked(outbox, AskOutcome(control.number)))
     seven = await publisher_for(a, b, worker, concurrency=2)
     clean = [await seven.publish(GROUP, payload) for payload in (b"slow", b"good")]
     assert await outcomes(clean) == ["open", "handled"]

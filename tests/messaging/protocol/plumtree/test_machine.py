@@ -240,7 +240,7 @@ def test_a_hello_ends_what_was_between_the_two() -> None:
     machine.receive(2.0, "b", Positions(PositionsKind.HELLO, ()))
     assert push(machine, "a", 2) == [DeliverBroadcast(frame(2))], "nobody pushes before it is grafted"
     effects = machine.receive(2.0, "a", told(5, kind=PositionsKind.HELLO))
-    assert SendTo("a", Graft("o", 7, 3)) in effects, "the parent begins anew, so it pushes no more"
+    assert SendTo("a", Graft("o", 7, 3)) in effects, "the parent restarts, so it pushes no more"
 
 
 def test_a_new_node_begins_at_the_position_of_an_older_one_and_misses_nothing_after() -> None:
@@ -358,7 +358,7 @@ def test_positions_reached_by_pub_sub_are_adopted(known: int, taken: int) -> Non
     assert machine.position_of("o", 6) == machine.position_of("p", 7) == 0
 
 
-# -- Any graph, any order in which links bring what they carry, any link that begins anew: everybody has everything----
+# -- Any graph, any order in which links bring what they carry, any link that restarts: everybody has everything -------
 
 
 NODES = tuple("abcdef")
@@ -381,7 +381,7 @@ class Mesh:
             self.join(one, other)
 
     def join(self, one: str, other: str) -> None:
-        """The link stands, or begins anew: what it carried is lost."""
+        """The link stands, or restarts: what it carried is lost."""
         for source, target in ((one, other), (other, one)):
             self.links[source, target] = deque()
             self.do(source, self.nodes[source].add(self.now, target))

@@ -123,7 +123,7 @@ class Bench:
         return "" if self.taken == list(range(len(self.taken))) else "not once and in order"
 
     def run(self, steps: list[str]) -> str:
-        """Go through the steps, then let everything go on; the first complaint."""
+        """Go through the steps, then release everything; the first complaint."""
         for step in steps + ["grant", "produce", "arrive", "take"] * (3 * len(self.sizes) + 3):
             try:
                 getattr(self, step)()

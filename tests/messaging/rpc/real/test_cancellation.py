@@ -170,7 +170,7 @@ async def test_an_agent_that_iterates_sees_the_deadline_and_is_spared_what_nobod
             await nine.reply(zero, b"again")
 
 
-# -- who may cancel, and what may go on -------------------------------------------------------------------------------
+# -- who may cancel, and what may continue -----------------------------------------------------------------------------
 
 
 @in_loop
@@ -300,7 +300,7 @@ async def test_a_generator_has_the_deadline_of_its_requester(home: Path) -> None
 
 
 @in_loop
-async def test_without_cancellation_the_handler_goes_on(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_without_cancellation_the_handler_continues(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RunningHandlers, "deliver", lambda *_: 0)  # first: nodes register it when they start
     async with Mesh(home) as mesh:
         handler = Waiting()
@@ -321,7 +321,7 @@ async def test_without_cancellation_the_handler_goes_on(home: Path, monkeypatch:
 async def test_an_answer_of_a_session_that_is_over_reaches_no_other_request(
     home: Path, rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The peer numbers its requests anew: what is still at work would answer another one of the same number."""
+    """The peer restarts its request numbers: what is still at work would answer another one of the same number."""
     if rule == "taken away":
         monkeypatch.setattr(RunningHandlers, "requester_lost", lambda *_: None)
     async with Mesh(home) as mesh:
@@ -335,7 +335,9 @@ async def test_an_answer_of_a_session_that_is_over_reaches_no_other_request(
 
         a, b = await mesh.pair()
         seven, _ = await agents(a, b, b_handler=handler)
-        link_of(a, "b").request_outcome(0)  # a renewed session begins with such a note, so both requests get one number
+        link_of(a, "b").request_outcome(
+            0
+        )  # a renewed session begins with such a control message, so both requests get one number
         old = asyncio.create_task(seven.request(9, b"old", timeout_s=FOR_EVER_S))
         await until(lambda: b.statistics().messages_delivered == 1, "the request is there")
         assert list(link_of(a, "b").requests) == [2]

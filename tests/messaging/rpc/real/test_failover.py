@@ -65,7 +65,7 @@ async def killed_in_flight(home: Path, *, idempotent: bool) -> tuple[list[int] |
 
 
 @in_loop
-async def test_an_idempotent_request_goes_on_when_its_process_is_killed(home: Path) -> None:
+async def test_an_idempotent_request_continues_when_its_process_is_killed(home: Path) -> None:
     result, statistics, runs = await killed_in_flight(home, idempotent=True)
     assert result == [FIRST + 1]
     assert statistics.requests_failed_over == 1
@@ -160,7 +160,7 @@ async def test_a_hedge_wins_where_the_first_is_slow(home: Path, loop: str) -> No
         a, b = await mesh.pair()
         await workers.add(a, FIRST)
         await workers.add(a, FIRST + 1)
-        go_on = workers.hold(FIRST)
+        proceed = workers.hold(FIRST)
         await known(b, 2)
         asker = await b.register_agent(1)
         answers = await ask(asker, Capability(WORK), 4, idempotent=True, hedge_after_s=0.02, timeout_s=PATIENCE_S)
@@ -168,7 +168,7 @@ async def test_a_hedge_wins_where_the_first_is_slow(home: Path, loop: str) -> No
         hedged, won = b.statistics().requests_hedged, b.statistics().hedges_won
         assert hedged >= won >= 1, "on a busy machine the quick one may be hedged, too, and win"
         await until(lambda: not sum(route.outstanding for route in b.routes(WORK)), "nobody waits for the slower")
-        go_on.set()
+        proceed.set()
 
 
 @in_loop

@@ -121,7 +121,7 @@ HANDLERS = [
 
 @in_loop
 async def test_every_kind_of_handler_answers_every_request(home: Path, loop: str) -> None:
-    """Many at a time: the handlers of one batch start one after the other, and each that waits goes on by itself."""
+    """Many at a time: the handlers of one batch start one after the other, and each that waits continues by itself."""
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         seven, _ = await agents(a, b)
@@ -236,7 +236,7 @@ async def raises_after_it_waited(message: zmesh.AgentMessage) -> NoReturn:
 
 @pytest.mark.parametrize("handler", [raises_at_once, raises_before_it_waits, raises_after_it_waited])
 @in_loop
-async def test_what_a_handler_raises_reaches_the_requester_and_the_node_goes_on(
+async def test_what_a_handler_raises_reaches_the_requester_and_the_node_continues(
     home: Path, loop: str, handler: zmesh.messaging.mailboxes.mailbox.Handler
 ) -> None:
     async with Mesh(home) as mesh:

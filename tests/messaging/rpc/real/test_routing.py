@@ -63,7 +63,7 @@ async def ask(agent: zmesh.Agent, to: Capability, times: int = 1, **settings: An
 
 
 @in_loop
-async def test_each_in_its_turn(home: Path, loop: str) -> None:
+async def test_each_is_chosen_round_robin(home: Path, loop: str) -> None:
     async with Mesh(home) as mesh:
         workers = Workers()
         _, asker = await three_on_two(mesh, workers)
@@ -87,13 +87,13 @@ async def test_who_is_busy_gets_less(home: Path) -> None:
     async with Mesh(home) as mesh:
         workers = Workers()
         b, asker = await three_on_two(mesh, workers)
-        go_on = workers.hold(FIRST)
+        proceed = workers.hold(FIRST)
         least = Capability(WORK, Choice.LEAST_OUTSTANDING)
         asking = [asyncio.ensure_future(ask(asker, least)) for _ in range(3)]
         await until(lambda: sum(route.outstanding for route in b.routes(WORK)) == 1, "one of three is held")
         assert FIRST not in await ask(asker, least, 10)
         assert next(route.outstanding for route in b.routes(WORK) if route.agent_id == FIRST) == 1
-        go_on.set()
+        proceed.set()
         await asyncio.gather(*asking)
         assert [route.outstanding for route in b.routes(WORK)] == [0, 0, 0]
 
@@ -142,13 +142,13 @@ async def test_a_few_messages_go_one_by_one_and_many_in_stretches(
 
 @in_loop
 async def test_a_sender_goes_round_one_that_takes_no_more(home: Path) -> None:
-    """One agent's handler stands still: its node grants no credit any more, and the others go on."""
+    """One agent's handler is stalled: its node grants no credit any more, and the others continue."""
     async with Mesh(home) as mesh:
         workers = Workers()
         a, b = await mesh.pair(window_bytes=64 * 1024, handler_concurrency=1)
         await workers.add(a, FIRST)
         await workers.add(await mesh.node("c", window_bytes=64 * 1024), FIRST + 1)
-        go_on = workers.hold(FIRST)
+        proceed = workers.hold(FIRST)
         await known(b, 2)
         asker = await b.register_agent(1)
         async with asyncio.timeout(PATIENCE_S):
@@ -156,7 +156,7 @@ async def test_a_sender_goes_round_one_that_takes_no_more(home: Path) -> None:
                 receipt = await asker.send(Capability(WORK, Choice.LEAST_OUTSTANDING), bytes(1000))
             await receipt.delivered()
         await until(lambda: workers.got[FIRST + 1] > 2500, "the other has got most")
-        go_on.set()
+        proceed.set()
 
 
 @in_loop
@@ -262,7 +262,7 @@ async def test_the_nearest(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @in_loop
 async def test_agents_come_and_go(home: Path) -> None:
-    """Whoever is there gets work, and nobody else, within one loop turn of the notice."""
+    """Whoever is there gets work, and nobody else, within one loop tick of the notice."""
     async with Mesh(home) as mesh:
         workers = Workers()
         a, b = await mesh.pair()

@@ -1,4 +1,4 @@
-"""Streams by capability whose agent is lost: who goes on with them, and from where."""
+"""Streams by capability whose agent is lost: who continues with them, and from where."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Teller:
 
 
 async def listen(
-    home: Path, stops_at: int, *, is_resumable: bool = True, closes: bool = False, **terms: Any
+    home: Path, stops_at: int, *, is_resumable: bool = True, closes: bool = False, **options: Any
 ) -> tuple[list[int], list[int], BaseException | None]:
     """What comes of a stream whose node leaves when it has told so much: items, offsets of the second teller, error."""
     async with Mesh(home) as mesh:
@@ -50,7 +50,7 @@ async def listen(
         items: list[int] = []
 
         async def takes() -> None:
-            async for item in listener.stream(TELL, idle_timeout_s=PATIENCE_S, **terms):
+            async for item in listener.stream(TELL, idle_timeout_s=PATIENCE_S, **options):
                 items.append(int(item))
 
         taking = asyncio.create_task(takes())
@@ -64,19 +64,19 @@ async def listen(
 
 
 @in_loop
-async def test_another_agent_goes_on_with_a_stream_that_is_resumed(home: Path) -> None:
+async def test_another_agent_continues_with_a_stream_that_is_resumed(home: Path) -> None:
     assert await listen(home, 100, resume=True) == (list(range(COUNT)), [100], None)
 
 
 @in_loop
-async def test_an_idempotent_stream_begins_anew_where_nothing_of_it_has_come(home: Path) -> None:
+async def test_an_idempotent_stream_restarts_where_nothing_of_it_has_come(home: Path) -> None:
     assert await listen(home, 0, is_resumable=False, idempotent=True) == (list(range(COUNT)), [0], None)
 
 
-@pytest.mark.parametrize(("stops_at", "terms"), [(0, {}), (100, {"idempotent": True})])
+@pytest.mark.parametrize(("stops_at", "options"), [(0, {}), (100, {"idempotent": True})])
 @in_loop
-async def test_any_other_is_given_to_nobody_else(home: Path, stops_at: int, terms: dict[str, bool]) -> None:
-    items, offsets, error = await listen(home, stops_at, **terms)
+async def test_any_other_is_given_to_nobody_else(home: Path, stops_at: int, options: dict[str, bool]) -> None:
+    items, offsets, error = await listen(home, stops_at, **options)
     assert (items, offsets) == (list(range(stops_at)), [])
     assert type(error) is zmesh.PeerLost
     assert f"{stops_at} items had arrived" in str(error)

@@ -226,7 +226,7 @@ async def test_what_waits_to_be_taken_is_bounded_in_bytes(home: Path) -> None:
 
 
 @in_loop
-async def test_without_credit_a_producer_goes_on_and_is_refused(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_without_credit_a_producer_continues_and_is_refused(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(StreamSource, "may_send", True)
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
@@ -333,7 +333,7 @@ async def test_a_stream_ends_at_its_deadline(home: Path) -> None:
     "wrong", [{"ahead": 0}, {"ahead": True}, {"timeout_s": -1}, {"idle_timeout_s": 0}, {"on_progress": "tell me"}]
 )
 @in_loop
-async def test_wrong_terms_are_refused(home: Path, wrong: Any) -> None:
+async def test_wrong_options_are_refused(home: Path, wrong: Any) -> None:
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
         one = await a.register_agent(1, handler=counting)
@@ -360,7 +360,7 @@ async def test_a_connection_that_breaks_costs_a_stream_nothing(home: Path) -> No
 
 @pytest.mark.parametrize("kind", ["resumable", pytest.param("not resumable", marks=pytest.mark.slow)])
 @in_loop
-async def test_a_stream_goes_on_where_its_node_was_killed(home: Path, kind: str) -> None:
+async def test_a_stream_continues_where_its_node_was_killed(home: Path, kind: str) -> None:
     """With what had come; a handler that cannot do so is not run, and its consumer is told how many items came."""
     async with Mesh(home) as mesh:
         a = await mesh.node("a")

@@ -36,7 +36,7 @@ def test_failures_in_a_row_open_it() -> None:
     assert not breaker.admits(0.5)
 
 
-def test_one_success_between_starts_the_row_anew() -> None:
+def test_one_success_between_resets_the_failure_count() -> None:
     breaker = Breaker()
     for outcome in (True, True, True, True, False, True, True, True, True):
         assert not breaker.ended(0.0, outcome, was_probe=False)
@@ -68,7 +68,7 @@ def test_a_try_that_succeeds_closes_it() -> None:
     breaker = opened()
     assert probe(breaker, COOL_DOWN.first_s, has_failed=False)
     assert breaker.is_closed
-    assert not breaker.ended(COOL_DOWN.first_s, True, was_probe=False), "the row begins anew"
+    assert not breaker.ended(COOL_DOWN.first_s, True, was_probe=False), "the count restarts"
 
 
 def test_a_try_that_fails_doubles_the_cool_down_to_its_limit() -> None:

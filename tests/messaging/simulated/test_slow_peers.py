@@ -144,7 +144,7 @@ async def test_a_resumable_stream_whose_only_node_stays_away_ends_as_lost(mesh):
 
 
 @directed
-async def test_a_stream_whose_own_process_stood_still_does_not_blame_the_agent(mesh):
+async def test_a_stream_whose_own_process_was_stalled_does_not_blame_the_agent(mesh):
     client, agent, _ = await served(mesh, counting, 1)
     reading = client.call(lambda: read(agent.stream(ECHO, b"60", idle_timeout_s=1.0)))
     await asyncio.sleep(0.12)

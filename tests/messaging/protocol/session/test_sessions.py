@@ -17,13 +17,13 @@ def test_a_first_frame_is_taken() -> None:
     assert match_session(own=5, remote=0, sender=9, receiver=5) is SessionMatch.FIRST
 
 
-def test_a_known_session_goes_on_whatever_the_peer_knows_of_ours() -> None:
+def test_a_known_session_continues_whatever_the_peer_knows_of_ours() -> None:
     assert match_session(own=5, remote=9, sender=9, receiver=5) is SessionMatch.CURRENT
     assert match_session(own=5, remote=9, sender=9, receiver=4) is SessionMatch.CURRENT
     assert match_session(own=5, remote=9, sender=9, receiver=0) is SessionMatch.CURRENT
 
 
-def test_a_peer_may_begin_anew() -> None:
+def test_a_peer_may_restart() -> None:
     assert match_session(own=5, remote=9, sender=10, receiver=5) is SessionMatch.FIRST
 
 
@@ -37,7 +37,7 @@ def test_a_session_that_is_over_is_dropped() -> None:
     assert match_session(own=5, remote=9, sender=8, receiver=5) is SessionMatch.STALE
 
 
-def test_a_session_with_our_predecessor_is_told_to_begin_anew() -> None:
+def test_a_session_with_our_predecessor_is_told_to_restart() -> None:
     assert match_session(own=6, remote=0, sender=9, receiver=5) is SessionMatch.FORGOTTEN
 
 
@@ -56,7 +56,7 @@ class Side:
     answers: set[int] = field(default_factory=set)  # the own session's records that answer one of ``remote``
     lost_answers: int = 0
 
-    def begin_anew(self) -> None:
+    def new_session(self) -> None:
         self.lost_answers += len([number for number in self.answers if number > self.acked])
         self.answers.clear()
         self.own, self.sent, self.acked = self.own + 1, 0, 0
@@ -64,7 +64,7 @@ class Side:
     def restart(self) -> None:
         self.outgoing.clear()
         self.answers.clear()
-        self.begin_anew()
+        self.new_session()
         self.own += 100
         self.remote, self.received, self.is_over = 0, 0, False
 
@@ -103,7 +103,7 @@ class Side:
             self._adopt(sender, session_match)
         if receiver == self.own:
             if kind == "rewind" and ack == 0 and self.acked > 0:
-                self.begin_anew()
+                self.new_session()
             elif kind != "rewind" or ack >= self.acked:
                 self.acked = max(self.acked, min(ack, self.sent))
                 if kind == "rewind":
@@ -114,12 +114,12 @@ class Side:
         if self.remote < sender:
             self.is_over = True
             self.answers.clear()  # whoever asked is no more
-        self.begin_anew()
+        self.new_session()
 
     def _adopt(self, sender: int, session_match: SessionMatch) -> None:
         self.answers.clear()
         if session_match is SessionMatch.NEW_PROCESS:
-            self.begin_anew()
+            self.new_session()
         self.remote, self.received, self.is_over = sender, 0, False
 
     def _take(self, kind: str, number: int) -> None:
@@ -131,7 +131,9 @@ class Side:
 
 
 STEPS = st.lists(
-    st.tuples(st.sampled_from(["anew", "restart", "send", "answer", "say", "deliver", "lose"]), st.integers(0, 1)),
+    st.tuples(
+        st.sampled_from(["new session", "restart", "send", "answer", "say", "deliver", "lose"]), st.integers(0, 1)
+    ),
     max_size=40,
 )
 
@@ -159,7 +161,7 @@ def deliver(sides: tuple[Side, Side], number: int) -> None:
 
 
 ACTIONS: dict[str, Callable[[Side], None]] = {
-    "anew": lambda side: side.begin_anew(),
+    "new session": lambda side: side.new_session(),
     "restart": lambda side: side.restart(),
     "send": lambda side: side.send(),
     "say": lambda side: side.say(),
@@ -186,7 +188,7 @@ def test_nothing_is_delivered_twice_between_living_nodes(steps: list[tuple[str, 
 @settings(max_examples=133)
 @given(STEPS)
 def test_no_answer_to_a_new_process_is_lost_with_a_session_of_its_predecessor(steps: list[tuple[str, int]]) -> None:
-    for side in run([step for step in steps if step[0] != "anew"], restarts=True):
+    for side in run([step for step in steps if step[0] != "new session"], restarts=True):
         assert side.lost_answers == 0
 
 
@@ -210,10 +212,10 @@ def test_ablation_without_the_rule_of_newborns_an_answer_is_lost(monkeypatch: py
 
 
 def test_ablation_without_reset_a_restarted_peer_is_never_reached(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The receiver's predecessor had records; without the rule its peer would go on at a number nobody expects."""
+    """The receiver's predecessor had records; without the rule its peer would continue at a number nobody expects."""
     steps = [("say", 1), ("deliver", 1), ("send", 0), ("deliver", 0), ("say", 1), ("deliver", 1), ("restart", 1)]
     a, b = run(steps, restarts=True)
     assert b.received == a.sent
-    monkeypatch.setattr(Side, "begin_anew", lambda self: None)
+    monkeypatch.setattr(Side, "new_session", lambda self: None)
     a, b = run(steps, restarts=True)
     assert b.received != a.sent

@@ -1,4 +1,6 @@
-"""The notes of docs/spec/03-data-plane.md, section 11: made and read as the page says; anything else is refused."""
+"""The control messages of docs/spec/03-data-plane.md, section 11: made and read as the page says; anything else is
+refused.
+"""
 
 from __future__ import annotations
 
@@ -13,25 +15,25 @@ from tests.support.wire.vectors import accepted
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.protocol.frames import ControlMessage, decode_control, encode_control
 
-NOTES = accepted("03-data-plane", of="node note")
+CONTROLS = accepted("03-data-plane", of="node note")
 
 
 def test_there_is_a_vector_of_each_kind() -> None:
-    assert {meaning[0] for _, meaning in NOTES.values()} == set(range(len(ControlMessage.__args__)))
+    assert {meaning[0] for _, meaning in CONTROLS.values()} == set(range(len(ControlMessage.__args__)))
 
 
-@pytest.mark.parametrize("name", NOTES)
-def test_a_note_is_what_the_page_says(name: str) -> None:
-    data, meaning = NOTES[name]
+@pytest.mark.parametrize("name", CONTROLS)
+def test_a_control_message_is_what_the_page_says(name: str) -> None:
+    data, meaning = CONTROLS[name]
     assert msgpack.unpackb(data) == meaning
-    note = decode_control(data)
-    assert type(note).__struct_config__.tag == meaning[0]
+    control = decode_control(data)
+    assert type(control).__struct_config__.tag == meaning[0]
     if name == "doing, of a node that tells no problems":  # only earlier versions write it
-        assert note.problems is None
+        assert control.problems is None
     elif name.endswith("of an earlier version"):
-        assert note.count == 0
+        assert control.count == 0
     else:
-        assert encode_control(note) == data
+        assert encode_control(control) == data
 
 
 def test_what_a_later_node_may_add_is_ignored() -> None:
@@ -72,7 +74,7 @@ def test_anything_else_is_refused(wrong: Any) -> None:
 @given(st.binary(max_size=60))
 def test_no_bytes_raise_anything_else(data: bytes) -> None:
     try:
-        note = decode_control(data)
+        control = decode_control(data)
     except ProtocolViolation:
         return
-    assert decode_control(encode_control(note)) == note
+    assert decode_control(encode_control(control)) == control

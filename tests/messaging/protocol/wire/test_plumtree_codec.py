@@ -23,18 +23,18 @@ from zmesh.messaging.protocol.plumtree import (
 from zmesh.messaging.protocol.plumtree_codec import LeaveTree, decode_tree, encode_tree
 
 NUMBERS = st.integers(0, (1 << 63) - 1)
-PLACES = st.integers(1, (1 << 63) - 1)
+POSITIONS = st.integers(1, (1 << 63) - 1)
 HOPS = st.integers(0, 1000)
 NAMES = st.from_regex(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", fullmatch=True)
 MESSAGES = st.one_of(
     st.builds(
         Positions,
         st.sampled_from(PositionsKind),
-        st.lists(st.builds(OriginPosition, NAMES, NUMBERS, PLACES, HOPS), max_size=5).map(tuple),
+        st.lists(st.builds(OriginPosition, NAMES, NUMBERS, POSITIONS, HOPS), max_size=5).map(tuple),
     ),
-    st.builds(Graft, NAMES, NUMBERS, PLACES),
+    st.builds(Graft, NAMES, NUMBERS, POSITIONS),
     st.builds(Prune, NAMES, NUMBERS),
-    st.builds(Gone, NAMES, NUMBERS, PLACES),
+    st.builds(Gone, NAMES, NUMBERS, POSITIONS),
     st.just(LeaveTree()),
 )
 

@@ -66,7 +66,7 @@ def _lists(value: Any) -> Any:
 
 
 def _padded(frame: list[Any]) -> list[Any]:
-    """A run's columns may be left out from the end; the typed codec shows them as None."""
+    """A record group's columns may be left out from the end; the typed codec shows them as None."""
     return [*frame[:8], [run + [None] * (11 - len(run)) for run in frame[8]], *frame[9:]]
 
 
@@ -139,7 +139,7 @@ def test_a_retained_part_is_its_name_and_a_page() -> None:
     assert encode_retained(b"glab\0", page) == data
 
 
-def test_parcels_are_read_and_made_as_the_page_says() -> None:
+def test_unicast_messages_are_read_and_made_as_the_page_says() -> None:
     for data, meaning in accepted("05-broadcast", of="parcel").values():
         assert msgpack.packb(meaning) == data == encode(decode_unicast(data))
     for data, reason in refused("05-broadcast", of="parcel").values():

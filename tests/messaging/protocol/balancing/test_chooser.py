@@ -33,7 +33,7 @@ def chooser(seed: int = 1) -> Chooser[Target]:
     return Chooser(random.Random(seed))
 
 
-def test_each_in_its_turn() -> None:
+def test_each_is_chosen_round_robin() -> None:
     three, one = targets(3), chooser()
     assert [one.choose(three, Choice.ROUND_ROBIN).agent_id for _ in range(7)] == [0, 1, 2, 0, 1, 2, 0]
 
@@ -55,7 +55,7 @@ def test_least_outstanding_has_the_least_whatever_was_chosen_before(outstanding:
     assert one.choose(some, Choice.LEAST_OUTSTANDING).outstanding == min(outstanding)
 
 
-def test_least_outstanding_takes_turns_among_equals() -> None:
+def test_least_outstanding_rotates_among_equals() -> None:
     four, one = targets(4), chooser()
     assert {one.choose(four, Choice.LEAST_OUTSTANDING).agent_id for _ in range(4)} == {0, 1, 2, 3}
 
@@ -99,7 +99,7 @@ def test_one_candidate_is_the_choice_of_every_strategy() -> None:
 
 @given(st.lists(st.integers(1, 100), min_size=1, max_size=12), st.integers(1, 400))
 def test_weights_are_kept_to_at_every_moment(weights: list[int], turns: int) -> None:
-    """Never more than a few away from the share that is due, however long it goes on."""
+    """Never more than a few away from the share that is due, however long it continues."""
     some, one = targets(len(weights), weights), chooser()
     counts = Counter(one.choose(some, Choice.WEIGHTED).agent_id for _ in range(turns))
     for number, weight in enumerate(weights):
@@ -178,6 +178,6 @@ def test_the_session_unused_for_longest_is_forgotten() -> None:
     ("distances", "expected"),
     [([3, 0, 2, 0], {1, 3}), ([3, 1, 2], {1}), ([3, 2, 2], {1, 2}), ([3, 3], {0, 1})],
 )
-def test_the_nearest_take_turns(distances: list[int], expected: set[int]) -> None:
+def test_the_nearest_are_chosen_round_robin(distances: list[int], expected: set[int]) -> None:
     some, one = targets(len(distances), distances=distances), chooser()
     assert {one.choose(some, Choice.NEAREST).agent_id for _ in range(8)} == expected

@@ -1,4 +1,4 @@
-"""Messages for agents are let in, wait for the record of their sender's node, or are refused."""
+"""Messages for agents are admitted, wait for the record of their sender's node, or are refused."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ SHARE = 10
 
 
 class Bench:
-    """The node ``here`` with agent 1. What comes from the node ``hub`` is judged, and the test moves the clock."""
+    """The node ``here`` with agent 1. What comes from the node ``hub`` is checked, and the test moves the clock."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -88,7 +88,7 @@ class Bench:
         )
         return await held
 
-    async def reviewed(self) -> None:
+    async def rechecked(self) -> None:
         """Let the gate look at what waits. It does so at no other time."""
         seen = asyncio.Event()
         self.runtime.timers.add(lambda now: seen.set() or now)
@@ -113,7 +113,7 @@ def test_messages_of_a_new_agent_wait_for_the_record_that_tells_of_it_and_keep_t
         assert [await bench.receive(number, b"%d" % number) for number in (1, 2)] == [1, 1]
         bench.tell("hub", AgentRecord(5, ("plan",)))
         assert await bench.receive(3, b"3") == 1  # behind those that wait
-        await bench.reviewed()
+        await bench.rechecked()
         assert bench.heard == [b"1", b"2", b"3"]
         assert bench.credit == 3 * SHARE
         assert await bench.receive(4, b"4") == 0
@@ -137,7 +137,7 @@ def test_what_a_requester_says_of_a_request_that_waits_comes_after_the_request()
         assert await bench.receive(3, b"", from_agent=6, kind=Kind.CREDIT) == 0  # of another requester
         bench.tell("old")
         bench.tell("hub", AgentRecord(5))
-        await bench.reviewed()
+        await bench.rechecked()
         assert bench.heard == [b"credit", b"stream", b"credit"]
         assert bench.credit == 2 * SHARE
 
@@ -149,7 +149,7 @@ def test_what_no_record_explains_in_time_is_refused_and_its_sender_told() -> Non
         bench.access.install(POLICY)
         assert await bench.receive(1, b"1") == 1
         bench.now = UNKNOWN_S
-        await bench.reviewed()
+        await bench.rechecked()
         assert (bench.heard, bench.credit) == ([], SHARE)
         assert isinstance(bench.told[0], RefusalReport)
         assert (bench.told[0].number, bench.told[0].outcome) == (1, "refused")
@@ -174,7 +174,7 @@ def test_a_message_that_waits_is_not_called_handled() -> None:
         assert told == []
         assert "held until this node knows the agent" in status.location_of(bench.outbox.origin, 1)
         bench.tell("hub", AgentRecord(5, ("plan",)), AgentRecord(6))
-        await bench.reviewed()
+        await bench.rechecked()
         assert sorted(told) == [(1, "handled"), (2, "refused")]
         assert status.location_of(bench.outbox.origin, 1) == ""
 
@@ -202,7 +202,7 @@ def test_a_node_that_speaks_for_anothers_agent_is_not_heard_with_or_without_a_po
         assert await bench.receive(1, b"false") == 1
         assert await bench.receive(1, b"its own", from_agent=6) == 0
         bench.now = UNKNOWN_S
-        await bench.reviewed()
+        await bench.rechecked()
         assert bench.heard == [b"its own"]
         assert bench.access.impostors == {("hub", 5): 1}
 
@@ -214,7 +214,7 @@ def test_an_agent_that_has_moved_is_heard_once_its_old_node_has_said_so() -> Non
         bench.tell("phone", AgentRecord(5))
         assert await bench.receive(1, b"from its new node") == 1
         bench.tell("phone")
-        await bench.reviewed()
+        await bench.rechecked()
         assert bench.heard == [b"from its new node"]
 
     run(steps)
@@ -234,7 +234,7 @@ def queued(group):
         ([b"jobs", b"alarms"], []),  # which must be sealed
     ],
 )
-def test_messages_of_a_queue_are_judged_by_all_their_groups_even_between_admitted_agents(groups, heard):
+def test_messages_of_a_queue_are_checked_by_all_their_groups_even_between_admitted_agents(groups, heard):
     async def steps(bench):
         bench.access.install(POLICY)
         bench.tell("hub", AgentRecord(5, ("plan",)))
@@ -251,16 +251,16 @@ def test_messages_of_a_queue_wait_for_the_record_of_their_publisher():
         bench.access.install(POLICY)
         assert await bench.receive(1, queued(b"jobs"), queued(b"jobs"), kind=Kind.QUEUED) == 2
         bench.now = UNKNOWN_S - 0.01
-        await bench.reviewed()
+        await bench.rechecked()
         assert (bench.heard, bench.told, bench.credit) == ([], [], 0)
         bench.tell("hub", AgentRecord(5, ("plan",)))
-        await bench.reviewed()
+        await bench.rechecked()
         assert (bench.heard, bench.credit) == ([b"for jobs"] * 2, 2 * SHARE)
 
     run(steps)
 
 
-def test_each_refused_message_of_a_run_is_counted():
+def test_each_refused_message_of_a_record_group_is_counted():
     async def steps(bench):
         bench.access.install(POLICY)
         bench.tell("hub", AgentRecord(5))
@@ -288,7 +288,7 @@ def test_a_node_without_its_audit_log_says_so_and_calls_nobody_an_impostor():
         bench.access.set_audit_state(is_written=False)
         assert await bench.receive(1, b"", kind=Kind.REQUEST) == 1
         bench.now = UNKNOWN_S
-        await bench.reviewed()
+        await bench.rechecked()
         assert "cannot write its audit log" in bench.told[0][1][1]
         assert (bench.heard, bench.access.impostors) == ([], {})
 

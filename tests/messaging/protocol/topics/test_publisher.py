@@ -156,7 +156,7 @@ def test_a_slow_subscriber_is_reminded_and_in_the_end_not_waited_for(publisher: 
     ]
 
 
-def test_progress_starts_the_time_anew(publisher: TopicPublisher) -> None:
+def test_progress_restarts_the_timer(publisher: TopicPublisher) -> None:
     publisher.subscribe(0.0, "a")
     publish(publisher, 3)
     told(publisher, 4.0)
@@ -294,7 +294,7 @@ def test_enlisting_a_subscriber_keeps_its_position(publisher: TopicPublisher) ->
     assert publisher.published(0.0, 1, b"frame") == (), "it listens"
 
 
-def test_a_topic_that_was_forgotten_goes_on_where_it_ended(publisher: TopicPublisher) -> None:
+def test_a_topic_that_was_forgotten_continues_where_it_ended(publisher: TopicPublisher) -> None:
     publisher.enlist(0.0, "a")
     assert not publisher.is_settled, "its subscription to the name has not come"
     publisher.subscribe(0.0, "a")

@@ -30,20 +30,20 @@ class One:
 class Sender:
     """Sends as fast as it may, over a link that delays what is said in both directions."""
 
-    paced: FullMailbox[One] | None = None
+    full_mailbox: FullMailbox[One] | None = None
     under_way: int = 0
     updates: deque[SenderAllowance[int]] = field(default_factory=deque)
     sent: int = 0
     waits: One | None = None
 
     def hear(self) -> None:
-        pace = self.updates.popleft()
-        if pace.allowance is None:
-            self._go(self.paced.free() if self.paced else [])
-            self.paced = None
+        update = self.updates.popleft()
+        if update.allowance is None:
+            self._go(self.full_mailbox.free() if self.full_mailbox else [])
+            self.full_mailbox = None
         else:
-            self.paced = self.paced or FullMailbox()
-            self._go(self.paced.update_allowance(pace.priority, pace.allowance))
+            self.full_mailbox = self.full_mailbox or FullMailbox()
+            self._go(self.full_mailbox.update_allowance(update.priority, update.allowance))
 
     def _go(self, gone: list[One]) -> None:
         for one in gone:
@@ -58,11 +58,11 @@ class Sender:
     def send(self) -> None:
         if self.waits is not None or self.under_way >= WINDOW:
             return
-        if self.paced is None or self.paced.may_send(1):
+        if self.full_mailbox is None or self.full_mailbox.may_send(1):
             self._send()
         else:
             self.waits = One()
-            self.paced.wait(1, self.waits)
+            self.full_mailbox.wait(1, self.waits)
 
 
 class World:
@@ -73,9 +73,9 @@ class World:
         self.most = 0
         self.handled = 0
 
-    def tell(self, paces: list[SenderAllowance[int]]) -> None:
-        for pace in paces:
-            self.senders[pace.source].updates.append(pace)
+    def tell(self, allowances: list[SenderAllowance[int]]) -> None:
+        for update in allowances:
+            self.senders[update.source].updates.append(update)
 
     def step(self, handles: float) -> None:
         number = self.random.randrange(len(self.senders))
@@ -124,7 +124,7 @@ def test_while_its_senders_have_something_it_holds_no_more_than_its_limit(seed: 
 @pytest.mark.slow
 @settings(max_examples=40)
 @given(SEEDS, st.integers(1, 8))
-def test_whoever_was_held_goes_on_and_all_get_their_share(seed: int, senders: int) -> None:
+def test_whoever_was_held_continues_and_all_get_their_share(seed: int, senders: int) -> None:
     world = World(senders, seed)
     for _ in range(2000):
         world.step(0.05)
@@ -144,7 +144,7 @@ def bound_broken(world: World) -> bool:
 
 def runs_dry(world: World) -> bool:
     """Whether handlers often wait though senders that are held have something for them."""
-    return dry_turns(world) > 100
+    return dry_rounds(world) > 100
 
 
 def _takes_all(
@@ -163,7 +163,7 @@ def _never(*_arguments: object) -> list[SenderAllowance[int]]:
     ("rule", "without", "notices"),
     [
         pytest.param("arrived", _takes_all, bound_broken, id="hold"),
-        pytest.param("allot_room", _never, runs_dry, id="go on at the half"),
+        pytest.param("allot_room", _never, runs_dry, id="release at the half"),
     ],
 )
 def test_each_rule_is_needed(
@@ -174,7 +174,7 @@ def test_each_rule_is_needed(
     assert notices(World(3, 1))
 
 
-def dry_turns(world: World) -> int:
+def dry_rounds(world: World) -> int:
     """How often the mailbox is empty while a sender is held back."""
     dry = 0
     for _ in range(3000):
@@ -219,32 +219,32 @@ def test_an_emptied_mailbox_allows_only_as_many_messages_as_it_has_room_for() ->
 
 
 def test_who_passes_a_hold_and_who_takes_the_place_of_one_that_has_gone() -> None:
-    paced: FullMailbox[One] = FullMailbox()
-    assert paced.update_allowance(1, 1) == []
-    assert paced.may_send(3)
-    assert paced.may_send(1)
-    assert not paced.may_send(1)
+    full_mailbox: FullMailbox[One] = FullMailbox()
+    assert full_mailbox.update_allowance(1, 1) == []
+    assert full_mailbox.may_send(3)
+    assert full_mailbox.may_send(1)
+    assert not full_mailbox.may_send(1)
     first, gone, urgent, last = (One() for _ in range(4))
     for priority, one in ((1, first), (1, gone), (2, urgent), (1, last)):
-        paced.wait(priority, one)
+        full_mailbox.wait(priority, one)
     gone.over = True
-    assert paced.update_allowance(3, 1) == [urgent]
-    assert paced.give_back() == [first]
-    assert paced.update_allowance(1, 1) == [last]
-    assert paced.free() == []
+    assert full_mailbox.update_allowance(3, 1) == [urgent]
+    assert full_mailbox.give_back() == [first]
+    assert full_mailbox.update_allowance(1, 1) == [last]
+    assert full_mailbox.free() == []
 
 
 def test_who_is_held_is_told_more_where_its_messages_do_not_wait() -> None:
     pressure: MailboxBackpressure[str] = MailboxBackpressure(4, BIG)
     for _ in range(4):
         pressure.arrived("a", 1, 1)
-    updates = [pace for _ in range(4) for pace in pressure.departed(1, 1)]
-    left = sum(pace.allowance or 0 for pace in updates)
+    updates = [update for _ in range(4) for update in pressure.departed(1, 1)]
+    left = sum(update.allowance or 0 for update in updates)
     assert pressure.is_held("a")
     for _ in range(20):
         assert left > 0, "it would wait for ever"
         left -= 1
-        for pace in pressure.passed("a", 1):
-            left = 1000 if pace.allowance is None else left + pace.allowance
+        for update in pressure.passed("a", 1):
+            left = 1000 if update.allowance is None else left + update.allowance
     assert pressure.passed("b", 1) == []
     assert pressure.queued == 0

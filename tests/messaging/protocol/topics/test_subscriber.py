@@ -72,14 +72,14 @@ def test_a_frame_received_twice_is_dropped(started: TopicSubscriber[str]) -> Non
     assert started.expected == 2
 
 
-def test_only_so_many_frames_are_parked(started: TopicSubscriber[str]) -> None:
+def test_only_so_many_frames_are_buffered(started: TopicSubscriber[str]) -> None:
     for first in range(3, 3 + MAX_BUFFERED_FRAMES + 5):
         started.receive(1.0, first, 1, 1, str(first))
     assert len(started.receive(1.0, 2, 1, 1, "two")) == 1 + MAX_BUFFERED_FRAMES
     assert started.expected == 3 + MAX_BUFFERED_FRAMES
 
 
-def test_only_a_window_and_one_frame_are_parked(started: TopicSubscriber[str]) -> None:
+def test_only_a_window_and_one_frame_are_buffered(started: TopicSubscriber[str]) -> None:
     for first in range(3, 9):
         started.receive(1.0, first, 1, WINDOW // 3, str(first))
     assert [effect for effect in started.receive(1.0, 2, 1, 1, "two") if isinstance(effect, Deliver)] == [
@@ -89,14 +89,14 @@ def test_only_a_window_and_one_frame_are_parked(started: TopicSubscriber[str]) -
     assert started.receive(1.0, 7, 1, 1, "7") == [Deliver("7"), Deliver("8")]
 
 
-def test_a_frame_parked_twice_counts_once(started: TopicSubscriber[str]) -> None:
+def test_a_frame_buffered_twice_counts_once(started: TopicSubscriber[str]) -> None:
     for _ in range(5):
         started.receive(1.0, 3, 1, WINDOW // 2, "three")
     started.receive(1.0, 4, 1, WINDOW // 2, "four")
     assert len(started.receive(1.0, 2, 1, 1, "two")) == 3
 
 
-def test_a_parked_frame_that_overlaps_is_dropped(started: TopicSubscriber[str]) -> None:
+def test_a_buffered_frame_that_overlaps_is_dropped(started: TopicSubscriber[str]) -> None:
     started.receive(1.0, 4, 1, 1, "inside")
     assert started.receive(1.0, 2, 5, 1, "two to six") == [Deliver("two to six")]
     assert started.expected == 7
@@ -133,7 +133,7 @@ def test_messages_that_are_gone_are_counted(started: TopicSubscriber[str]) -> No
     assert started.expected == 6
 
 
-def test_parked_frames_are_not_lost(started: TopicSubscriber[str]) -> None:
+def test_buffered_frames_are_not_lost(started: TopicSubscriber[str]) -> None:
     started.receive(1.0, 4, 2, 1, "four")
     started.receive(1.0, 8, 1, 1, "eight")
     started.receive(1.0, 10, 1, 1, "ten")
@@ -142,7 +142,7 @@ def test_parked_frames_are_not_lost(started: TopicSubscriber[str]) -> None:
     assert started.receive_gone(1.0, 10) == [Lost(1), Deliver("ten")]
 
 
-def test_a_gone_note_about_received_messages_changes_nothing(started: TopicSubscriber[str]) -> None:
+def test_a_gone_control_message_about_received_messages_changes_nothing(started: TopicSubscriber[str]) -> None:
     assert started.receive_gone(1.0, 2) == []
     assert started.expected == 2
 
@@ -197,7 +197,7 @@ def test_a_repair_is_asked_for_even_while_handlers_hold_half_of_the_window(start
     assert started.handle_timeout(10.05) == [ReportPosition(2, repair=True)]
 
 
-def test_beyond_two_windows_in_hand_nothing_is_taken(started: TopicSubscriber[str]) -> None:
+def test_beyond_two_windows_in_flight_nothing_is_taken(started: TopicSubscriber[str]) -> None:
     started.held_bytes = 2 * WINDOW
     assert started.receive(2.0, 2, 1, 1, "two") == []
     assert started.next_deadline() is None, "and nothing is asked for"

@@ -1,4 +1,4 @@
-"""A mailbox gives back what its messages hold, credit or parked bytes, and loses none unsaid."""
+"""A mailbox gives back what its messages hold, credit or buffered bytes, and loses none unsaid."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Keeper:
 
 
 class Bench:
-    """One mailbox, two who send to it, and handlers that wait until the test lets them go on."""
+    """One mailbox, two who send to it, and handlers that wait until the test releases them."""
 
     def __init__(self, overflow: Overflow, *, is_read: bool, limit: int = 4, concurrency: int = 2) -> None:
         self.now, self.is_read = 0.0, is_read
@@ -123,10 +123,10 @@ class Bench:
         self.now += 0.6
 
     def check(self) -> None:
-        parked = sum(self.buffered_bytes.by_window.values())
+        buffered = sum(self.buffered_bytes.by_window.values())
         assert all(credit_window.held >= 0 for _, credit_window in self.sources)
         held = sum(credit_window.held for _, credit_window in self.sources)
-        assert held + parked == 100 * (self.mailbox.queued + self.mailbox.running)
+        assert held + buffered == 100 * (self.mailbox.queued + self.mailbox.running)
         assert all(batch.left for batch in self.mailbox.backlog), "nothing empty waits"
         lost = self.statistics.lost_overflow + self.statistics.lost_expired
         assert self.sent == self.handled + lost + self.mailbox.queued + self.mailbox.running
@@ -172,13 +172,13 @@ def test_all_that_messages_hold_is_given_back_and_none_is_lost_unsaid(
     asyncio.run(run(steps, overflow, is_read=is_read))
 
 
-def test_what_is_in_hand_when_senders_begin_to_be_held_gives_its_credit_back() -> None:
+def test_what_is_in_flight_when_senders_begin_to_be_held_gives_its_credit_back() -> None:
     async def steps() -> None:
         async with Bench(Overflow.BLOCK, is_read=False, concurrency=1) as bench:
             await bench.deliver(0, [WAITS] * 3)
             await bench.deliver(
                 0, [WAITS] * 9
-            )  # these are parked, with the two before them, and not with the one in hand
+            )  # these are buffered, with the two before them, and not with the one in flight
             bench.check()
             assert bench.sources[0][1].held == 100
             assert sum(bench.buffered_bytes.by_window.values()) == 1100

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.support.wire.sent import post_as_sent
+from tests.support.wire.sent import batch_as_sent
 from tests.support.wire.vectors import accepted
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.protocol.frames import (
@@ -56,23 +56,23 @@ def test_vectors(name: str) -> None:
     assert msgpack.unpackb(data) == meaning
     assert msgpack.packb(meaning) == data
     said = DECODERS[name](data)
-    said = post_as_sent(said) if isinstance(said, DurableBatch) else said
+    said = batch_as_sent(said) if isinstance(said, DurableBatch) else said
     assert msgpack.unpackb(msgpack.packb(msgspec.to_builtins(said, builtin_types=(bytes,)))) == meaning
     assert encode_durable(said) == data
 
 
 @given(st.lists(MESSAGES, min_size=1, max_size=5))
-def test_every_post_comes_back(messages: list[DurableRecord]) -> None:
-    post = DurableBatch(JOURNAL, messages)
-    assert post_as_sent(decode_durable_batch(encode_durable(post))) == post
+def test_every_batch_comes_back(messages: list[DurableRecord]) -> None:
+    batch = DurableBatch(JOURNAL, messages)
+    assert batch_as_sent(decode_durable_batch(encode_durable(batch))) == batch
 
 
 @given(STREAMS, STREAMS, st.lists(st.builds(DurableOutcome, AGENTS, st.integers(0, 3), NUMBERS, st.just("handled"))))
-def test_every_note_comes_back(
+def test_every_control_message_comes_back(
     kept: list[SequencePosition], gaps: list[SequencePosition], handled: list[DurableOutcome]
 ) -> None:
-    note = DurableBatchAck(JOURNAL, kept, gaps, handled)
-    assert decode_durable_ack(encode_durable(note)) == note
+    ack = DurableBatchAck(JOURNAL, kept, gaps, handled)
+    assert decode_durable_ack(encode_durable(ack)) == ack
 
 
 @pytest.mark.parametrize(

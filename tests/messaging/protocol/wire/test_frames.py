@@ -58,7 +58,7 @@ def runs(draw: st.DrawFn) -> RecordGroup:
     )
 
 
-NOTES = st.builds(
+CONTROLS = st.builds(
     TopicControl,
     st.sampled_from(TopicControlKind),
     st.binary(min_size=2, max_size=GROUP_NAME_BYTES + 2),
@@ -81,7 +81,7 @@ def frames(draw: st.DrawFn) -> Frame:
         draw(TIMES),
         flags,
         carried,
-        draw(st.none() | st.lists(NOTES, max_size=3)),
+        draw(st.none() | st.lists(CONTROLS, max_size=3)),
         draw(st.none() | st.lists(st.binary(max_size=40), max_size=3)),
     )
 
@@ -114,7 +114,7 @@ def plain_run(*payloads: bytes, part: tuple[int, int] | None = None) -> RecordGr
     return RecordGroup(Kind.MESSAGE, 9, 7, 1, 1, 0, list(payloads), part=part)
 
 
-def test_a_run_is_as_long_as_its_payloads_and_an_attachment_counts_one() -> None:
+def test_a_record_group_is_as_long_as_its_payloads_and_an_attachment_counts_one() -> None:
     assert record_count(plain_run(b"a", b"", b"b")) == 3
     assert record_count(plain_run(part=(10, 0))) == 1
 
@@ -149,7 +149,7 @@ def test_a_part_lies_inside_its_message(part: tuple[int, int]) -> None:
 
 
 @pytest.mark.parametrize("topic", [b"", b"*", bytes(GROUP_NAME_BYTES + 3)])
-def test_a_note_names_a_topic_that_can_be(topic: bytes) -> None:
+def test_a_control_message_names_a_topic_that_can_be(topic: bytes) -> None:
     frame = Frame(1, 10, 11, 0, 1, 1000, 0, 0, [], [TopicControl(TopicControlKind.TAIL, topic, 1, 1)])
     with pytest.raises(ProtocolViolation):
         decode_frame(encode(frame))

@@ -42,7 +42,7 @@ def test_every_record_is_delivered_once_or_counted_as_lost(seed: int) -> None:
 
 
 class KnowsOnlySubscriptions(TopicPublisher):
-    """Believes a note of leaving that came late."""
+    """Believes a control message of leaving that came late."""
 
     def receive_position(self, now: float, node_id: str, position: int) -> None:
         if node_id in self.subscribers:
@@ -73,7 +73,7 @@ class WaitsForEver(TopicPublisher):
 
 
 class CountsSilenceAsLag(TopicPublisher):
-    """Does not start a subscriber's time anew when it had everything."""
+    """Does not restart a subscriber's timer when it had everything."""
 
     def published(self, now: float, count: int, data: bytes) -> tuple[PublisherEffect, ...]:
         before = {name: subscriber.progress_at for name, subscriber in self.subscribers.items()}

@@ -1,4 +1,4 @@
-"""Messages with the same options share a route and a run, and each still is what it would be alone."""
+"""Messages with the same options share a route and a record group, and each still is what it would be alone."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ async def seven_and_nine(
 async def test_each_message_has_its_own_options_whatever_the_one_before_had(mesh: SimulatedMesh, to: Any) -> None:
     got: list[AgentMessage] = []
     _, _, seven = await seven_and_nine(mesh, got.append)
-    terms = list(product((NORMAL, HIGH), (0, 60_000), (MessageType.COMMAND, MessageType.HEARTBEAT)))
-    sent = [each for before, after in product(terms, terms) for each in (before, after)]
+    variants = list(product((NORMAL, HIGH), (0, 60_000), (MessageType.COMMAND, MessageType.HEARTBEAT)))
+    sent = [each for before, after in product(variants, variants) for each in (before, after)]
     ids = []
     for priority, ttl_ms, kind in sent:
         ids.append((await seven.send(to, priority=priority, ttl_ms=ttl_ms, message_type=kind)).message_id)
@@ -50,7 +50,7 @@ async def test_a_burst_with_options_needs_few_runs(mesh: SimulatedMesh, to: Any,
     before = a.statistics().bytes_sent
     receipts = [await seven.send(to, **options) for _ in range(300)]
     await receipts[-1].delivered()
-    assert a.statistics().bytes_sent - before < 300 * 4  # an empty payload has 2 bytes, and a run 12
+    assert a.statistics().bytes_sent - before < 300 * 4  # an empty payload has 2 bytes, and a record group 12
 
 
 @DESTINATIONS
@@ -101,7 +101,7 @@ async def test_messages_with_their_own_ids_keep_them_among_others(mesh: Simulate
 
 
 @simulated
-async def test_each_lost_message_of_a_run_is_listed_by_its_own_id(mesh: SimulatedMesh) -> None:
+async def test_each_lost_message_of_a_record_group_is_listed_by_its_own_id(mesh: SimulatedMesh) -> None:
     a, b, _ = await seven_and_nine(mesh, None)
     ids = [f"order {number}" for number in range(4)]
     for message_id in ids:
@@ -128,7 +128,7 @@ async def test_long_ids_and_headers_count_towards_the_size_of_a_frame(mesh: Simu
 
 @DESTINATIONS
 @simulated
-async def test_messages_for_a_full_mailbox_wait_and_share_runs(mesh: SimulatedMesh, to: Any) -> None:
+async def test_messages_for_a_full_mailbox_wait_and_share_record_groups(mesh: SimulatedMesh, to: Any) -> None:
     got: list[int] = []
 
     async def slowly(message: AgentMessage) -> None:
@@ -144,4 +144,4 @@ async def test_messages_for_a_full_mailbox_wait_and_share_runs(mesh: SimulatedMe
         assert number - len(got) <= 150
     await receipt.handled()
     assert got == list(range(330))
-    assert a.statistics().bytes_sent - before < 180 * 10  # a run for each would need 18 bytes
+    assert a.statistics().bytes_sent - before < 180 * 10  # a record group for each would need 18 bytes

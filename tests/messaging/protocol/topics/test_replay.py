@@ -72,7 +72,7 @@ def test_the_last_of_all_are_asked_for_by_their_count() -> None:
     assert [r.number for r in records.last_records(4)] == [7, 8, 9, 10]
 
 
-def test_a_page_ends_before_it_is_too_large_and_the_next_goes_on_there() -> None:
+def test_a_page_ends_before_it_is_too_large_and_the_next_continues_there() -> None:
     records = RetainedStore(100, 4 * MIB, 1)
     for number in range(1, 6):
         records.add(record(number, size=PAGE_BYTES // 2))
@@ -83,43 +83,43 @@ def test_a_page_ends_before_it_is_too_large_and_the_next_goes_on_there() -> None
     assert numbers(records.page_from(6, 7)) == [6], "one that is larger than a page has one to itself"
 
 
-# -- one recall --------------------------------------------------------------------------------------------------------
+# -- one replay --------------------------------------------------------------------------------------------------------
 
 
 def test_it_asks_at_once_and_again_later_each_time_and_gives_up() -> None:
-    recall = ReplayMachine(5)
-    assert recall.handle_timeout(0.0) is None
-    assert recall.next_deadline() is None
-    recall.begin(0.0, 9)
+    replay = ReplayMachine(5)
+    assert replay.handle_timeout(0.0) is None
+    assert replay.next_deadline() is None
+    replay.begin(0.0, 9)
     asked = []
-    while (at := recall.next_deadline()) is not None and not recall.is_done:
-        if recall.handle_timeout(at) == ReplayRequest(5, 0):
+    while (at := replay.next_deadline()) is not None and not replay.is_done:
+        if replay.handle_timeout(at) == ReplayRequest(5, 0):
             asked.append(at)
     assert asked == [0.0, 0.5, 1.5, 3.5, 5.5, 7.5, 9.5]
-    assert (recall.is_done, recall.has_failed) == (True, True)
+    assert (replay.is_done, replay.has_failed) == (True, True)
     assert at >= GIVE_UP_S
 
 
 def test_nothing_is_asked_for_where_live_ones_begin_with_the_first() -> None:
-    recall = ReplayMachine(5)
-    recall.begin(0.0, 1)
-    assert (recall.is_done, recall.has_failed, recall.next_deadline()) == (True, False, None)
+    replay = ReplayMachine(5)
+    replay.begin(0.0, 1)
+    assert (replay.is_done, replay.has_failed, replay.next_deadline()) == (True, False, None)
 
 
-def test_a_page_is_taken_once_and_only_in_its_turn() -> None:
-    recall = ReplayMachine(5)
-    recall.begin(0.0, 9)
-    assert recall.receive(0.0, 7, ReplayPage(1, 9, [record(1)])) == (), "of another's asking"
-    assert recall.receive(0.0, 0, ReplayPage(1, 9, [record(1)])) == (), "nobody has said where to begin"
-    assert recall.receive(0.0, 5, ReplayPage(2, 5, [record(2), record(4)])) == [record(2), record(4)]
-    assert recall.receive(0.0, 5, ReplayPage(2, 5, [record(2), record(4)])) == ()
-    assert recall.receive(0.0, 0, ReplayPage(6, 9, [record(6)])) == ()
-    assert recall.handle_timeout(0.0) == ReplayRequest(0, 5)
-    assert recall.receive(0.0, 0, ReplayPage(5, 12, [record(8), record(9), record(11)])) == [record(8)], (
+def test_a_page_is_taken_once_and_only_in_order() -> None:
+    replay = ReplayMachine(5)
+    replay.begin(0.0, 9)
+    assert replay.receive(0.0, 7, ReplayPage(1, 9, [record(1)])) == (), "of another's asking"
+    assert replay.receive(0.0, 0, ReplayPage(1, 9, [record(1)])) == (), "nobody has said where to begin"
+    assert replay.receive(0.0, 5, ReplayPage(2, 5, [record(2), record(4)])) == [record(2), record(4)]
+    assert replay.receive(0.0, 5, ReplayPage(2, 5, [record(2), record(4)])) == ()
+    assert replay.receive(0.0, 0, ReplayPage(6, 9, [record(6)])) == ()
+    assert replay.handle_timeout(0.0) == ReplayRequest(0, 5)
+    assert replay.receive(0.0, 0, ReplayPage(5, 12, [record(8), record(9), record(11)])) == [record(8)], (
         "9 and 11 come live"
     )
-    assert recall.is_done
-    assert not recall.has_failed
+    assert replay.is_done
+    assert not replay.has_failed
 
 
 def test_it_says_up_to_where_all_was_published_before_the_answer() -> None:
@@ -130,26 +130,26 @@ def test_it_says_up_to_where_all_was_published_before_the_answer() -> None:
     }
     told = {}
     for what, page in first.items():
-        recall = ReplayMachine(5)
-        recall.begin(0.0, 9)
-        recall.receive(0.0, 5, page)
-        recall.receive(0.0, 0, ReplayPage(5, 14, [record(13)]))
-        told[what] = (recall.is_done, recall.retained_until)
+        replay = ReplayMachine(5)
+        replay.begin(0.0, 9)
+        replay.receive(0.0, 5, page)
+        replay.receive(0.0, 0, ReplayPage(5, 14, [record(13)]))
+        told[what] = (replay.is_done, replay.retained_until)
     assert told == {"replaced": (True, 12), "none": (True, 0), "many": (True, 5)}
 
 
 def test_the_next_page_waits_for_the_handler() -> None:
-    recall = ReplayMachine(5)
-    recall.begin(0.0, 9)
-    recall.receive(0.0, 5, ReplayPage(2, 5, [record(2)]))
-    recall.held_bytes = PAGE_BYTES
-    assert recall.next_deadline() is None
-    assert recall.handle_timeout(2 * GIVE_UP_S) is None
-    recall.released(PAGE_BYTES // 2)
-    assert recall.handle_timeout(3 * GIVE_UP_S) == ReplayRequest(0, 5), (
+    replay = ReplayMachine(5)
+    replay.begin(0.0, 9)
+    replay.receive(0.0, 5, ReplayPage(2, 5, [record(2)]))
+    replay.held_bytes = PAGE_BYTES
+    assert replay.next_deadline() is None
+    assert replay.handle_timeout(2 * GIVE_UP_S) is None
+    replay.released(PAGE_BYTES // 2)
+    assert replay.handle_timeout(3 * GIVE_UP_S) == ReplayRequest(0, 5), (
         "and that it took its time is not held against it"
     )
-    assert not recall.has_failed
+    assert not replay.has_failed
 
 
 # -- what is retained and what comes live, together --------------------------------------------------------------------
@@ -158,14 +158,14 @@ def test_the_next_page_waits_for_the_handler() -> None:
 class Meeting:
     """A publisher that retains, and a joiner; asks and pages get lost, come late, twice and in any order."""
 
-    def __init__(self, recall: ReplayMachine, last: int, per_key: int) -> None:
+    def __init__(self, replay: ReplayMachine, last: int, per_key: int) -> None:
         self.retained = RetainedStore(per_key, MIB, 100)
-        self.recall = recall
+        self.replay = replay
         self.last = last
         self.end = 1
         self.values: dict[str, int] = {}  # the last number of each key, as published
         self.got: list[int] = []
-        self.waiting: list[int] = []  # live ones, until the recall is done
+        self.waiting: list[int] = []  # live ones, until the replay is done
         self.pages: list[tuple[int, ReplayPage]] = []
         self.now = 0.0
         self.has_joined = self.is_ending = False
@@ -174,21 +174,21 @@ class Meeting:
         self.retained.add(record(self.end, key, 100_000))
         self.values[key] = self.end
         if self.has_joined:
-            (self.got if self.recall.is_done else self.waiting).append(self.end)
+            (self.got if self.replay.is_done else self.waiting).append(self.end)
         self.end += 1
 
     def join(self) -> None:
         if not self.has_joined:
             self.has_joined = True
-            self.recall.begin(self.now, self.end)
+            self.replay.begin(self.now, self.end)
             self.settle()
 
     def ask(self, is_lost: bool) -> None:
-        at = max(self.now, self.recall.next_deadline() or 0.0)
-        if not self.is_ending and at > (self.recall.give_up_at or at + 2.0) - 1.0:
+        at = max(self.now, self.replay.next_deadline() or 0.0)
+        if not self.is_ending and at > (self.replay.give_up_at or at + 2.0) - 1.0:
             return  # the last that is asked before it gives up is answered
         self.now = at
-        wanted = self.recall.handle_timeout(self.now)
+        wanted = self.replay.handle_timeout(self.now)
         if wanted is not None and not is_lost:
             page = self.retained.page_of_last(wanted.last, self.end)
             if not wanted.last:
@@ -199,24 +199,24 @@ class Meeting:
         if self.pages:
             index %= len(self.pages)
             last, page = self.pages[index] if is_kept else self.pages.pop(index)
-            self.got += [r.number for r in self.recall.receive(self.now, last, page)]
+            self.got += [r.number for r in self.replay.receive(self.now, last, page)]
             self.settle()
 
     def settle(self) -> None:
-        if self.recall.is_done:
+        if self.replay.is_done:
             self.got += self.waiting
             self.waiting.clear()
 
     def check(self, key_of: dict[int, str]) -> None:
         self.join()
         self.is_ending = True
-        while not self.recall.is_done:
+        while not self.replay.is_done:
             self.pages.clear()
             self.ask(is_lost=False)
             self.answer(0, is_kept=False)
         assert self.got == sorted(set(self.got)), "in order, each once"
-        live = [n for n in self.got if n >= (self.recall.live_from or 0)]
-        assert live == list(range(self.recall.live_from or 0, self.end)), "all that is live"
+        live = [n for n in self.got if n >= (self.replay.live_from or 0)]
+        assert live == list(range(self.replay.live_from or 0, self.end)), "all that is live"
         if self.last >= 1000:
             assert {key_of[n]: n for n in self.got} == self.values, "the last value of each key"
         assert len(self.got) >= min(self.last, len(self.retained)), "as many as were wanted"
@@ -233,8 +233,8 @@ STEPS = st.lists(
 )
 
 
-def meet(recall: ReplayMachine, last: int, per_key: int, steps: list[tuple[str, Any]]) -> None:
-    meeting = Meeting(recall, last, per_key)
+def meet(replay: ReplayMachine, last: int, per_key: int, steps: list[tuple[str, Any]]) -> None:
+    meeting = Meeting(replay, last, per_key)
     key_of: dict[int, str] = {}
     for what, argument in steps:
         if what == "publish":
@@ -280,7 +280,7 @@ ASKED = [("ask", False), ("answer", (0, True))]
 
 
 @pytest.mark.parametrize(
-    ("recall", "steps", "complaint"),
+    ("replay", "steps", "complaint"),
     [
         (TakesWhatComesLive, [*PUBLISH, ("join", None), ("publish", "a"), *ASKED], "each once"),
         (TakesAnyPage, [*PUBLISH, ("join", None), *ASKED, ("answer", (0, True))], "each once"),
@@ -288,8 +288,8 @@ ASKED = [("ask", False), ("answer", (0, True))]
     ],
 )
 def test_it_notices_when_a_rule_is_missing(
-    recall: type[ReplayMachine], steps: list[tuple[str, Any]], complaint: str
+    replay: type[ReplayMachine], steps: list[tuple[str, Any]], complaint: str
 ) -> None:
     meet(ReplayMachine(1000), 1000, 2, steps)
     with pytest.raises(AssertionError, match=complaint):
-        meet(recall(1000), 1000, 2, steps)
+        meet(replay(1000), 1000, 2, steps)

@@ -19,16 +19,16 @@ PICTURE = os.urandom(1280 * 720 * 3)
 
 
 @in_loop
-async def test_a_sealed_picture_reaches_members_and_viewers(home: Path) -> None:
+async def test_a_sealed_picture_reaches_members_and_conflating_subscribers(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
-        camera, member, viewer = await a.register_agent(1), await a.register_agent(2), await b.register_agent(3)
+        camera, member, subscriber = await a.register_agent(1), await a.register_agent(2), await b.register_agent(3)
         await member.join_group("camera")
-        await viewer.join_group("camera", newest=True)
+        await subscriber.join_group("camera", newest=True)
         await camera.publish("camera", PICTURE, sealed=True, priority=zmesh.MessagePriority.HIGH)
         await (late := await b.register_agent(4)).join_group("camera")
         await camera.publish("camera", PICTURE[1:], sealed=True)
-        for agent in (member, viewer):
+        for agent in (member, subscriber):
             got = [(message.payload, message.priority.name) for message in await read(agent, 2)]
             assert got == [(PICTURE, "HIGH"), (PICTURE[1:], "NORMAL")]
         assert (await read(late, 1))[0].payload == PICTURE[1:]
@@ -54,8 +54,8 @@ async def test_a_camera_that_never_awaits_anything_else_is_seen(home: Path) -> N
 async def test_a_node_of_an_earlier_version_is_in_the_same_group(tmp_path: Path, earlier_version: Path) -> None:
     async with Mesh(tmp_path / "home") as mesh:
         a = await mesh.node("a")
-        camera, viewer = await a.register_agent(1), await a.register_agent(2)
-        await viewer.join_group("camera", newest=True)
+        camera, subscriber = await a.register_agent(1), await a.register_agent(2)
+        await subscriber.join_group("camera", newest=True)
         child = str(PROGRAMS / "earlier_member.py")
         process = start([sys.executable, child, str(tmp_path / "old"), a.invite()], earlier_version)
         assert process.stdout is not None
@@ -69,7 +69,7 @@ async def test_a_node_of_an_earlier_version_is_in_the_same_group(tmp_path: Path,
             (loss,) = [loss for loss in a.losses() if loss.cause == "too_large"]
             assert "node old runs an earlier version" in loss.detail
             await until(lambda: a.statistics().lost_superseded >= 99, "all but the newest are dropped")
-            assert [message.payload for message in await read(viewer, 3)].count(b"99") == 1
+            assert [message.payload for message in await read(subscriber, 3)].count(b"99") == 1
         finally:
             process.kill()
             await asyncio.to_thread(process.communicate)

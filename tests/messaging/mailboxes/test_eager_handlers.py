@@ -19,9 +19,9 @@ Start = Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"]
 def with_starter(test: Callable[[Start], Coroutine[Any, Any, None]]) -> Callable[..., None]:
     """On both loops; with a new spare task, and with one that has waited for a handler."""
 
-    @pytest.mark.parametrize("is_parked", [False, True])
+    @pytest.mark.parametrize("is_suspended", [False, True])
     @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
-    def runs(loop: str, is_parked: bool) -> None:
+    def runs(loop: str, is_suspended: bool) -> None:
         async def main() -> None:
             running = asyncio.get_running_loop()
             starter = EagerStarter(running)
@@ -35,7 +35,7 @@ def with_starter(test: Callable[[Start], Coroutine[Any, Any, None]]) -> Callable
                 finally:
                     asyncio.tasks._enter_task(running, task)
 
-            if is_parked:
+            if is_suspended:
                 assert start(nothing()) is None
                 await asyncio.sleep(0)
             await test(start)

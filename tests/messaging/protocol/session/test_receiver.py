@@ -54,7 +54,7 @@ def test_a_rewind_is_asked_for_once_for_each_hole(session: ReceiveSession) -> No
     assert take(session) == (2, WINDOW, True)
 
 
-def test_a_frame_divided_anew_is_refused(session: ReceiveSession) -> None:
+def test_a_frame_divided_differently_is_refused(session: ReceiveSession) -> None:
     session.receive(0.0, 1, 3, 10)
     with pytest.raises(ProtocolViolation) as refused:
         session.receive(0.0, 3, 2, 10)

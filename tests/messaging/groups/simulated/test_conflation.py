@@ -45,7 +45,7 @@ async def film(mesh, camera, count, group="camera", **options):
     return receipts
 
 
-async def viewer(node, eye, group="camera", *, reads=False, **options):
+async def subscriber(node, eye, group="camera", *, reads=False, **options):
     agent = await node.agent(handler=None if reads else eye.__call__)
     await node.call(agent.join_group, group, newest=True, **options)
     if reads:
@@ -66,9 +66,9 @@ def superseded(*nodes):
 
 @pytest.mark.parametrize(("is_local", "reads"), [(False, False), (False, True), (True, True)])
 @directed
-async def test_a_slow_viewer_gets_new_pictures_and_the_others_are_counted_unsent(mesh, is_local, reads):
+async def test_a_slow_conflating_subscriber_gets_new_pictures_and_the_others_are_counted_unsent(mesh, is_local, reads):
     a, b, camera = await studio(mesh)
-    await viewer(a if is_local else b, eye := Eye(mesh, 0.2), reads=reads)
+    await subscriber(a if is_local else b, eye := Eye(mesh, 0.2), reads=reads)
     receipts = await a.call(film, mesh, camera, 20)
     await asyncio.sleep(0.5)
     assert max(eye.ages_s[:-1]) < 0.05
@@ -85,9 +85,9 @@ async def test_a_slow_viewer_gets_new_pictures_and_the_others_are_counted_unsent
 async def test_fast_slow_and_ordinary_members_share_a_node(mesh):
     a, b, camera = await studio(mesh)
     fast, slow, ordinary = Eye(mesh), Eye(mesh, 0.2), Eye(mesh)
-    await viewer(b, fast)
-    await viewer(b, slow, "*")
-    await viewer(b, beside := Eye(mesh, 0.15))
+    await subscriber(b, fast)
+    await subscriber(b, slow, "*")
+    await subscriber(b, beside := Eye(mesh, 0.15))
     await b.call((await b.agent(handler=ordinary.__call__)).join_group, "camera")
     await a.call(film, mesh, camera, 15)
     await asyncio.sleep(0.5)
@@ -97,10 +97,10 @@ async def test_fast_slow_and_ordinary_members_share_a_node(mesh):
 
 
 @directed
-async def test_each_name_and_publisher_has_its_turn_with_a_new_picture(mesh):
+async def test_each_name_and_publisher_is_served_with_a_new_picture(mesh):
     a, b, camera = await studio(mesh)
     second, own = await a.agent(2), await b.agent(3)
-    agent = await viewer(b, eye := Eye(mesh, 0.15), "camera.*")
+    agent = await subscriber(b, eye := Eye(mesh, 0.15), "camera.*")
     await b.call(agent.join_group, "camera.>", newest=True)
     await asyncio.gather(
         a.call(film, mesh, camera, 40, "camera.front"),
@@ -116,9 +116,9 @@ async def test_each_name_and_publisher_has_its_turn_with_a_new_picture(mesh):
 
 
 @directed
-async def test_a_frozen_viewer_holds_nobody_up_and_wakes_to_a_new_picture(mesh):
+async def test_a_frozen_conflating_subscriber_holds_nobody_up_and_wakes_to_a_new_picture(mesh):
     a, b, camera = await studio(mesh)
-    await viewer(b, eye := Eye(mesh))
+    await subscriber(b, eye := Eye(mesh))
     filming = a.call(film, mesh, camera, 25)
     await asyncio.sleep(0.11)
     with mesh.paused("b"):
@@ -181,16 +181,16 @@ async def test_a_burst_leaves_the_last_message_of_each_key_and_priority(mesh):
 @directed
 async def test_pictures_of_a_higher_priority_come_first_and_starve_no_others(mesh):
     a, b, camera = await studio(mesh)
-    await viewer(b, eye := Eye(mesh, 0.05), "*", reads=True)
+    await subscriber(b, eye := Eye(mesh, 0.05), "*", reads=True)
     urgent = a.call(film, mesh, camera, 40, "front", priority=MessagePriority.HIGH)
     await asyncio.gather(urgent, a.call(film, mesh, camera, 40, "back"))
     assert 1 <= [message.group for message in eye.messages[2:20]].count("back") <= 3
 
 
 @directed
-async def test_a_stop_reaches_a_viewer_once_while_its_link_is_stuck(mesh):
+async def test_a_stop_reaches_a_conflating_subscriber_once_while_its_link_is_stuck(mesh):
     a, b, camera = await studio(mesh)
-    await viewer(b, eye := Eye(mesh))
+    await subscriber(b, eye := Eye(mesh))
     await asyncio.sleep(0.1)
     transport = link_of(a.network, "b").transport
     send, stuck = transport.send, []
@@ -206,11 +206,11 @@ async def test_a_stop_reaches_a_viewer_once_while_its_link_is_stuck(mesh):
 
 
 @directed
-async def test_a_viewer_gets_last_values_and_can_change_its_way_and_leave(mesh):
+async def test_a_conflating_subscriber_gets_last_values_and_can_change_its_way_and_leave(mesh):
     a, b, camera = await studio(mesh)
     await a.call(a.network.retain, "camera", zmesh.Retention(last=3))
     await a.call(film, mesh, camera, 3)
-    agent = await viewer(b, eye := Eye(mesh, 0.1), last_values=True)
+    agent = await subscriber(b, eye := Eye(mesh, 0.1), last_values=True)
     await asyncio.sleep(0.2)
     assert [(number, one.retained) for number, one in zip(eye.numbers, eye.messages, strict=True)] == [(2, True)]
     await b.call(agent.join_group, "camera")
@@ -223,9 +223,9 @@ async def test_a_viewer_gets_last_values_and_can_change_its_way_and_leave(mesh):
 
 
 @directed
-async def test_rounds_go_on_after_a_session_was_given_up(mesh):
+async def test_rounds_continue_after_a_session_was_given_up(mesh):
     a, b, camera = await studio(mesh)
-    await viewer(b, eye := Eye(mesh, 0.1))
+    await subscriber(b, eye := Eye(mesh, 0.1))
     filming = a.call(film, mesh, camera, 20)
     await asyncio.sleep(0.05)
     with mesh.partition("b"):
@@ -237,7 +237,7 @@ async def test_rounds_go_on_after_a_session_was_given_up(mesh):
 
 
 @simulated
-async def test_viewers_get_durable_messages_and_obey_the_policy(mesh):
+async def test_conflating_subscribers_get_durable_messages_and_obey_the_policy(mesh):
     (hub, phone), got = await hub_and_phone(mesh), []
     agent = await phone.register_agent(7, handler=lambda message: got.append(message.payload))
     await agent.join_group("news", newest=True)

@@ -92,7 +92,7 @@ def test_a_hedge_that_has_nobody_to_ask_changes_nothing() -> None:
     assert list(plan.ended(0.9, 0, ANSWERED)) == [FinishRequest(0)]
 
 
-def test_after_a_failover_the_hedge_is_timed_anew() -> None:
+def test_after_a_failover_the_hedge_is_timed_again() -> None:
     plan = begun(hedge_after_s=0.5)
     assert list(plan.ended(0.2, 0, LOST)) == [AskAgent(1)]
     assert plan.next_deadline() == 0.7
