@@ -7,13 +7,16 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zmesh.coordinator.keyed.table import Host, HostEntry, plan
+from zmesh.coordinator.keyed.table import HostEntry, RegisteredHost, plan
 
 SLOTS = 32
 
 
-def hosts(count: int, resting: set[int]) -> list[Host]:
-    return [Host(HostEntry(f"n{number} 1", number, number in resting), 0, number) for number in range(1, count + 1)]
+def hosts(count: int, resting: set[int]) -> list[RegisteredHost]:
+    return [
+        RegisteredHost(HostEntry(f"n{number} 1", number, number in resting), 0, number)
+        for number in range(1, count + 1)
+    ]
 
 
 @given(
@@ -42,5 +45,5 @@ def test_all_hosts_have_equally_many_slots_and_as_few_as_possible_move(
 def test_a_node_with_a_second_entry_gets_no_more_than_others() -> None:
     """It was cut off, and its earlier entry has not ended yet."""
     there = hosts(3, set())
-    again = Host(there[0].entry, 0, 9)
+    again = RegisteredHost(there[0].entry, 0, 9)
     assert plan([*there, again], [0] * SLOTS) == plan(there, [0] * SLOTS)

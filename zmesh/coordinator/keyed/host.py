@@ -20,7 +20,7 @@ from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.loop import finished
 from zmesh.base.process.tasks import Tasks
 from zmesh.coordinator.keyed.runner import KeyedRunner
-from zmesh.coordinator.keyed.table import SLOTS, Host, HostEntry, SlotTable, plan
+from zmesh.coordinator.keyed.table import SLOTS, HostEntry, RegisteredHost, SlotTable, plan
 from zmesh.coordinator.leases import AdaptiveLease, LeaseValidityTable
 from zmesh.coordinator.singletons import LEASE_CHECK_S, RETRY_S, OfferRetry
 from zmesh.errors import LeaseGone, NetworkError
@@ -163,7 +163,7 @@ class KeyedHost:
         if not self._is_first:  # hosts may have died before this node became responsible for removing them
             self.nodes_changed()
 
-    def _follow_plan(self, term: Lock, own_host: Host) -> None:
+    def _follow_plan(self, term: Lock, own_host: RegisteredHost) -> None:
         """Take free slots, use those of this node, and hand over those that it has too many of."""
         table = self._table
         own = self._own
@@ -257,7 +257,7 @@ class KeyedHost:
                     self._revoking.add(host.lease)
                     self._lease_tasks.spawn(self._revoke(host, term), f"dead hosts of {self._name}")
 
-    async def _revoke(self, host: Host, term: Lock) -> None:
+    async def _revoke(self, host: RegisteredHost, term: Lock) -> None:
         """Revoke a lease once this node's own is renewed, which shows that it is not the one that is cut off."""
         try:
             while not term.is_held:  # noqa: ASYNC110  # no event marks a renewal

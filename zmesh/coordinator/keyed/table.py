@@ -38,7 +38,7 @@ class HostEntry(msgspec.Struct, array_like=True, frozen=True):
     takes_probes: bool = False  # the node answers a ``DeadlockProbe``
 
 
-class Host(msgspec.Struct, frozen=True):
+class RegisteredHost(msgspec.Struct, frozen=True):
     """A ``HostEntry`` with its lease and revision in the strong store."""
 
     entry: HostEntry
@@ -46,7 +46,7 @@ class Host(msgspec.Struct, frozen=True):
     since: int  # the revision that created the entry
 
 
-def plan(hosts: Iterable[Host], owners: Sequence[int]) -> dict[int, int]:
+def plan(hosts: Iterable[RegisteredHost], owners: Sequence[int]) -> dict[int, int]:
     """The slots that must move so that all hosts have equally many, each with its next owner, or 0 for none.
 
     As few slots as possible move. All nodes with the same table have the same plan.
@@ -98,7 +98,7 @@ class SlotTable:
         self.prefix = f"{WORK}{name}/"
         self.is_gone = is_gone
         self._store = store
-        self.hosts: dict[str, Host] = {}  # by key
+        self.hosts: dict[str, RegisteredHost] = {}  # by key
         self.slots = [Slot() for _ in range(SLOTS)]
         self.min_validity_s = 0.0  # the longest of all hosts that were seen
         self.changed = asyncio.Event()  # replaced after each change
@@ -134,7 +134,7 @@ class SlotTable:
             kind, _, name = item.key.removeprefix(self.prefix).partition("/")
             if kind == "node" and item.version:
                 entry = msgspec.msgpack.decode(item.value, type=HostEntry)
-                self.hosts[item.key] = Host(entry, item.lease, item.create_revision)
+                self.hosts[item.key] = RegisteredHost(entry, item.lease, item.create_revision)
                 self.min_validity_s = max(self.min_validity_s, entry.min_validity_s or entry.validity_s)
             elif kind == "node":
                 self.hosts.pop(item.key, None)
@@ -163,7 +163,7 @@ class SlotTable:
         """The key of a slot in the strong store."""
         return f"{self.prefix}slot/{number}"
 
-    def host_of(self, agent_id: int) -> Host | None:
+    def host_of(self, agent_id: int) -> RegisteredHost | None:
         """The host with this agent. A node that was cut off may have two entries for a while: then the older one."""
         hosts = (host for host in self.hosts.values() if host.entry.agent_id == agent_id)
         return min(hosts, key=lambda host: host.since, default=None)

@@ -1,4 +1,4 @@
-"""``Backlog``: limits the total size of one function's unfinished jobs, without a shared counter."""
+"""``JobBacklog``: limits the total size of one function's unfinished jobs, without a shared counter."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from zmesh.state.protocol.kv_store import Compare, CompareTarget, KeyValue, Rela
 GRANT_DIVISOR: Final = 16  # jobs of one size class may fill 1/16 of the free bytes before all are counted again
 
 
-class Backlog:
+class JobBacklog:
     """One node's view of the space that a function's unfinished jobs take in the strong store.
 
     A shared sum would serialize all spawners. Instead, each spawn puts the key ``count/in/SIZE_CLASS`` and each end

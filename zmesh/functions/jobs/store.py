@@ -16,7 +16,7 @@ from zmesh.base.model import message_sources
 from zmesh.coordinator.processes import ProcessDirectory
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import InvalidArguments, MinorityPartition, NetworkError, NotJoined, UnknownJob, WrongJobState
-from zmesh.functions.jobs.backlog import Backlog
+from zmesh.functions.jobs.backlog import JobBacklog
 from zmesh.functions.jobs.records import (
     JobKeys,
     JobRecord,
@@ -97,7 +97,7 @@ class JobStore:
         self.strong = strong
         self.runtime = runtime
         self.keys = JobKeys(function)
-        self.backlog = Backlog(function, self.keys, limit_bytes // LIMIT_DIVISOR)
+        self.backlog = JobBacklog(function, self.keys, limit_bytes // LIMIT_DIVISOR)
         self.retention = JobRetention(strong, self.keys, runtime, limit_bytes // LIMIT_DIVISOR)
         self.timeout_s = runtime.with_min_wait(STORE_TIMEOUT_S)
         self.latest_revision = 0  # of the last change of a status that this node has made or seen
