@@ -1,6 +1,6 @@
 """Whole nodes with default settings, every kind of work at once, and the faults that last.
 
-Nothing that was acknowledged may be lost, except with its only disk. After the faults, each kind of work must go on at
+Nothing that was acknowledged may be lost, except with its only disk. After the faults, each kind of work must resume at
 each node within ten seconds; on lines that are too slow for the default preset, within twenty.
 """
 
@@ -387,7 +387,9 @@ class MeshSubject(Subject):
         kinds = (*WORK, *(kind + name for kind in ("news-of-", "mail-to-") for name in names))
         wanted = [("", "the singleton"), *((name, kind) for kind in kinds for name in names)]
         stale = [pair for pair in wanted if not records.goes_on(*pair)]
-        found = [f"{kind} stands still{name and ' on '}{name}" for name, kind in stale] + records.unhandled()
+        found = [
+            f"{kind} is stalled on {name}" if name else f"{kind} is stalled" for name, kind in stale
+        ] + records.unhandled()
         found = found or (records.state.lost() if len(records.state.finished) == len(names) else ["some have not read"])
         is_late = self.world.now > records.calm_at + RECOVERY_S
         if not found or is_late:

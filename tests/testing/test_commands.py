@@ -112,7 +112,7 @@ def test_a_file_that_is_no_scenario_is_refused_in_one_line(
 
 
 @pytest.mark.parametrize("option", [("run", BUGGY, "--save"), ("soak", BUGGY, "--report")])
-def test_a_place_that_cannot_be_written_is_refused_before_anything_runs(
+def test_a_path_that_cannot_be_written_is_refused_before_anything_runs(
     tmp_path: Path, option: tuple[str, ...], capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "file").write_text("in the way")
@@ -229,7 +229,7 @@ def test_a_test_of_a_seed_fails_with_the_report() -> None:
         assert_holds(BuggySubject, FAILING)
 
 
-def test_an_exception_of_what_is_tested_is_a_failure_with_its_place(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_exception_of_what_is_tested_is_a_failure_with_its_traceback(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["run", "tests.testing.bugs:BrokenSubject"]) == 1
     told = capsys.readouterr().out
     assert "exception, 0.000000 s: ZeroDivisionError: " in told

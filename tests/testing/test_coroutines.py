@@ -80,7 +80,7 @@ def test_a_paused_program_does_nothing_and_then_all() -> None:
     assert asker.heard == ["echo 1", "timeout", "timeout", "echo 2"]
 
 
-def test_a_killed_program_runs_no_further_and_its_next_run_starts_anew() -> None:
+def test_a_killed_program_runs_no_further_and_its_next_run_starts_from_scratch() -> None:
     ended: list[int] = []
 
     async def main(place: Place) -> None:

@@ -109,7 +109,7 @@ def test_eager_starts_and_contexts_work_as_in_asyncio() -> None:
     assert run(main)[0] == ["mine", True, False]
 
 
-def test_an_exception_of_a_callback_is_told() -> None:
+def test_an_exception_of_a_callback_is_reported() -> None:
     async def main() -> None:
         def wrong() -> None:
             raise ValueError("wrong")
@@ -258,7 +258,7 @@ def test_a_director_lets_the_world_run() -> None:
     assert (happened, world.now) == ([1.0, 3.0], 4.0)
 
 
-def test_a_director_that_waits_for_nothing_is_told() -> None:
+def test_a_director_that_waits_for_nothing_fails() -> None:
     async def scenario() -> None:
         await asyncio.Event().wait()
 

@@ -240,7 +240,7 @@ def test_a_connection_may_close_while_both_live() -> None:
     assert (heard(a), heard(b)) == (["closed"], ["last words", "closed"])
 
 
-def test_it_is_known_when_a_host_last_was_in_trouble() -> None:
+def test_it_is_known_when_a_host_last_had_a_fault() -> None:
     world, (a, b, c) = make(3)
     island = between(("n0",), ("n1", "n2"))
     world.run_for(1.0)

@@ -155,7 +155,7 @@ def test_what_a_killed_node_had_not_acknowledged_is_reported() -> None:
     assert hearer.heard == [b"before", b"after"]
 
 
-def start_anew_with_the_clock_set_back(back_s: float) -> None:
+def restart_with_the_clock_set_back(back_s: float) -> None:
     """Raises ``LivenessFailure`` if the new process is not heard."""
     hearer = Hearer()
     answers: list[int] = []  # of which process of "a" each is
@@ -184,8 +184,8 @@ def start_anew_with_the_clock_set_back(back_s: float) -> None:
 
 
 @pytest.mark.parametrize("back_s", [HOUR_S, 2 * HOUR_S])
-def test_a_node_is_heard_whose_clock_was_set_back_before_it_started_anew(back_s: float) -> None:
-    start_anew_with_the_clock_set_back(back_s)
+def test_a_node_is_heard_whose_clock_was_set_back_before_it_restarted(back_s: float) -> None:
+    restart_with_the_clock_set_back(back_s)
 
 
 def test_it_is_not_where_sessions_are_numbered_by_the_clock(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -195,7 +195,7 @@ def test_it_is_not_where_sessions_are_numbered_by_the_clock(monkeypatch: pytest.
 
     monkeypatch.setattr(link, "Link", NumbersByTheClock)
     with pytest.raises(LivenessFailure, match="an answer of the new process"):
-        start_anew_with_the_clock_set_back(HOUR_S)
+        restart_with_the_clock_set_back(HOUR_S)
 
 
 def test_a_paused_node_answers_late() -> None:

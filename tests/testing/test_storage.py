@@ -42,7 +42,7 @@ def test_what_is_queued_behind_a_failed_commit_fails_too(host: Host) -> None:
     assert CommitLog(host, "log").records == [["c"]]
 
 
-def test_after_a_failed_sync_the_next_commit_stands_in_its_place(host: Host) -> None:
+def test_after_a_failed_sync_the_next_commit_replaces_it(host: Host) -> None:
     log = CommitLog(host, "log")
     host.disk.conditions.sync_error = 1.0
     assert commit(log, host, "a") == {"a": False}
@@ -80,7 +80,7 @@ def insert_and_fail(connection: sqlite3.Connection) -> None:
     raise ValueError("no")
 
 
-def test_what_a_journal_has_lost_is_told_with_the_commit(host: Host) -> None:
+def test_what_a_journal_has_lost_is_reported_with_the_commit(host: Host) -> None:
     told: list[JournalLoss] = []
     journal = SimulatedJournal(host, lambda function, *arguments: function(*arguments), told.append)
     loss = JournalLoss("dead_letter_dropped", "over the limit")

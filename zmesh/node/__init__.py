@@ -1,4 +1,24 @@
-"""A running node."""
+"""A running node: ``AgentNetwork``, and the assembly of the components behind it.
+
+The packages below this one are components that know nothing of each other's wiring. Here they become a node.
+``AgentNetwork`` is the public facade. When it joins, it creates a ``Node``, which builds every component on an
+``Environment``: real sockets, threads and files, or those of the simulator. Start with ``network`` to follow a public
+method, and with ``assembly`` to see what depends on what.
+
+- ``network``: ``AgentNetwork``, which forwards each public method to a component.
+- ``assembly``: ``Node``, which creates, starts and closes the components.
+- ``environment``: the interfaces to everything outside the node.
+- ``real_environment``: their implementation with ZeroMQ and a key directory; enrolment and certificate renewal.
+- ``own_record``: what the node announces about itself.
+- ``peer_finder``: the sources of the addresses of other nodes.
+- ``peer_cache``: the addresses of members, stored for the next start.
+- ``joining``: the wait for the first other node.
+- ``administrator``: invitations, revocations and policies, signed with this machine's part of the authority.
+- ``control/``: the control thread, which runs handshakes and membership.
+- ``admin/``: monitoring and administration across nodes: activity, policy, inventory, audit, pairing.
+- ``files/``: backup, restore and other work on a machine's files.
+- ``blocking/``: ``zmesh.connect()``, for code without asyncio.
+"""
 
 from zmesh.base.moved import former_names
 

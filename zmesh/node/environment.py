@@ -1,8 +1,8 @@
-"""The interfaces between a node and its surroundings: credentials, control plane, the data plane's carrier, discovery.
+"""The interfaces between a node and its environment: keys and files, the control plane, transports, and discovery.
 
-``AgentNetwork`` uses the ``Environment`` that it is given, by default the ZeroMQ ones
-(``zmesh/node/real_environment.py``); the simulator has its own. ``Node`` and everything above it access sockets,
-threads, files and clocks only through these interfaces.
+``Node`` and its components access sockets, threads, files and clocks only through these interfaces. That is why a whole
+node can run in the simulator. ``AgentNetwork`` uses the ``Environment`` in its parameter ``planes``: by default that of
+``zmesh/node/real_environment.py``, and in simulations that of ``zmesh/testing/environment.py``.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ class CertificateIssuer(NamedTuple):
     address: str  # "tcp://HOST:PORT"
     is_founding: bool  # it has the founding key, not only a share in the authority
     port_forwards: Callable[[], Awaitable[Sequence[str]]] | None = (
-        None  # of ``ControlPlaneApi``, if there is no direct way
+        None  # of ``ControlPlaneApi``, if there is no direct path
     )
 
 
 class NodeHome(Protocol):
-    """The keys of a node, and the files that belong to its name. The name is locked until ``release``."""
+    """A node's part of the key directory: its keys and files. The name is locked until ``release``."""
 
     @property
     def identity(self) -> Identity:
@@ -96,7 +96,7 @@ class NodeHome(Protocol):
         """The mesh's authority, which invites others. Raises ``KeystoreError`` if this machine has no share in it."""
 
     def open_rulings(self) -> Rulings:
-        """The removals from the mesh that this machine knows. Raises ``KeystoreError``. Blocks."""
+        """The revocation list, as far as this machine knows it. Raises ``KeystoreError``. Blocks."""
 
     def administration(self) -> Administration:
         """The part of the authority that decides who is a member. Raises ``KeystoreError`` as ``authority`` does.
@@ -196,10 +196,10 @@ class DiscoveryService(Protocol):
     """Finds other nodes, and connects to them."""
 
     async def start(self) -> None:
-        """Start. Faults of the machine or the network raise nothing here."""
+        """Start searching. Faults of the machine or the network raise nothing here."""
 
     async def stop(self) -> None:
-        """End."""
+        """Stop searching."""
 
     async def wait_for_listing(self) -> bool:
         """Wait until a server has listed other nodes, or all have answered or failed.
@@ -211,15 +211,15 @@ class DiscoveryService(Protocol):
         """Announce the port at which machines can ask to join the mesh; 0 for none."""
 
     def states(self) -> dict[str, str]:
-        """The status of each way of discovery, as text for users."""
+        """The status of each discovery method, as text for users."""
 
 
 class OpenEnvironment(Protocol):
-    """The planes of one running node."""
+    """The sockets and threads of one running node."""
 
     @property
     def transports(self) -> Transports:
-        """Carries the frames of the data plane."""
+        """Creates the connections of the data plane, and provides the clocks."""
 
     @property
     def control(self) -> ControlPlaneApi:
@@ -230,7 +230,7 @@ class OpenEnvironment(Protocol):
         """Where programs of this machine reach the node. Its record may have another host, and a mapped port."""
 
     def problems(self) -> list[Incident]:
-        """The lasting faults of the control plane and of the carrier."""
+        """The current problems of the control plane and of the transports."""
 
     def incident_counts(self) -> Mapping[str, int]:
         """How often each kind of incident has happened there."""
@@ -239,13 +239,13 @@ class OpenEnvironment(Protocol):
         """The policy that this machine had stored at the start. A ``PolicyNotice`` reports each later one."""
 
     @property
-    def seal(self) -> BroadcastSigning:
+    def signer(self) -> BroadcastSigning:
         """Signs this node's broadcasts, and checks those of others."""
 
     def make_record(self) -> NodeRecord:
         """The first version of this node's record."""
 
-    def new_search(
+    def new_discovery(
         self,
         record: NodeRecord,
         addresses: Sequence[str],
@@ -253,13 +253,13 @@ class OpenEnvironment(Protocol):
         incidents: IncidentLog,
         nearby: Callable[[Announcement], None],
     ) -> DiscoveryService:
-        """Search at these addresses, and in the configured ways. ``nearby`` is called for nodes of other meshes."""
+        """Discovery at these addresses, and by the configured methods. ``nearby`` gets nodes of other meshes."""
 
     def start_control(self, record: NodeRecord, timers: Timers) -> None:
-        """Start the control plane, which announces ``record``. By ``timers`` it sees whether the loop is blocked."""
+        """Start the control plane, which announces ``record``. ``timers`` show it whether the loop is blocked."""
 
     async def stop_control(self) -> None:
-        """Say goodbye to the mesh, and stop the control plane."""
+        """Announce that this node leaves, and stop the control plane."""
 
     async def close(self) -> None:
         """Free the remaining resources, after everything else was closed."""
@@ -269,17 +269,15 @@ class OpenEnvironment(Protocol):
 
 
 class Environment(Protocol):
-    """Creates the planes of a node."""
+    """Provides a node's home, and opens its sockets."""
 
-    async def take_credentials(self, config: NetworkConfig) -> NodeHome:
+    async def claim_home(self, config: NetworkConfig) -> NodeHome:
         """Become a member of the mesh as configured. If cancelled, this leaves nothing running.
 
         Raises ``InvitationError``, ``KeystoreError``, ``ConfigurationError``.
         """
 
-    def open(
-        self, config: NetworkConfig, credentials: NodeHome, notify: Callable[[ControlNotice], None]
-    ) -> OpenEnvironment:
+    def open(self, config: NetworkConfig, home: NodeHome, notify: Callable[[ControlNotice], None]) -> OpenEnvironment:
         """Start listening. ``notify`` gets the control plane's notices, possibly on another thread.
 
         Raises ``ConfigurationError``, ``AddressInUse``, and then leaves nothing open.

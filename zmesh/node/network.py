@@ -58,10 +58,11 @@ from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT
 from zmesh.messaging.protocol.loss_log import Loss
 from zmesh.messaging.routes.router import RouteInfo
 from zmesh.messaging.validation import check_seconds
-from zmesh.node.admin.auditor import DoorRefusal
 from zmesh.node.admin.connectivity import DialCheck, check_dialling
 from zmesh.node.admin.pairing import JoinRequest, NearbyMesh
-from zmesh.node.assembly import AuthorityMember, NetworkInfo, Node
+from zmesh.node.admin.refusals import FrontendRefusal
+from zmesh.node.administrator import AuthorityMember
+from zmesh.node.assembly import NetworkInfo, Node
 from zmesh.node.environment import Environment
 from zmesh.registry.event_stream import EventStream
 from zmesh.registry.health import HealthCheck
@@ -118,7 +119,7 @@ class _TakesAnything(Protocol[P, R_co]):
 
 
 @contextmanager
-def _explaining_lack() -> Iterator[None]:
+def _explain_fd_limit() -> Iterator[None]:
     try:
         yield
     except Exception as error:  # ZeroMQ's errors have a number too
@@ -143,19 +144,19 @@ class AgentNetwork:
     _delays_state: ClassVar[bool] = False  # see ``Node``
 
     def __init__(self, config: NetworkConfig | None = None, planes: Environment | None = None) -> None:
-        """``planes`` default to the ZeroMQ ones; simulations pass their own. Raises ``ConfigurationError``."""
-        self._planes = planes
+        """``planes`` is the node's environment: real sockets, or a simulation's. Raises ``ConfigurationError``."""
+        self._environment = planes
         # The settings of this node.
         self.config = _checked(config) if config is not None else NetworkConfig()
         self._node: Node | None = None
-        self._functions = FunctionService(lambda: self._own, partial(Context, self), self)
+        self._functions = FunctionService(lambda: self._node_on_loop, partial(Context, self), self)
         self._joining = asyncio.Lock()
         self._incidents: EventStream[Incident] = EventStream()
         self._past_incidents: deque[Incident] = deque(maxlen=MAX_INCIDENTS)
         self._policy_listeners: dict[object, Callable[[], None]] = {}
 
     async def join_network(self, addresses: Sequence[str] = (), *, allow_other_mesh: bool = False) -> None:
-        """Join the mesh, and look for other nodes at ``addresses`` and by every configured way of discovery.
+        """Join the mesh, and look for other nodes at ``addresses`` and by every configured discovery method.
 
         If the home directory has no mesh yet, this founds one. Returns once other nodes can find this one. If
         ``addresses`` are given, it also waits up to 3 s for one of them to answer. Addresses that do not answer are
@@ -172,26 +173,27 @@ class AgentNetwork:
             async with self._joining:
                 if self._node is not None:
                     raise UsageError("this network has joined already")
-                with _explaining_lack():
+                with _explain_fd_limit():
                     node = await self._start(addresses)
             try:
-                await node.wait_until_found(addresses, allow_other_mesh=allow_other_mesh)
+                await node.joiner.wait_until_found(addresses, allow_other_mesh=allow_other_mesh)
             except BaseException:
-                if self._is(node):
+                if self._is_current(node):
                     await self.leave_network()
                 raise
 
     async def _start(self, addresses: Sequence[str]) -> Node:
-        if (planes := self._planes) is None:
+        environment = self._environment
+        if environment is None:
             load("zmesh.node.real_environment")  # not at the top: a simulated network does not need sockets
             from zmesh.node.real_environment import ZmqEnvironment
 
-            planes = ZmqEnvironment()
-        credentials = await planes.take_credentials(self.config)
+            environment = ZmqEnvironment()
+        home = await environment.claim_home(self.config)
         try:
-            node = Node(self.config, planes, credentials, self._report, delays_state=self._delays_state)
+            node = Node(self.config, environment, home, self._report, delays_state=self._delays_state)
         except BaseException:
-            credentials.release()
+            home.release()
             raise
         self._node = node
         node.plane.runtime.access.on_policy.append(self._policy_changed)
@@ -214,7 +216,7 @@ class AgentNetwork:
             await finished(node.close(leaving))
 
     async def leave_network(self) -> None:
-        """Deliver pending messages, say goodbye to the mesh, and close everything.
+        """Deliver pending messages, announce the departure to the mesh, and close everything.
 
         Does nothing if the network is not joined.
 
@@ -256,10 +258,10 @@ class AgentNetwork:
         ``name`` and ``concurrency`` replace those of ``@zmesh.function``. ``agent_id`` and ``health`` are those of
         ``register_agent``. Returns the function's agent: ``await agent.close()`` stops serving, and lets the calls that
         have arrived finish. A durable function takes jobs too, and hands them over then. Raises ``UsageError``, which
-        names a parameter whose type cannot travel, and ``NotJoined``.
+        names a parameter whose type cannot be serialized, and ``NotJoined``.
         """
         agent = self._functions.serve(function, name, concurrency, agent_id, health)
-        self._own.policy.warn_of(agent.capabilities)
+        self._node_on_loop.policy.warn_of(agent.capabilities)
         return agent
 
     # The exact result types keep mypy from taking a signature with Any in it, such as an array's, for ambiguous.
@@ -328,7 +330,7 @@ class AgentNetwork:
         A function is left out while none of its workers describes it within a second. If workers serve different
         versions, the description is the one that most of them have, and of equals the oldest.
         """
-        peers = self._own.initial_sync
+        peers = self._node_on_loop.initial_sync
         await (peers.wait_for_agent(Capability(name)) if name else peers.wait_until_complete())
         return await self._functions.catalog.describe(name)
 
@@ -376,7 +378,7 @@ class AgentNetwork:
         (``bytes(message.payload)``): the sender has only 8 slots for payloads above 96 KiB, and uses a slower path when
         all are taken. Raises ``AgentExists``, ``ConfigurationError``, ``NotJoined``.
         """
-        agent = self._own.agent_manager.register(
+        agent = self._node_on_loop.agent_manager.register(
             agent_id,
             capabilities,
             handler,
@@ -388,22 +390,22 @@ class AgentNetwork:
             payload_views=payload_views,
             concurrency=concurrency,
         )
-        self._own.policy.warn_of(agent.capabilities)
+        self._node_on_loop.policy.warn_of(agent.capabilities)
         return agent
 
     async def unregister_agent(self, agent_id: int) -> None:
         """Remove an agent of this node from the mesh. Raises ``UnknownAgent``, ``NotJoined``."""
-        await self._own.agent_manager.unregister(agent_id)
+        await self._node_on_loop.agent_manager.unregister(agent_id)
 
     async def send_message(self, message: AgentMessage) -> Receipt:
         """Send a message with its own id, timestamp, type, priority and ttl. Raises as ``Agent.send`` does."""
         if not isinstance(message, AgentMessage):
             raise UsageError(f"send_message takes a zmesh.AgentMessage, not {message!r:.100}")
-        return await self._own.agent_manager.send_message(message)
+        return await self._node_on_loop.agent_manager.send_message(message)
 
     async def broadcast_message(self, payload: bytes) -> Receipt:
         """Send to every agent of the mesh, including those of this node. The sender is agent 0."""
-        return await self._own.agent_manager.groups.publish(SYSTEM_AGENT, None, payload)
+        return await self._node_on_loop.agent_manager.groups.publish(SYSTEM_AGENT, None, payload)
 
     def retain(self, group: str, retention: Retention | None = _LAST_VALUE) -> None:
         """Retain messages that this node publishes to a group, or to all groups that match a pattern, for late joiners.
@@ -412,7 +414,7 @@ class AgentNetwork:
         the call are not retained. See ``Retention``, ``Agent.publish`` and ``Agent.join_group``. Raises ``UsageError``,
         ``NotJoined``.
         """
-        self._own.agent_manager.groups.retain(group, retention)
+        self._node_on_loop.agent_manager.groups.retain(group, retention)
 
     # -- encryption for chosen nodes -----------------------------------------------------------------------------------
 
@@ -443,7 +445,7 @@ class AgentNetwork:
 
         Raises ``JournalError``, ``NotJoined``.
         """
-        return await self._own.durable.dead_letters()
+        return await self._node_on_loop.durable.dead_letters()
 
     async def replay_dead_letters(self, letters: Iterable[int], *, to: int | Capability | None = None) -> int:
         """Deliver dead letters again, by their ``letter`` numbers. Returns how many.
@@ -454,8 +456,8 @@ class AgentNetwork:
         sender is the agent that could not handle them. Raises ``UnknownAgent``, and ``UsageError`` for a sealed
         message.
         """
-        replayed = await self._own.durable.replay(letters, to)
-        self._own.auditor.acted(AuditEvent.DEAD_LETTERS_REPLAYED, replayed)
+        replayed = await self._node_on_loop.durable.replay(letters, to)
+        self._node_on_loop.auditor.acted(AuditEvent.DEAD_LETTERS_REPLAYED, replayed)
         return replayed
 
     async def purge_dead_letters(self, letters: Iterable[int] | None = None) -> int:
@@ -463,33 +465,34 @@ class AgentNetwork:
 
         Raises as ``dead_letters`` does.
         """
-        purged = await self._own.durable.purge(letters)
-        self._own.auditor.acted(AuditEvent.DEAD_LETTERS_PURGED, purged)
+        purged = await self._node_on_loop.durable.purge(letters)
+        self._node_on_loop.auditor.acted(AuditEvent.DEAD_LETTERS_PURGED, purged)
         return purged
 
     # -- maintenance ---------------------------------------------------------------------------------------------------
 
     def set_maintenance(self, is_on: bool) -> None:
-        """Start or end maintenance of this node and its agents, and tell the mesh.
+        """Start or end maintenance of this node and its agents, and announce it to the mesh.
 
         Agents in maintenance are not chosen by capability, and work that ``coordinator`` has placed here moves to other
         nodes. Messages to the agents' ids and groups still arrive, and handlers continue. Raises ``NotJoined``.
         """
-        self._own.maintenance.set(is_on)
+        self._node_on_loop.drainer.set(is_on)
 
     async def drain(self, timeout_s: float = 30.0, *, node_id: str | None = None) -> Unfinished:
         """Start maintenance, and wait until this node has finished its work. Returns the work left after ``timeout_s``.
 
-        The work is finished when two heartbeats have told the other nodes of the maintenance, no handler is running, no
+        The work is finished when two heartbeats have announced the maintenance to the mesh, no handler is running, no
         message is waiting, and every reachable node has acknowledged all messages from here. The node stays in
         maintenance. Do not call this from a handler: it would wait for itself. Raises ``UsageError``, ``NotJoined``.
 
         With ``node_id``, another node does this. This can also raise ``Refused``, ``PeerLost``, ``RequestTimeout``.
         """
         if node_id is not None and node_id != self.node_id:
-            return await (await self._own_with_news()).maintenance.ask(node_id, timeout_s, is_on=True)
-        unfinished = await self._own.maintenance.drain(timeout_s)
-        self._own.auditor.acted(AuditEvent.NODE_DRAINED, outcome="unfinished" if unfinished else "done")
+            node = await self._synced_node()
+            return await node.drainer.ask(node_id, timeout_s, is_on=True)
+        unfinished = await self._node_on_loop.drainer.drain(timeout_s)
+        self._node_on_loop.auditor.acted(AuditEvent.NODE_DRAINED, outcome="unfinished" if unfinished else "done")
         return unfinished
 
     async def end_maintenance(self, node_id: str, timeout_s: float = 5.0) -> None:
@@ -497,7 +500,8 @@ class AgentNetwork:
         if node_id == self.node_id:
             self.set_maintenance(False)
         else:
-            await (await self._own_with_news()).maintenance.ask(node_id, timeout_s, is_on=False)
+            node = await self._synced_node()
+            await node.drainer.ask(node_id, timeout_s, is_on=False)
 
     # -- state of the mesh and the node --------------------------------------------------------------------------------
 
@@ -506,7 +510,7 @@ class AgentNetwork:
 
         Returns False, and logs a warning, if expected nodes have not answered in time: the registry may lack them.
         """
-        is_complete = await self._own.initial_sync.wait_until_complete()
+        is_complete = await self._node_on_loop.initial_sync.wait_until_complete()
         if not is_complete:
             logger.warning("nodes that this one expects have not answered yet, so its registry may be incomplete")
         return is_complete
@@ -572,7 +576,8 @@ class AgentNetwork:
         Raises ``UsageError`` if that node runs an earlier version, ``PeerLost``, ``RequestTimeout``, ``NotJoined``.
         """
         check_seconds(timeout_s=timeout_s)
-        return await (await self._own_with_news()).activity.of(node_id, timeout_s)
+        node = await self._synced_node()
+        return await node.activity.of(node_id, timeout_s)
 
     async def ping(self, node_id: str, timeout_s: float = 5.0) -> float:
         """Measure the round trip of a message to a node and its acknowledgement, in seconds.
@@ -581,7 +586,8 @@ class AgentNetwork:
         ``RequestTimeout``, ``PeerLost``, ``NotJoined``.
         """
         check_seconds(timeout_s=timeout_s)
-        return await (await self._own_with_news()).ping(node_id, timeout_s)
+        node = await self._synced_node()
+        return await node.ping(node_id, timeout_s)
 
     def losses(self) -> list[Loss]:
         """List messages that were not delivered or handled: the last 10,000 entries, oldest first.
@@ -605,11 +611,12 @@ class AgentNetwork:
     ) -> list[Loss]:
         """Collect ``losses`` from all nodes: up to 100 nodes, and the last 100 entries of each.
 
-        Leaves out nodes that do not answer in time, and nodes that a policy forbids to tell this one.
+        Leaves out nodes that do not answer in time, and nodes that a policy forbids to answer this one.
         ``on_unreached`` is called for each of these, and for each machine that is off. Raises ``NotJoined``.
         """
         check_seconds(timeout_s=timeout_s)
-        return await (await self._own_with_news()).activity.losses(timeout_s, on_unreached)
+        node = await self._synced_node()
+        return await node.activity.losses(timeout_s, on_unreached)
 
     async def why(self, message_id: str) -> Explanation:
         """Find out what happened to a message.
@@ -617,7 +624,7 @@ class AgentNetwork:
         Asks the nodes that the message id names, or else all nodes (up to 100), for up to 5 s. Raises ``UsageError``,
         ``NotJoined``.
         """
-        node = self._own
+        node = self._node_on_loop
         return await explain(node.plane, node.registry, node.rpc, message_id)
 
     def invite(
@@ -630,14 +637,16 @@ class AgentNetwork:
         certificate, and a policy defines what they may do. Raises ``KeystoreError`` if this machine has no share in the
         authority, ``UsageError``, ``NotJoined``.
         """
-        return self._joined.invite(valid_s, free_name, roles, machines)
+        return self._joined.administrator.invite(valid_s, free_name, roles, machines)
 
     async def withdraw_invitation(self, invitation: str, *, timeout_s: float = 5.0) -> Outcome:
         """End an invitation, by its id in ``inventory`` or by its join string. Machines that have joined stay.
 
         Only the machine that has made it must be reached. Returns and raises as ``revoke`` does.
         """
-        return await self._own.administer(lambda desk, _, now_ms: desk.withdraw(invitation, now_ms), timeout_s)
+        return await self._node_on_loop.administrator.administer(
+            lambda authority, _, now_ms: authority.withdraw(invitation, now_ms), timeout_s
+        )
 
     async def inventory(self, timeout_s: float = 5.0) -> InventoryListing:
         """List every machine that was ever admitted, and the invitations, without their secrets.
@@ -646,15 +655,16 @@ class AgentNetwork:
         they only answer holders and those who may ``administer``. Raises ``KeystoreError``, ``NotJoined``.
         """
         check_seconds(timeout_s=timeout_s)
-        return await (await self._own_with_news()).inventory.listing(timeout_s)
+        node = await self._synced_node()
+        return await node.inventory.listing(timeout_s)
 
     async def set_roles(self, node: str, roles: Sequence[str], *, timeout_s: float = 5.0) -> Outcome:
         """Replace the roles of a machine. It need not run or agree, and what it has open is decided again.
 
         Returns and raises as ``revoke`` does.
         """
-        return await self._own.administer(
-            lambda desk, members, now_ms: desk.set_roles(node, roles, members, now_ms), timeout_s
+        return await self._node_on_loop.administrator.administer(
+            lambda authority, members, now_ms: authority.set_roles(node, roles, members, now_ms), timeout_s
         )
 
     async def revoke(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
@@ -665,22 +675,26 @@ class AgentNetwork:
         machines that do not: they learn of it when they return. Raises ``KeystoreError`` if this machine has no share
         in the authority or cannot store the decision, ``UsageError``, ``NotJoined``.
         """
-        return await self._own.administer(lambda desk, members, now_ms: desk.revoke(node, members, now_ms), timeout_s)
+        return await self._node_on_loop.administrator.administer(
+            lambda authority, members, now_ms: authority.revoke(node, members, now_ms), timeout_s
+        )
 
     async def reinstate(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
         """Readmit a machine that was revoked by mistake, with its keys. Returns and raises as ``revoke`` does."""
-        return await self._own.administer(lambda desk, _, now_ms: desk.reinstate(node, now_ms), timeout_s)
+        return await self._node_on_loop.administrator.administer(
+            lambda authority, _, now_ms: authority.reinstate(node, now_ms), timeout_s
+        )
 
     async def give_authority(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
         """Allow another member to invite, certify and revoke machines. Returns and raises as ``revoke`` does."""
-        return await self._own.administer(
-            lambda desk, members, now_ms: desk.give_authority(node, members, now_ms), timeout_s
+        return await self._node_on_loop.administrator.administer(
+            lambda authority, members, now_ms: authority.give_authority(node, members, now_ms), timeout_s
         )
 
     async def take_authority(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
         """Withdraw a node's share in the authority. It stays a member. Returns and raises as ``revoke`` does."""
-        return await self._own.administer(
-            lambda desk, members, now_ms: desk.take_authority(node, members, now_ms), timeout_s
+        return await self._node_on_loop.administrator.administer(
+            lambda authority, members, now_ms: authority.take_authority(node, members, now_ms), timeout_s
         )
 
     async def reach(self, timeout_s: float = 5.0) -> Reach:
@@ -690,7 +704,8 @@ class AgentNetwork:
         ``NotJoined``.
         """
         check_seconds(timeout_s=timeout_s)
-        return await (await self._own_with_news()).reach.wait(timeout_s)
+        node = await self._synced_node()
+        return await node.propagation.wait(timeout_s)
 
     async def apply_policy(self, text: bytes, *, observe: bool = False, timeout_s: float = 5.0) -> PolicyStatus:
         """Put a policy in force on all nodes, replacing the present one. An empty text allows everything again.
@@ -700,11 +715,12 @@ class AgentNetwork:
         that enforce policies have the policy, or after ``timeout_s``; the result lists the nodes that have it. Raises
         ``PolicyError``, ``KeystoreError`` if this machine has no share in the authority, ``NotJoined``.
         """
-        return await self._own.apply_policy(text, is_observed=observe, timeout_s=timeout_s)
+        return await self._node_on_loop.administrator.apply_policy(text, is_observed=observe, timeout_s=timeout_s)
 
     async def policy_status(self) -> PolicyStatus:
         """The policy in force, the nodes that have it, and what they have refused since. Raises ``NotJoined``."""
-        return await (await self._own_with_news()).policy.status()
+        node = await self._synced_node()
+        return await node.policy.status()
 
     async def policy_history(self) -> list[PolicyOrder]:
         """The last 50 policies that were in force, the present one first. To go back, apply the text of one.
@@ -712,14 +728,15 @@ class AgentNetwork:
         This machine has those that it has enforced. The nodes that are up add theirs, if the policy lets this one
         ``administer``. Raises ``KeystoreError``, ``NotJoined``.
         """
-        return await (await self._own_with_news()).policy.history()
+        node = await self._synced_node()
+        return await node.policy.history()
 
     def authority(self) -> list[AuthorityMember]:
         """List the nodes that hold the mesh authority, as far as this node knows, and whether they run.
 
         Raises ``NotJoined``.
         """
-        return self._joined.authority_members()
+        return self._joined.administrator.authority_members()
 
     def explain_policy(self, question: str) -> tuple[PolicySentence, PolicyAnswer]:
         """Ask what the policy in force decides about a sentence such as ``phone may ask lights``.
@@ -727,7 +744,7 @@ class AgentNetwork:
         The sentence names a party of the policy, or a node that is in the mesh now. Raises ``UsageError``,
         ``NotJoined``.
         """
-        return self._own.policy.explain(question)
+        return self._node_on_loop.policy.explain(question)
 
     def allows_roles(self, roles: Sequence[str] | None, act: Act, target: str | int) -> bool:
         """Whether the policy in force allows an act to a party with one of these roles; for None, to this node.
@@ -738,7 +755,7 @@ class AgentNetwork:
         access = self._joined.plane.runtime.access
         if roles is None:
             return access.allows(act, str(target))
-        return access.allows_roles(tuple(roles), act, *self._reached(act, target))
+        return access.allows_roles(tuple(roles), act, *self._resolve_target(act, target))
 
     def check_roles(self, roles: Sequence[str] | None, act: Act, target: str | int, *, who: str = "") -> None:
         """Raise ``Refused`` unless ``allows_roles`` is true.
@@ -750,7 +767,7 @@ class AgentNetwork:
         if roles is None:
             access.check(act, str(target))
         else:
-            access.check_roles(tuple(roles), act, *self._reached(act, target), who)
+            access.check_roles(tuple(roles), act, *self._resolve_target(act, target), who)
 
     def on_policy_change(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Call ``callback()`` when a policy is applied, observed or removed here. Returns a function that ends this.
@@ -758,7 +775,8 @@ class AgentNetwork:
         A program that acts for others then checks again what they have open. The callback is a plain function, and is
         called on the event loop before anything else is done under the new policy.
         """
-        self._policy_listeners[key := object()] = callback
+        key = object()
+        self._policy_listeners[key] = callback
 
         def stop() -> None:
             self._policy_listeners.pop(key, None)
@@ -774,48 +792,49 @@ class AgentNetwork:
                 self._joined.plane.runtime.tasks.failed("a callback of on_policy_change", error)
 
     def note_refusal(self, door: str, cause: str, who: str = "", what: str = "", rule: str = "") -> None:
-        """Count something that a program has refused to an outsider, as the gateway does for a wrong token.
+        """Count a request that a program has refused to one of its clients, as the gateway does for a wrong token.
 
-        ``door`` and ``cause`` are fixed words. With ``who``, the audit log gets an entry, within a ration. Pass no
+        ``door`` and ``cause`` are fixed words. With ``who``, the audit log gets an entry (rate-limited). Pass no
         secrets. Raises ``NotJoined``.
         """
         node = self._joined
-        node.auditor.doors.add(DoorRefusal(who, what, rule, str(door)), cause, node.plane.runtime.clock())
+        node.auditor.refusals.add(FrontendRefusal(who, what, rule, str(door)), cause, node.plane.runtime.clock())
 
     def refusals_by_door(self) -> dict[tuple[str, str], int]:
-        """How often outsiders were refused since the node joined, by door and cause. Raises ``NotJoined``.
+        """How often clients were refused since the node joined, by frontend and cause. Raises ``NotJoined``.
 
-        The doors are ``http``, ``websocket``, ``mcp``, ``a2a`` and ``command``. The causes are ``token`` (missing,
+        The frontends are ``http``, ``websocket``, ``mcp``, ``a2a`` and ``command``. The causes are ``token`` (missing,
         wrong, expired or revoked), the token's ``limits``, the ``policy`` for its roles, and the rights of the
         ``node``.
         """
-        return dict(self._joined.auditor.doors.counts)
+        return dict(self._joined.auditor.refusals.counts)
 
-    def _reached(self, act: Act, target: str | int) -> tuple[str, list[int]]:
+    def _resolve_target(self, act: Act, target: str | int) -> tuple[str, list[int]]:
         """The name of the target, and the agents that a message to it may reach."""
         if isinstance(target, int):
             return f"agent {target}", [target]
-        able = self._joined.registry.agents(capability=target) if act is Act.ASK else []
-        return target, [agent.agent_id for agent in able]
+        capable = self._joined.registry.agents(capability=target) if act is Act.ASK else []
+        return target, [agent.agent_id for agent in capable]
 
     async def check_audit_log(self) -> AuditVerdict:
         """Check this machine's audit log for entries that were changed, are missing, or were cut off at the end.
 
         Asks the other nodes for their countersignatures. Raises ``KeystoreError``, ``NotJoined``.
         """
-        return await self._own.auditor.check()
+        return await self._node_on_loop.auditor.check()
 
     async def accept_audit_log(self, reason: str, machine: str | None = None, timeout_s: float = 30.0) -> Reach:
         """End the damaged audit log of a machine, by default this one, and begin a new one. The old files are kept.
 
         The new log and those of the other nodes record who did this, and the ``reason``. If a policy is in force, it
-        must let this machine ``administer``. Returns which nodes have accepted it; those that are off are told later.
+        must let this machine ``administer``. Returns which nodes have accepted it; those that are off learn it later.
         Raises ``UsageError`` if this machine's log is sound, ``Refused``, ``KeystoreError``, ``NotJoined``.
         """
         check_seconds(timeout_s=timeout_s)
         if not isinstance(machine, str | None):
             raise UsageError(f"a machine is given by its name, not {machine!r:.80}")
-        return await (await self._own_with_news()).auditor.accept(reason, machine, timeout_s)
+        node = await self._synced_node()
+        return await node.auditor.accept(reason, machine, timeout_s)
 
     async def search_audit_logs(self, query: AuditQuery, timeout_s: float = 10.0) -> list[AuditFindings]:
         """Search the audit logs of all machines in the mesh. Returns at most the last 1,000 matches of each.
@@ -825,7 +844,8 @@ class AgentNetwork:
         check_seconds(timeout_s=timeout_s)
         if not isinstance(query, AuditQuery):
             raise UsageError(f"a query is an AuditQuery, as AuditQuery(words=('desk',)), not {query!r:.80}")
-        return await (await self._own_with_news()).audit_search.find(query, timeout_s)
+        node = await self._synced_node()
+        return await node.audit_search.find(query, timeout_s)
 
     async def join_requests(self) -> AsyncIterator[JoinRequest]:
         """Yield machines on the local network that ask to join. Each shows a code: ``await request.admit("482 913")``.
@@ -833,7 +853,7 @@ class AgentNetwork:
         Machines can only ask while a program iterates here, on a machine that holds the mesh authority or a share in
         it. Raises ``KeystoreError``, ``NotJoined``.
         """
-        self._own.credentials.authority()
+        self._node_on_loop.home.authority()
         async with aclosing(self._joined.pairing.requests()) as requests:
             async for request in requests:
                 yield request
@@ -844,7 +864,7 @@ class AgentNetwork:
         Meshes are found by mDNS, and at the addresses of ``NetworkConfig.bootstrap``. Each is yielded once, and again
         when one of its nodes is ready to admit machines. Raises ``NotJoined``.
         """
-        return self._own.pairing.meshes()
+        return self._node_on_loop.pairing.meshes()
 
     async def other_mesh_at(self, address: str) -> NearbyMesh | None:
         """The other mesh whose node answers at ``tcp://HOST:PORT``. None if that node is in this mesh, or none answers.
@@ -852,7 +872,7 @@ class AgentNetwork:
         The mesh's name is "" if none of its nodes is ready to admit machines. This takes up to 4 s. Raises
         ``ConfigurationError`` if the address is invalid, and ``NotJoined``.
         """
-        return await self._own.other_mesh_at(address)
+        return await self._node_on_loop.joiner.other_mesh_at(address)
 
     async def check_dialling(self, timeout_s: float = 5.0) -> DialCheck:
         """Ask members of up to three other machines to dial this node directly, as ``zmesh doctor`` does.
@@ -860,7 +880,7 @@ class AgentNetwork:
         A node that they cannot dial is reached through ``info().relays``. Raises ``UsageError``, ``NotJoined``.
         """
         check_seconds(timeout_s=timeout_s)
-        node = await self._own_with_news()
+        node = await self._synced_node()
         return await check_dialling(node.record, node.registry.table.present_records(), node.control, timeout_s)
 
     async def ask_to_join(self, mesh: NearbyMesh, show: Callable[[str], None]) -> str:
@@ -869,7 +889,7 @@ class AgentNetwork:
         ``show`` is called with the code that a person has to type on the other machine, and with a new code after each
         mistake. Raises ``InvitationError``, ``NotJoined``.
         """
-        return await self._own.pairing.ask_to_join(mesh, show)
+        return await self._node_on_loop.pairing.ask_to_join(mesh, show)
 
     def incidents(self) -> AsyncIterator[Incident]:
         """Yield refusals and faults: the last 1,000 incidents, then new ones until the network is left."""
@@ -882,7 +902,7 @@ class AgentNetwork:
         return list(self._past_incidents)
 
     def problems(self) -> list[Incident]:
-        """The faults of this node that last now, oldest first: what is broken, or stands still.
+        """The faults of this node that last now, oldest first: what is broken or stalled.
 
         ``at_ms`` says since when. Each was an incident when it began, and leaves this list when it ends. ``activity``
         has those of any other node. Raises ``NotJoined``.
@@ -896,7 +916,7 @@ class AgentNetwork:
         """
         self._report(Incident(kind=str(kind), reason=reason, source=source, count=1))
 
-    def _is(self, node: Node) -> bool:
+    def _is_current(self, node: Node) -> bool:
         return self._node is node
 
     @property
@@ -906,21 +926,22 @@ class AgentNetwork:
         return self._node
 
     @property
-    def _own(self) -> Node:
+    def _node_on_loop(self) -> Node:
         """The node, for calls that are only allowed in its event loop. Raises ``UsageError`` elsewhere."""
         node = self._joined
         node.thread.check()
         return node
 
-    async def _own_with_news(self) -> Node:
+    async def _synced_node(self) -> Node:
         """The node. Just after the start, wait first until it has learned of the other nodes."""
-        await self._own.initial_sync.wait_until_complete()
-        return self._own
+        await self._node_on_loop.initial_sync.wait_until_complete()
+        return self._node_on_loop
 
     def _report(self, incident: Incident) -> None:
         logger.warning("%s: %s (%s)", incident.kind, incident.reason, incident.source)
         wall_ms, _ = message_sources.get()
-        self._past_incidents.append(incident := replace(incident, at_ms=wall_ms()))
+        incident = replace(incident, at_ms=wall_ms())
+        self._past_incidents.append(incident)
         self._incidents.emit(incident)
 
     def __repr__(self) -> str:

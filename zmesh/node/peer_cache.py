@@ -1,4 +1,4 @@
-"""Was in coordinator."""
+"""``PeerCache``: the addresses of members, stored so that a node finds them again after a restart."""
 
 from __future__ import annotations
 
@@ -25,52 +25,50 @@ from zmesh.registry.registry import Registry
 logger = logging.getLogger("zmesh.coordinator.coordinator")
 
 
-# -- addresses of members ----------------------------------------------------------------------------------------------
-
 MAX_REMEMBERED: Final = 32  # one answer is enough, and most members keep their addresses
 DIALLED_AT_ONCE: Final = 8
 # the addresses are also saved when the node leaves, so only a killed node loses the last changes
 SAVE_INTERVAL_S: Final = 10.0
 # for an answer; it grows to allow for DNS, slow links, and machines that start together
 DIAL_WAIT: Final = Backoff(2.0, 60.0)
-LOOK_INTERVAL_S: Final = 2.0  # between two searches for nodes on this machine, while this node is alone
+SCAN_INTERVAL_S: Final = 2.0  # between two searches for nodes on this machine, while this node is alone
 # how long a node that knows members may be alone before this is reported; mDNS takes a second or two
 REPORT_AFTER_S: Final = 6.0
 
 
 class PeerCache:
-    """Stores the addresses of members beside the node's keys, and dials them while the node is alone.
+    """Stores the addresses of members beside the node's keys, and dials them. Used on the event loop's thread.
 
-    While other nodes are there, it dials one absent member at a time.
-
-    Other nodes do not dial a node that has left. Without multicast or a configured address, it would stay alone when it
-    starts again. A node that answers must present a certificate, as at any address. Runs on the event loop.
+    Other nodes do not dial a node that has left. Without multicast or a configured address, that node would stay alone
+    when it starts again. So while it is alone, it dials the stored addresses with exponential backoff. While it has
+    peers, it dials one absent member at a time, which heals partitions. The cache needs no protection: a node that
+    answers must present a certificate, as at any address.
     """
 
     def __init__(
         self,
-        credentials: NodeHome,
+        home: NodeHome,
         registry: Registry,
         *,
         node_id: str,
         dial: Callable[[Sequence[tuple[str, int]], bool], None],
-        look: Callable[[], None],
+        dial_local_nodes: Callable[[], None],
         incidents: IncidentLog,
         awaited: Callable[[], set[str]],
         has_bootstrap: bool,
-        news: asyncio.Event,
+        wakeup: asyncio.Event,
     ) -> None:
-        """``look`` dials the nodes on this machine. ``news`` is set when the members may have changed.
+        """``wakeup`` is set when the members may have changed.
 
         ``has_bootstrap`` means that the user has configured addresses. If none of them answers, discovery reports it,
         so this cache does not.
         """
-        self._credentials = credentials
+        self._home = home
         self._registry = registry
         self._node_id = node_id
         self._dial = dial
-        self._look = look
-        self._news = news
+        self._dial_local_nodes = dial_local_nodes
+        self._wakeup = wakeup
         self._incidents = incidents
         self._awaited = awaited
         self._has_reported = has_bootstrap
@@ -83,10 +81,10 @@ class PeerCache:
     def start(self) -> None:
         """Read the stored addresses, and start to dial them."""
         try:
-            self._remembered = self._credentials.remembered()[:MAX_REMEMBERED]
+            self._remembered = self._home.remembered()[:MAX_REMEMBERED]
         except KeystoreError as error:
-            reason = f"the stored addresses of members cannot be read, and are written anew: {error}"
-            self._tell(IncidentKind.ADDRESSES_UNREADABLE, reason)
+            reason = f"the stored addresses of members cannot be read, and are replaced: {error}"
+            self._report(IncidentKind.ADDRESSES_UNREADABLE, reason)
         self._running = Tasks(self._incidents).supervise("peer cache", self._run)
 
     async def stop(self) -> None:
@@ -97,18 +95,18 @@ class PeerCache:
             await self._save()
 
     async def _run(self) -> None:
-        if not self._remembered and self._credentials.addresses:  # after a crash, nobody has the join string any more
+        if not self._remembered and self._home.addresses:  # after a crash, nobody has the join string any more
             await finished(self._save())
         while True:
-            for _ in range(int(SAVE_INTERVAL_S / LOOK_INTERVAL_S)):
+            for _ in range(int(SAVE_INTERVAL_S / SCAN_INTERVAL_S)):
                 if self._registry.is_alone:
                     await self._find()
-                await asyncio.sleep(LOOK_INTERVAL_S)
-            self._news.clear()
+                await asyncio.sleep(SCAN_INTERVAL_S)
+            self._wakeup.clear()
             has_absent = self._dial_absent()
             await finished(self._save())
             if not has_absent and not self._registry.is_alone:
-                await self._news.wait()
+                await self._wakeup.wait()
 
     # -- while this node is alone --------------------------------------------------------------------------------------
 
@@ -117,9 +115,9 @@ class PeerCache:
         waited_s = 0.0
         while True:
             self._dial_some()
-            slice_s = min(wait_s, LOOK_INTERVAL_S)
+            slice_s = min(wait_s, SCAN_INTERVAL_S)
             for _ in range(round(wait_s / slice_s)):
-                self._look()
+                self._dial_local_nodes()
                 try:
                     return await self._registry.wait_for_others(slice_s)
                 except RequestTimeout:
@@ -127,7 +125,7 @@ class PeerCache:
             wait_s = DIAL_WAIT.longer(wait_s)
             if waited_s >= REPORT_AFTER_S and self._remembered and not self._has_reported and not self._awaited():
                 self._has_reported = True
-                self._tell_alone(waited_s)
+                self._report_alone(waited_s)
 
     def _dial_some(self) -> None:
         """Dial a few of the addresses, and the next ones in the next call."""
@@ -138,23 +136,24 @@ class PeerCache:
             logger.debug("asking where members were: %s", ", ".join(chosen))
             self._dial([parse_peer_address(address) for address in chosen], False)
 
-    def _tell_alone(self, waited_s: float) -> None:
-        places = f"{len(self._remembered)} address{'es' if len(self._remembered) > 1 else ''}"
+    def _report_alone(self, waited_s: float) -> None:
+        addresses = f"{len(self._remembered)} address{'es' if len(self._remembered) > 1 else ''}"
         reason = (
-            f"no node of this mesh was found within {waited_s:g} s, nor at the {places} that members had last: start "
-            "another node, or give the address of one that runs with --bootstrap tcp://HOST:PORT; the search goes on"
+            f"no node of this mesh was found within {waited_s:g} s, nor at the {addresses} that members had last: "
+            "start another node, or give the address of one that runs with --bootstrap tcp://HOST:PORT; the search "
+            "continues"
         )
-        self._tell(IncidentKind.NOBODY_FOUND, reason)
+        self._report(IncidentKind.NOBODY_FOUND, reason)
 
-    # -- while other nodes are there -----------------------------------------------------------------------------------
+    # -- while this node has peers -------------------------------------------------------------------------------------
 
     def _dial_absent(self) -> bool:
         """Dial one absent member, and return whether there is one.
 
-        After ``forget_after_s``, the sides of a partition would not look for each other.
+        After ``forget_after_s``, the sides of a partition would not search for each other.
         """
-        there = {self._registry.address_of(name) for name in self._registry.names()}
-        absent = [address for address in self._remembered if address not in there]
+        present = {self._registry.address_of(name) for name in self._registry.names()}
+        absent = [address for address in self._remembered if address not in present]
         if absent:
             self._next += 1
             self._dial([parse_peer_address(absent[self._next % len(absent)])], False)
@@ -167,9 +166,11 @@ class PeerCache:
                 return
             self._remembered = current
             try:
-                await self._credentials.remember(current)
+                await self._home.remember(current)
             except KeystoreError as error:
-                self._tell(IncidentKind.ADDRESSES_NOT_STORED, f"the addresses of members could not be stored: {error}")
+                self._report(
+                    IncidentKind.ADDRESSES_NOT_STORED, f"the addresses of members could not be stored: {error}"
+                )
 
     def _current(self) -> tuple[str, ...]:
         """The addresses to store: first those of members, preferably stored ones, and then those of earlier members."""
@@ -183,9 +184,9 @@ class PeerCache:
             kept.update(islice(found, MAX_REMEMBERED - len(kept)))
         self._members = kept
         known = tuple(dict.fromkeys((*kept.values(), *self._remembered)))[:MAX_REMEMBERED]
-        return known or self._credentials.addresses
+        return known or self._home.addresses
 
-    def _tell(self, kind: IncidentKind, reason: str) -> None:
+    def _report(self, kind: IncidentKind, reason: str) -> None:
         self._incidents.report(kind, source=self._node_id, reason=reason, always=True)
 
 
@@ -195,23 +196,3 @@ def _can_be_dialled(address: str) -> bool:
     except ConfigurationError:
         return False
     return True
-
-
-def take_later_number(credentials: NodeHome, above: int, incidents: IncidentLog) -> None:
-    """Give this node an incarnation above the one that the mesh remembers.
-
-    If it could not be stored, ``credentials.incarnation`` stays as it was.
-    """
-    before = credentials.incarnation
-    name = credentials.identity.node_id
-    try:
-        incarnation = credentials.bump_incarnation(above)
-    except KeystoreError as error:
-        reason = f"the mesh remembers a later start of {name}, and a later number could not be stored: {error}"
-        incidents.report(IncidentKind.RENUMBERING_FAILED, source=name, reason=reason, always=True)
-        return
-    reason = (
-        f"the mesh remembers a later start of {name} than this one: was the clock set back, or the key directory "
-        f"restored? It goes on as start {incarnation} instead of {before}; look at the clock"
-    )
-    incidents.report(IncidentKind.RENUMBERED, source=name, reason=reason, always=True)

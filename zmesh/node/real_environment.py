@@ -1,6 +1,6 @@
-"""The planes of a real node: keys on disk, four ZeroMQ sockets, a control thread, and discovery on the network.
+"""The environment of a real node: keys on disk, four ZeroMQ sockets, a control thread, and discovery on the network.
 
-``AgentNetwork`` uses ``ZmqEnvironment`` unless it is given other planes. ``take_identity`` makes this machine a member
+``AgentNetwork`` uses ``ZmqEnvironment`` unless it is given another one. ``take_identity`` makes this machine a member
 of the mesh, and ``CertificateRenewal`` keeps its certificate valid.
 """
 
@@ -92,10 +92,13 @@ ENOUGH_TO_ASK: Final = 2  # remembered members: with only one, there is no other
 MAX_SOCKETS: Final = 65_536  # ZeroMQ's default of 1,023 is enough for about 250 peers
 
 
+# -- sockets and the control thread ------------------------------------------------------------------------------------
+
+
 class ZmqEnvironment:
     """Implements ``Environment`` with ZeroMQ."""
 
-    async def take_credentials(self, config: NetworkConfig) -> KeystoreHome:
+    async def claim_home(self, config: NetworkConfig) -> KeystoreHome:
         """Runs on a thread, because it waits for disks and other machines."""
         abandoned = threading.Event()
         taking = asyncio.ensure_future(in_thread(take_identity, config, abandoned.is_set))
@@ -108,36 +111,36 @@ class ZmqEnvironment:
             raise
 
     def open(
-        self, config: NetworkConfig, credentials: NodeHome, notify: Callable[[ControlNotice], None]
+        self, config: NetworkConfig, home: NodeHome, notify: Callable[[ControlNotice], None]
     ) -> OpenZmqEnvironment:
-        return OpenZmqEnvironment(config, credentials, notify)
+        return OpenZmqEnvironment(config, home, notify)
 
 
 class OpenZmqEnvironment:
     """Implements ``OpenEnvironment`` with ZeroMQ."""
 
-    def __init__(self, config: NetworkConfig, credentials: NodeHome, notify: Callable[[ControlNotice], None]) -> None:
+    def __init__(self, config: NetworkConfig, home: NodeHome, notify: Callable[[ControlNotice], None]) -> None:
         check_libzmq()
         raise_file_limit()
         keep_freed_memory()
         self._config = config
-        self._credentials = credentials
+        self._home = home
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._opened = contextlib.ExitStack()  # for ``abort``
         self._opened.callback(self._context.destroy, 0)
         try:
-            self._open(config, credentials, notify)
+            self._open(config, home, notify)
         except BaseException:
             self._opened.close()
             raise
 
-    def _open(self, config: NetworkConfig, credentials: NodeHome, notify: Callable[[ControlNotice], None]) -> None:
+    def _open(self, config: NetworkConfig, home: NodeHome, notify: Callable[[ControlNotice], None]) -> None:
         self._context.set(zmq.MAX_SOCKETS, min(MAX_SOCKETS, int(self._context.get(zmq.SOCKET_LIMIT))))
         timeout_scale = timeout_scale_of(config.effective_timings)
         scale_handshake_timeout(self._context, timeout_scale)
         self._plane_state = SharedPlaneState()
-        identity = credentials.identity
-        self._rulings = credentials.open_rulings()
+        identity = home.identity
+        self._rulings = home.open_rulings()
         self._verifier = Verifier(identity.mesh_id, identity.authority_public, self._rulings)
         self._listen_host, port = parse_listen(config.listen)
         self.control = self._make_control(notify)
@@ -149,8 +152,8 @@ class OpenZmqEnvironment:
         takes_tls = config.tls and not config.client  # a client ends before a TLS listener would pay off
         self._tls_socket = tls_socket(self._bound.data, self._bound.base_port) if takes_tls else None
         self._opened.callback(self._close_tls_socket)
-        self.seal = BroadcastSigner(identity, self._verifier, now_ms)
-        self._carrier_incidents = IncidentLog(notify)
+        self.signer = BroadcastSigner(identity, self._verifier, now_ms)
+        self._transport_incidents = IncidentLog(notify)
         self.transports = NodeTransports(
             asyncio.get_running_loop(),
             self._context,
@@ -158,7 +161,7 @@ class OpenZmqEnvironment:
             self._bound.data,
             self._bound.publish,
             self._plane_state,
-            self._carrier_incidents,
+            self._transport_incidents,
             uses_unix=config.unix_sockets,
             uses_tls=config.tls,
             tls_socket=self._tls_socket,
@@ -168,19 +171,19 @@ class OpenZmqEnvironment:
         )
 
     def _make_control(self, notify: Callable[[ControlNotice], None]) -> ControlPlane:
-        credentials = self._credentials
-        identity = self._credentials.identity
+        home = self._home
+        identity = self._home.identity
         return ControlPlane(
             context=self._context,
             identity=identity,
             verifier=self._verifier,
             timings=self._config.effective_timings,
-            authority=lambda: _authority_of(credentials),
+            authority=lambda: _authority_of(home),
             notify=notify,
             seed=int.from_bytes(os.urandom(8)),
             plane_state=self._plane_state,
             rulings=self._rulings,
-            trusted=lambda: self._rulings.away_s() < AWAY_S or len(credentials.remembered()) < ENOUGH_TO_ASK,
+            trusted=lambda: self._rulings.away_s() < AWAY_S or len(home.remembered()) < ENOUGH_TO_ASK,
         )
 
     def _bind(self, port: int | None) -> BoundSockets:
@@ -194,7 +197,7 @@ class OpenZmqEnvironment:
     def _bind_at(self, port: int | None) -> BoundSockets:
         return bind_port_block(
             self._context,
-            self._credentials.identity,
+            self._home.identity,
             self._listen_host,
             port,
             data_options=DATA_OPTIONS,
@@ -207,9 +210,9 @@ class OpenZmqEnvironment:
         All programs of a machine may read one variable or file, but a mapping leads to only one of them.
         """
         advertise = tuple(map(parse_advertised, self._config.advertise))
-        own = self._credentials.identity.node_id
+        own = self._home.identity.node_id
         mapped = [endpoint(host, port) for host, port in advertise if port is not None]
-        others = [node for node in self._credentials.local_nodes() if node.node_id != own] if mapped else []
+        others = [node for node in self._home.local_nodes() if node.node_id != own] if mapped else []
         base = self._bound.base_port
         why = ""
         if rival := next((node for node in others if not set(mapped).isdisjoint(node.addresses)), None):
@@ -232,10 +235,10 @@ class OpenZmqEnvironment:
         shift = base - self._bound.base_port
         tls_port = self._tls_socket.getsockname()[1] + shift if self._tls_socket is not None else 0
         return NodeRecord(
-            node_id=self._credentials.identity.node_id,
-            incarnation=self._credentials.incarnation,
+            node_id=self._home.identity.node_id,
+            incarnation=self._home.incarnation,
             version=1,
-            certificate=self._credentials.identity.certificate,
+            certificate=self._home.identity.certificate,
             machine=machine_id(),
             hosts=self._listening.hosts(),
             more_addresses=self._listening.more(),
@@ -250,12 +253,12 @@ class OpenZmqEnvironment:
             supports_activity=True,
             supports_audit=True,
             voter_preference=VoterPreference.WORKER if is_worker() else VoterPreference.UNKNOWN,
-            authority=self._credentials.authority_part(),
+            authority=self._home.authority_part(),
             tls_port=tls_port if tls_port <= LAST_PORT else 0,
             relay_part=RelayPart.OFFERS if self._config.relay and not self._config.client else RelayPart.DECLINES,
         )
 
-    def new_search(
+    def new_discovery(
         self,
         record: NodeRecord,
         addresses: Sequence[str],
@@ -266,12 +269,13 @@ class OpenZmqEnvironment:
         if self._why_unmapped and "advertise" not in self._config.found_elsewhere:
             incidents.report(IncidentKind.NOT_ADVERTISED, source=record.node_id, reason=self._why_unmapped, always=True)
         advertise = tuple(map(parse_advertised, self._config.advertise))
-        if not self._config.client and (why := why_unusable(self._listen_host, advertise)):
+        why = "" if self._config.client else why_unusable(self._listen_host, advertise)
+        if why:
             incidents.report(IncidentKind.UNUSABLE_ADDRESS, source=record.node_id, reason=why, always=True)
         own = Announcement(
             node_id=record.node_id,
-            mesh=self._credentials.identity.mesh,
-            mesh_id=self._credentials.identity.mesh_id,
+            mesh=self._home.identity.mesh,
+            mesh_id=self._home.identity.mesh_id,
             hosts=record.hosts,
             port=record.introduction_port,
             incarnation=record.incarnation,
@@ -289,27 +293,27 @@ class OpenZmqEnvironment:
             members=self.control.member_addresses,
             hosts_changed=hosts_changed,
             incidents=incidents,
-            is_alone=self._credentials.is_alone,
+            is_alone=self._home.is_alone,
             nearby=nearby,
             least_wait_s=self._config.effective_timings.least_wait_s,
-            delays_mdns=self._config.mdns and self._may_be_brief() and bool(self._credentials.local_nodes()),
+            delays_mdns=self._config.mdns and self._may_be_brief() and bool(self._home.local_nodes()),
         )
 
     def _may_be_brief(self) -> bool:
         return self._config.client or self._config.node_id is None
 
     def problems(self) -> list[Incident]:
-        return [*self.control.problems(), *self._carrier_incidents.problems()]
+        return [*self.control.problems(), *self._transport_incidents.problems()]
 
     def incident_counts(self) -> Mapping[str, int]:
-        return Counter(self.control.statistics().incidents) + Counter(self._carrier_incidents.counts())
+        return Counter(self.control.statistics().incidents) + Counter(self._transport_incidents.counts())
 
     def start_control(self, record: NodeRecord, timers: Timers) -> None:
-        def count_turn(now: float) -> float:
+        def count_tick(now: float) -> float:
             self._plane_state.loop_ticks += 1
             return timers.next_idle_check(now)
 
-        timers.add(count_turn)
+        timers.add(count_tick)
         self._plane_state.idle_interval_s = timers.idle_interval_s
         self.control.start(self._bound, record)
 
@@ -344,17 +348,21 @@ class OpenZmqEnvironment:
             peer_endpoints.clear()
 
 
-def _authority_of(credentials: NodeHome) -> Authority | None:
+def _authority_of(home: NodeHome) -> Authority | None:
     try:
-        return credentials.authority()
+        return home.authority()
     except KeystoreError:
         return None
 
 
+# -- renewal of certificates -------------------------------------------------------------------------------------------
+
 DAY_MS: Final = 86_400_000
-REVIEW_INTERVAL_S: Final = 3600.0
+CHECK_INTERVAL_S: Final = 3600.0
 INVALID_INTERVAL_S: Final = 5.0  # a node without a valid certificate cannot connect to any other
-NEWS_PULSES: Final = 5  # between two checks of the clock, and of what other processes have stored
+POLL_IDLE_INTERVALS: Final = 5  # between two checks of the clock, and of what other processes have stored
+RENEW_TIMEOUT_S: Final = 5.0
+MAX_ASKED: Final = 4  # issuers, in each attempt to renew
 WARNINGS_MS: Final = (RENEW_AHEAD_MS, 7 * DAY_MS, DAY_MS, 0)  # there is a warning when this much time is left
 RENEWED_HERE: Final = "renewing it has failed, as reported before, and is tried again each hour"
 RENEWED_BY_JOINING: Final = (
@@ -386,9 +394,9 @@ class CertificateRenewal:
         clock: Callable[[], int] = now_ms,
         issuers: Callable[[], Sequence[CertificateIssuer]] = lambda: (),
     ) -> None:
-        self._holders = issuers
+        self._issuers = issuers
         self._part = keystore.authority_part()
-        self._ruled = keystore.rulings().digest
+        self._rulings_digest = keystore.rulings().digest
         self._has_asked_founder = False
         self._keystore = keystore
         self._claim = claim
@@ -400,49 +408,52 @@ class CertificateRenewal:
         self._failure = ""
 
     async def run(
-        self, interval_s: float = REVIEW_INTERVAL_S, rest: Callable[[], Awaitable[None]] | None = None
+        self, interval_s: float = CHECK_INTERVAL_S, sleep: Callable[[], Awaitable[None]] | None = None
     ) -> None:
-        """Review the certificate every hour, and every few seconds while it is invalid. Runs until cancelled.
+        """Check the certificate every hour, and every few seconds while it is invalid. Runs until cancelled.
 
-        An invalid certificate may become valid at any time, for example when a wrong clock is corrected. ``rest`` waits
-        between two checks of a valid one.
+        An invalid certificate may become valid at any time, for example when a wrong clock is corrected. ``sleep``
+        waits between two checks of a valid one.
         """
         await asyncio.sleep(min(interval_s, INVALID_INTERVAL_S))  # by then, this node has met those that can renew it
         while True:
             await self.renew_if_due()
-            review_at = time.monotonic() + interval_s
-            while time.monotonic() < review_at:
-                await (rest() if rest and self._is_valid() else asyncio.sleep(min(interval_s, INVALID_INTERVAL_S)))
-                if not self._is_valid() or await self._has_news():
+            check_at = time.monotonic() + interval_s
+            while time.monotonic() < check_at:
+                if sleep is not None and self._is_valid():
+                    await sleep()
+                else:
+                    await asyncio.sleep(min(interval_s, INVALID_INTERVAL_S))
+                if not self._is_valid() or await self._has_changes():
                     break
 
     def _is_valid(self) -> bool:
         begins_ms, ends_ms = self._claim.identity.period_ms
         return begins_ms - CLOCK_GRACE_MS <= self._clock() < ends_ms
 
-    async def _has_news(self) -> bool:
+    async def _has_changes(self) -> bool:
         """Whether this machine's share in the authority may have changed, or the founding key has become reachable."""
-        is_founder_there = any(holder.is_founding for holder in self._holders())
-        is_new = is_founder_there and not self._has_asked_founder
-        self._has_asked_founder = is_founder_there
-        return is_new or await in_thread(self._is_ruled_anew)
+        is_founder_up = any(issuer.is_founding for issuer in self._issuers())
+        is_new = is_founder_up and not self._has_asked_founder
+        self._has_asked_founder = is_founder_up
+        return is_new or await in_thread(self._have_rulings_changed)
 
-    def _is_ruled_anew(self) -> bool:
+    def _have_rulings_changed(self) -> bool:
         was_restored = self._keystore.has_authority() and self._part is not AuthorityPart.FOUNDING
-        return was_restored or self._digest() != self._ruled
+        return was_restored or self._digest() != self._rulings_digest
 
     def _digest(self) -> int:
         try:
             return self._keystore.rulings().digest
         except KeystoreError:  # reported where rulings are used
-            return self._ruled
+            return self._rulings_digest
 
     async def renew_if_due(self) -> None:
         """Renew the certificate if that is due and possible, and warn if it expires soon."""
         now = self._clock()
         identity = self._claim.identity
-        self._ruled = await in_thread(self._digest)
-        await self._ask_holders(now)
+        self._rulings_digest = await in_thread(self._digest)
+        await self._ask_issuers(now)
         try:
             better = await in_thread(self._keystore.renew, identity, client=self._client, now_ms=now)
         except KeystoreError as error:
@@ -462,12 +473,12 @@ class CertificateRenewal:
             self._renewed()
         self._warn(better.vouched_until_ms - now)
 
-    async def _ask_holders(self, now: int) -> None:
+    async def _ask_issuers(self, now: int) -> None:
         """Have this machine's certificate renewed by others if that is due.
 
         ``Keystore.renew`` then reads the new one.
         """
-        issuers = sorted(self._holders(), key=lambda holder: not holder.is_founding)[:MAX_ASKED]
+        issuers = sorted(self._issuers(), key=lambda issuer: not issuer.is_founding)[:MAX_ASKED]
         if self._client or not issuers:
             return
         abandoned = threading.Event()
@@ -476,8 +487,8 @@ class CertificateRenewal:
             machine = await in_thread(self._keystore.to_renew, node_id, now, is_founder_there=issuers[0].is_founding)
             if machine is None:
                 return
-            for holder in issuers:
-                addresses = await holder.port_forwards() if holder.port_forwards else (holder.address,)
+            for issuer in issuers:
+                addresses = await issuer.port_forwards() if issuer.port_forwards else (issuer.address,)
                 if not addresses:
                     continue
                 is_renewed = await in_thread(self._renew_at, addresses, machine, now, abandoned.is_set)
@@ -507,7 +518,7 @@ class CertificateRenewal:
             self._incidents.report(IncidentKind.RENEWAL_FAILED, source=own, reason=reason, always=True)
 
     def _warn(self, left_ms: int) -> None:
-        due = sum(left_ms <= stage_ms for stage_ms in WARNINGS_MS)
+        due = len([stage_ms for stage_ms in WARNINGS_MS if left_ms <= stage_ms])
         if due <= self._warned:
             return
         self._warned = due
@@ -515,14 +526,14 @@ class CertificateRenewal:
         remedy = RENEWED_HERE if self._keystore.has_authority() else RENEWED_BY_JOINING
         reason = f"the certificate of this machine {what}; {remedy}"
         own = self._claim.identity.node_id
-        self._incidents.end(IncidentKind.CERTIFICATE_EXPIRES, source=own)  # each warning is news
+        self._incidents.end(IncidentKind.CERTIFICATE_EXPIRES, source=own)  # so that each warning is reported again
         self._incidents.begin(IncidentKind.CERTIFICATE_EXPIRES, source=own, reason=reason)
 
 
+# -- the key directory, and enrolment ----------------------------------------------------------------------------------
+
 ENROL_TIMEOUT_S: Final = 15.0
-ENROL_LOOK_S: Final = 0.02  # between two looks whether another process of this machine still enrols
-RENEW_TIMEOUT_S: Final = 5.0
-MAX_ASKED: Final = 4  # nodes that hold the authority, in each review
+ENROL_POLL_S: Final = 0.02  # between two checks whether another process of this machine still enrols
 
 
 class KeystoreHome(Struct, frozen=True):
@@ -623,7 +634,7 @@ class KeystoreHome(Struct, frozen=True):
         renewal = CertificateRenewal(
             self.keystore, self.claim, client=client, renewed=renewed, incidents=incidents, issuers=issuers
         )
-        await renewal.run(rest=lambda: timers.sleep_intervals(NEWS_PULSES))
+        await renewal.run(sleep=lambda: timers.sleep_intervals(POLL_IDLE_INTERVALS))
 
     async def is_disk_full(self) -> bool:
         return await in_thread(self.keystore.is_disk_full)
@@ -643,7 +654,7 @@ def take_identity(config: NetworkConfig, is_abandoned: Callable[[], bool] = lamb
         keystore = Keystore(config.home, config.mesh or invitation.mesh)
         if not config.client:
             keystore.check_key()  # before the invitation is used up
-        with _turn_to_enrol(config, is_abandoned):
+        with _enrolment_lock(config, is_abandoned):
             _enrol(keystore, invitation, config, is_abandoned)
     else:
         keystore = Keystore(config.home, config.mesh_name)
@@ -664,15 +675,18 @@ def take_identity(config: NetworkConfig, is_abandoned: Callable[[], bool] = lamb
 
 
 @contextlib.contextmanager
-def _turn_to_enrol(config: NetworkConfig, is_abandoned: Callable[[], bool]) -> Iterator[None]:
+def _enrolment_lock(config: NetworkConfig, is_abandoned: Callable[[], bool]) -> Iterator[None]:
     """A server's workers all start with one join string, which admits one set of keys: the first one uses it."""
-    place = hashlib.blake2b(os.fsencode(f"{config.home.absolute()} {config.join}"), digest_size=16).hexdigest()
+    digest = hashlib.blake2b(os.fsencode(f"{config.home.absolute()} {config.join}"), digest_size=16).hexdigest()
     until = time.monotonic() + ENROL_TIMEOUT_S
-    turn = None
+    lock = None
     with contextlib.suppress(OSError):  # without a lock, the first worker still gets in
-        while (turn := try_lock(f"zmesh-enrol-{place}")) is None and time.monotonic() < until and not is_abandoned():
-            time.sleep(ENROL_LOOK_S)
-    with turn or contextlib.nullcontext():
+        while True:
+            lock = try_lock(f"zmesh-enrol-{digest}")
+            if lock is not None or time.monotonic() >= until or is_abandoned():
+                break
+            time.sleep(ENROL_POLL_S)
+    with lock or contextlib.nullcontext():
         yield
 
 

@@ -1,7 +1,23 @@
-"""A deterministic simulator: machines without input or output, in thousands, on a network that fails, from one seed.
+"""A deterministic simulator: thousands of machines on a network that fails, all decided by one seed.
 
-Every protocol core of zmesh is tested in it, and so may yours be: docs/testing.md is for users, the reasons are in
-docs/design/02-simulator.md.
+Distributed bugs depend on timing, so real tests find them rarely, and cannot repeat them. Here time, the network, disks
+and randomness are simulated in one thread. A seed determines a whole run, so a failure can be replayed and shrunk.
+Every protocol core of zmesh is tested in it, and so are whole nodes. docs/testing.md shows how to test your own
+programs, and docs/design/02-simulator.md has the design.
+
+- ``world``: the event queue, hosts, processes, the network and its connections.
+- ``conditions``: delays, link rules, disks, clocks, random streams and the trace.
+- ``scenario``: a run as plain data, drawn from a seed; the kinds of faults.
+- ``trials``: many runs on all cores; replay, shrinking and reports.
+- ``loop``: an asyncio event loop in simulated time.
+- ``simulation``: runs asyncio programs on simulated hosts.
+- ``environment``: the environment of an ``AgentNetwork`` there, instead of sockets, keys and discovery.
+- ``storage``: the stores and journals of simulated nodes.
+- ``authority``: the certificate authority of a simulated mesh.
+- ``histories``: checkers for linearizability, causal consistency and isolation.
+- ``inspection``: a snapshot of the inside of a node, simulated or real.
+- ``plugin``: the pytest plugin.
+- ``__main__``: ``python -m zmesh.testing``.
 """
 
 from zmesh.testing.conditions import (

@@ -33,7 +33,7 @@ from zmesh.testing.trials import (
 __all__ = ["main"]
 INTERRUPTED = 130  # as shells have it: 128 and the number of SIGINT
 BAR_WIDTH = 30
-TOLD_EVERY_S = 0.2
+REDRAW_INTERVAL_S = 0.2
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -41,7 +41,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     arguments = _parser().parse_args(argv)
     hide_warnings()
     try:
-        _check_places(arguments)
+        _check_output_paths(arguments)
         return int(arguments.command(arguments))
     except KeyboardInterrupt:
         print("python -m zmesh.testing: interrupted", file=sys.stderr)
@@ -54,7 +54,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 2
 
 
-def _check_places(arguments: argparse.Namespace) -> None:
+def _check_output_paths(arguments: argparse.Namespace) -> None:
     """Check before the run that its results can be written. Raises ``UsageError``."""
     save = getattr(arguments, "save", None)
     report = getattr(arguments, "report", None)
@@ -109,16 +109,16 @@ def _add_range(parser: argparse.ArgumentParser, seeds: int) -> None:
     parser.add_argument("--jobs", type=_at_least(1), default=cores, help="processes (default: one for each core)")
 
 
-def _at_least(least: int) -> Callable[[str], int]:
-    """An argument type: a whole number of at least ``least``."""
+def _at_least(minimum: int) -> Callable[[str], int]:
+    """An argument type: a whole number of at least ``minimum``."""
 
     def number(text: str) -> int:
         try:
-            if int(text) >= least:
+            if int(text) >= minimum:
                 return int(text)
         except ValueError:
             pass
-        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number of at least {least}")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number of at least {minimum}")
 
     return number
 
@@ -176,12 +176,12 @@ def _soak(arguments: argparse.Namespace) -> int:
     if arguments.report is not None:
         write_soak(reports, arguments.report)
     if reports[-1].is_interrupted:
-        _tell_of_interruption(reports, arguments)
+        _report_interruption(reports, arguments)
         return INTERRUPTED
     return 1 if any(report.failures for report in reports) else 0
 
 
-def _tell_of_interruption(reports: Sequence[SoakReport], arguments: argparse.Namespace) -> None:
+def _report_interruption(reports: Sequence[SoakReport], arguments: argparse.Namespace) -> None:
     ran = sum(report.trials for report in reports)
     asked = arguments.seeds * len(arguments.subjects)
     where = f"; the report is in {arguments.report}" if arguments.report is not None else ""
@@ -216,7 +216,7 @@ class _Bar:
         self._total = total
         self._done = self._failed = 0
         self._started = time.monotonic()
-        self._told_at = 0.0
+        self._drawn_at = 0.0
         self._is_terminal = sys.stderr.isatty()
 
     def __enter__(self) -> Self:
@@ -238,8 +238,8 @@ class _Bar:
         """One more is done."""
         self._done += 1
         now = time.monotonic()
-        if self._is_terminal and now - self._told_at >= TOLD_EVERY_S:
-            self._told_at = now
+        if self._is_terminal and now - self._drawn_at >= REDRAW_INTERVAL_S:
+            self._drawn_at = now
             full = BAR_WIDTH * self._done // max(self._total, 1)
             rate = self._done / (now - self._started)
             left_s = (self._total - self._done) / rate

@@ -62,7 +62,7 @@ class SimulatedRulings:
     def __init__(self, host: Host, mesh: str) -> None:
         self._host = host
         self._rulings = rulings_of(host, mesh)
-        self._told = self.data()
+        self._announced = self.data()
 
     @property
     def digest(self) -> int:
@@ -78,15 +78,15 @@ class SimulatedRulings:
         return self._rulings.data()
 
     def merge(self, rulings: Iterable[bytes]) -> tuple[bytes, ...]:
-        news = self._rulings.merge(rulings, _forged)
-        self._told = self.data()
-        return news
+        new_rulings = self._rulings.merge(rulings, _forged)
+        self._announced = self.data()
+        return new_rulings
 
     def refresh(self) -> tuple[bytes, ...]:
         """What was signed on this host since the last call."""
-        before = self._told
-        self._told = self.data()
-        return tuple(data for data in self._told if data not in before)
+        before = self._announced
+        self._announced = self.data()
+        return tuple(data for data in self._announced if data not in before)
 
     def policy(self) -> PolicyOrder | None:
         """The newest that this host has heard of."""

@@ -217,14 +217,14 @@ _Change = dict[str, _Inode | None]  # names that lead to another file from then 
 class Disk:
     """A simulated disk with files in one directory.
 
-    Reads see what was written. A power-off keeps what was synced. Chance decides about the rest. Each unsynced write is
+    Reads see what was written. A power-off keeps what was synced. The rest is random. Each unsynced write is
     there, gone, or there in part (torn). Of the unsynced changes of the directory, those up to some point have
     happened. Killing the process loses nothing, since the kernel has the writes.
     """
 
     def __init__(self, chance: random.Random, spend: Callable[[float], None]) -> None:
         self.conditions = DiskConditions()  # a ``DiskConditions``, to be replaced
-        self._chance = chance
+        self._rng = chance
         self._spend = spend  # time of the process
         self._entries: dict[str, _Inode] = {}
         self._durable_entries: dict[str, _Inode] = {}
@@ -268,7 +268,7 @@ class Disk:
         for inode in self._inodes():
             self._reach(inode)
             inode.data = bytearray(inode.durable)
-        kept = self._chance.randint(0, len(self._changes))
+        kept = self._rng.randint(0, len(self._changes))
         for change in self._changes[:kept]:
             _apply(self._durable_entries, change)
         self._entries = dict(self._durable_entries)
@@ -289,10 +289,10 @@ class Disk:
         files = [name for name in self.names() if self._entries[name].data]
         if not files:
             return ""
-        name = self._chance.choice(files)
+        name = self._rng.choice(files)
         inode = self._entries[name]
-        position = self._chance.randrange(len(inode.data))
-        bit = 1 << self._chance.randrange(8)
+        position = self._rng.randrange(len(inode.data))
+        bit = 1 << self._rng.randrange(8)
         inode.data[position] ^= bit
         if position < len(inode.durable):
             inode.durable[position] ^= bit
@@ -307,7 +307,7 @@ class Disk:
 
     def fail_sometimes(self, share: float, what: str) -> None:
         """Raise ``OSError`` (EIO) with the probability ``share``."""
-        if share and self._chance.random() < share:
+        if share and self._rng.random() < share:
             raise OSError(errno.EIO, what)
 
     def make_room(self, more_bytes: int) -> None:
@@ -347,19 +347,19 @@ class Disk:
         return found
 
     def _reach(self, inode: _Inode) -> None:
-        """Let chance decide which unsynced writes reach the disk."""
+        """Decide at random which unsynced writes reach the disk."""
         for change in inode.unsynced:
-            if self._chance.random() < 0.5:
+            if self._rng.random() < 0.5:
                 offset, data = change
                 inode.apply(change if data is None else (offset, data[: self._how_much(len(data))]))
         inode.unsynced.clear()
 
     def _how_much(self, length: int) -> int:
         """How many bytes of a write reached the disk: all, some of its sectors, or any number."""
-        if self._chance.random() >= self.conditions.torn:
+        if self._rng.random() >= self.conditions.torn:
             return length
-        kept = self._chance.randint(0, length)
-        return kept - kept % SECTOR_BYTES if self._chance.random() < 0.5 else kept
+        kept = self._rng.randint(0, length)
+        return kept - kept % SECTOR_BYTES if self._rng.random() < 0.5 else kept
 
 
 @exported_from("zmesh.testing")

@@ -1,4 +1,4 @@
-"""What an ``AgentNetwork`` stands on in a simulation, in place of sockets, keys and discovery.
+"""The environment of an ``AgentNetwork`` in a simulation, instead of sockets, keys and discovery.
 
 Membership, sessions, topics, mailboxes and the codec are zmesh's own, and frames travel as bytes. The control plane
 runs on the node's own event loop, so a paused node is silent on both planes. ZeroMQ, keys, certificates and enrolment
@@ -103,7 +103,7 @@ class SimulatedTransport:
         self._loop = loop
         self._connected = connected
         self._disconnected = disconnected
-        self._is_told = False  # that it is connected
+        self._is_reported = False  # whether ``connected`` was called for this connection
         self._stream: Stream | None = None
 
     @property
@@ -118,28 +118,28 @@ class SimulatedTransport:
         self._stream = Stream(self.host, address_of(address.endpoint), self._opened)
 
     def close(self, linger_ms: int = 0) -> None:
-        """Close. What is under way still arrives."""
+        """Close. Messages in flight still arrive."""
         if self._stream is not None:
             self._stream.close()
         self._stream = None
-        self._is_told = False
+        self._is_reported = False
 
     def send(self, parts: tuple[bytes | memoryview, ...]) -> bool:
         """Send a frame. Returns False if there is no connection."""
         return self._stream is not None and self._stream.send(DataFrame(tuple(bytes(part) for part in parts)))
 
     def _opened(self, now: float) -> None:
-        self._loop.call_soon(self._tell_connected, self._stream)
+        self._loop.call_soon(self._report_connected, self._stream)
 
-    def _tell_connected(self, stream: Stream | None) -> None:
+    def _report_connected(self, stream: Stream | None) -> None:
         if stream is self._stream and self.is_connected:
-            self._is_told = True
+            self._is_reported = True
             self._connected()
 
     def notice_break(self) -> None:
         """Report the end of this connection, if it was the one that has closed."""
-        if self._is_told and not self.is_connected:
-            self._is_told = False
+        if self._is_reported and not self.is_connected:
+            self._is_reported = False
             self._disconnected()
 
 
@@ -212,7 +212,7 @@ class SimulatedPublishSocket:
                 self._streams[node_id].send(frame)
 
     def take(self, sender: str, message: Subscribe | Unsubscribe) -> None:
-        """Note that a peer subscribes or unsubscribes."""
+        """Record that a peer subscribes or unsubscribes."""
         if not self._is_reading:
             return
         if isinstance(message, Unsubscribe):
@@ -364,7 +364,7 @@ class ControlFrame(Struct, frozen=True):
 
 
 class Introduction(Struct, frozen=True):
-    """A node says who it is. The one that dialled wants an answer."""
+    """A handshake message: a node says who it is. The node that has dialled wants an answer."""
 
     contact: Contact
     wants_answer: bool
@@ -396,13 +396,13 @@ class SimulatedSignatures:
     def __init__(self) -> None:
         self._checked: dict[bytes, Statement] = {}  # statements found to be genuine, which need no second check
 
-    def seal(self, node_id: str, payload: bytes) -> bytes:
+    def sign(self, node_id: str, payload: bytes) -> bytes:
         return hashlib.blake2b(payload, key=node_id.encode()[:64], digest_size=64).digest()
 
     def is_sound(self, author: Alive, statement: Statement) -> bool:
         if self._checked.get(statement.signature) is statement:
             return True
-        is_sound = statement.signature == self.seal(author.node_id, statement.payload())
+        is_sound = statement.signature == self.sign(author.node_id, statement.payload())
         if is_sound and len(self._checked) < MAX_CHECKED:
             self._checked[statement.signature] = statement
         return is_sound
@@ -411,12 +411,12 @@ class SimulatedSignatures:
 class SimulatedSigner:
     """The ``Signer`` of a simulated node."""
 
-    def __init__(self, seals: SimulatedSignatures, node_id: str) -> None:
-        self._signatures = seals
+    def __init__(self, signatures: SimulatedSignatures, node_id: str) -> None:
+        self._signatures = signatures
         self._node_id = node_id
 
     def sign(self, payload: bytes) -> bytes:
-        return self._signatures.seal(self._node_id, payload)
+        return self._signatures.sign(self._node_id, payload)
 
     def verify(self, author: Alive, statement: Statement) -> bool:
         return self._signatures.is_sound(author, statement)
@@ -441,10 +441,10 @@ class ControlProcess(MachineProcess):
         self.rulings = rulings
         self.record = replace(make_record(self.node_id, incarnation, host.address), client=client, zone=zone)
         own = Alive(contact_of(self.record), 0, self.record.version, b"", b"")
-        notary = SimulatedSigner(SimulatedSignatures(), self.node_id)
-        chance = host.random("membership")
+        signer = SimulatedSigner(SimulatedSignatures(), self.node_id)
+        rng = host.random("membership")
         data = encode_record(self.record)
-        super().__init__(host, Membership(own, settings, notary, chance, record=data, rulings=rulings))
+        super().__init__(host, Membership(own, settings, signer, rng, record=data, rulings=rulings))
         self.incidents = IncidentLog(notify)
         self._notify = notify
         self.heard_ms: dict[str, int] = {}  # by node
@@ -471,7 +471,7 @@ class ControlProcess(MachineProcess):
     # -- inputs --------------------------------------------------------------------------------------------------------
 
     def receive(self, now: float, sender: str, message: Any) -> None:
-        """A control message, or a part of an introduction."""
+        """A control message, or a part of a handshake."""
         if isinstance(message, Introduction):
             self._meet(now, message)
         elif message.node_id == self.node_id:
@@ -486,7 +486,7 @@ class ControlProcess(MachineProcess):
         self.perform_all(self.machine.disconnected(now, peer))
 
     def dial(self, addresses: Iterable[str]) -> None:
-        """Introduce this node to whoever is there."""
+        """Introduce this node to the nodes at these addresses."""
         for address in addresses:
             self.host.send(address, self._introduction(wants_answer=True))
 
@@ -508,18 +508,18 @@ class ControlProcess(MachineProcess):
         self.perform_all(self.machine.leave(now))
 
     def close(self) -> None:
-        """Close the streams. What is under way still arrives."""
+        """Close the streams. Messages in flight still arrive."""
         for stream in self._streams.values():
             stream.close()
         self._streams.clear()
 
     def refresh_rulings(self) -> None:
-        """Tell the mesh what was signed here."""
+        """Announce the rulings that were signed here."""
         self._ruled(self.rulings.refresh())
 
-    def _ruled(self, news: tuple[bytes, ...]) -> None:
-        if news:
-            self.perform_all(self.machine.ruled(self.host.now, news))
+    def _ruled(self, new_rulings: tuple[bytes, ...]) -> None:
+        if new_rulings:
+            self.perform_all(self.machine.ruled(self.host.now, new_rulings))
 
     def _introduction(self, *, wants_answer: bool) -> Introduction:
         return Introduction(self.machine.own.contact, wants_answer, self.rulings.data())
@@ -564,12 +564,15 @@ class ControlProcess(MachineProcess):
                 self.incidents.report(effect.kind, source=effect.source, reason=effect.reason)
             case BumpIncarnation(above):
                 self._notify(IncarnationNotice(above))
-            case RulingsChanged() if (order := self.rulings.policy()) is not None:
-                self._notify(PolicyNotice(order))
+            case RulingsChanged():
+                order = self.rulings.policy()
+                if order is not None:
+                    self._notify(PolicyNotice(order))
 
     def _send(self, to: Contact, message: MembershipMessage) -> None:
         """Send over a connection. Until it is open, the newest message of each kind waits."""
-        address, frame = to.hosts[0], ControlFrame(to.node_id, encode_membership(message))
+        address = to.hosts[0]
+        frame = ControlFrame(to.node_id, encode_membership(message))
         stream = self._streams.get(address)
         if stream is None:
             stream = self._streams[address] = Stream(self.host, address, lambda now: self._opened(address))
@@ -582,7 +585,8 @@ class ControlProcess(MachineProcess):
 
     def _opened(self, address: str) -> None:
         for frame in self._waiting.pop(address, {}).values():
-            self.sent += self._streams[address].send(frame)
+            if self._streams[address].send(frame):
+                self.sent += 1
 
     def _probe_port(self, to: Contact) -> None:
         network = self.host.world.network
@@ -601,6 +605,8 @@ class ControlProcess(MachineProcess):
 
 
 class SimulatedControl:
+    """The ``ControlPlaneApi`` of a simulated node."""
+
     def __init__(self, process: ControlProcess) -> None:
         self._process = process
 
@@ -616,7 +622,7 @@ class SimulatedControl:
         self._process.find(node_id)
 
     def refresh_rulings(self) -> None:
-        """Tell the mesh of a policy that was signed here."""
+        """Announce a policy that was signed here."""
         self._process.refresh_rulings()
 
     def rulings_digest(self, node_id: str) -> int:
@@ -661,7 +667,7 @@ _VOTERS: Final[WeakKeyDictionary[object, Sequence[str]]] = WeakKeyDictionary()  
 
 
 class SimulatedHome:
-    """A simulated node's name and keys, and its storage."""
+    """The ``NodeHome`` of a simulated node: its name, its keys and its storage."""
 
     addresses: tuple[str, ...] = ()
     audit: AuditFiles | None = None  # it is written by a thread
@@ -762,13 +768,13 @@ class SimulatedHome:
         pass
 
 
-class SimulatedSearch:
-    """Dials the addresses in the configuration, and all joined nodes in the place of mDNS and of ``discover``."""
+class SimulatedDiscovery:
+    """Dials the addresses in the configuration, and all joined nodes instead of mDNS and of ``discover``."""
 
     def __init__(self, host: Host, control: ControlProcess, addresses: Sequence[str], everybody: bool) -> None:
         self._host = host
         self._control = control
-        self._given = [parse_peer_address(address)[0] for address in addresses]
+        self._seeds = [parse_peer_address(address)[0] for address in addresses]
         self._everybody = everybody
         self._searching: asyncio.Task[None] | None = None
 
@@ -784,7 +790,7 @@ class SimulatedSearch:
         return False
 
     async def update_pairing_port(self, port: int) -> None:
-        raise UsageError("a simulated mesh has no door: start another host")
+        raise UsageError("a simulated mesh has no pairing port: start another host")
 
     def states(self) -> dict[str, str]:
         return {"simulated": "running"}
@@ -792,13 +798,13 @@ class SimulatedSearch:
     async def _search(self) -> None:
         while True:
             known = self._control.view()
-            for address in dict.fromkeys((*self._given, *(self._host.world.hosts if self._everybody else ()))):
+            for address in dict.fromkeys((*self._seeds, *(self._host.world.hosts if self._everybody else ()))):
                 if address != self._host.address and address not in known:
                     self._control.dial((address,))
             await asyncio.sleep(SEARCH_INTERVAL_S)
 
 
-class SimulatedSeal:
+class SimulatedBroadcastSigner:
     """The ``BroadcastSigning`` of a simulated node: signatures of what it publishes."""
 
     def __init__(self, node_id: str) -> None:
@@ -806,13 +812,15 @@ class SimulatedSeal:
         self._node_id = node_id
 
     def sign(self, published: bytes) -> bytes:
-        return self._signatures.seal(self._node_id, published)
+        return self._signatures.sign(self._node_id, published)
 
     def is_genuine(self, node_id: str, certificate: bytes, published: bytes, signature: bytes) -> bool:
-        return signature == self._signatures.seal(node_id, published)
+        return signature == self._signatures.sign(node_id, published)
 
 
 class OpenSimulatedEnvironment:
+    """The ``OpenEnvironment`` of a simulated node."""
+
     def __init__(
         self,
         host: Host,
@@ -824,7 +832,7 @@ class OpenSimulatedEnvironment:
         self._host = host
         self._config = config
         self.transports = SimulatedTransports(host, loop)
-        self.seal = SimulatedSeal(host.identity)
+        self.signer = SimulatedBroadcastSigner(host.identity)
         settings = membership_settings(config.effective_timings)
         rulings = SimulatedRulings(host, config.mesh_name)
         self.process = ControlProcess(host, settings, incarnation, config.client, config.zone, notify, rulings)
@@ -845,17 +853,17 @@ class OpenSimulatedEnvironment:
     def make_record(self) -> NodeRecord:
         return self.process.record
 
-    def new_search(
+    def new_discovery(
         self,
         record: NodeRecord,
         addresses: Sequence[str],
         hosts_changed: Callable[[tuple[str, ...], tuple[tuple[str, int], ...]], None],
         incidents: IncidentLog,
         nearby: Callable[[Any], None],
-    ) -> SimulatedSearch:
-        """A search for other nodes."""
+    ) -> SimulatedDiscovery:
+        """The discovery of other nodes."""
         everybody = self._config.mdns or bool(self._config.discover)
-        return SimulatedSearch(self._host, self.process, addresses, everybody)
+        return SimulatedDiscovery(self._host, self.process, addresses, everybody)
 
     def start_control(self, record: NodeRecord, timers: Timers) -> None:
         self.is_serving = True
@@ -877,40 +885,44 @@ class OpenSimulatedEnvironment:
 
 
 class SimulatedPlanes:
-    """What ``AgentNetwork(config, place.planes)`` stands on, for the program on one host. One network at a time."""
+    """The ``Environment`` in ``AgentNetwork(config, place.planes)``, for the program on one host.
+
+    It connects a real node to a simulated host: the host's process passes its messages and timeouts in here, and they
+    reach the node's data plane or its membership protocol. Only one network can be joined at a time.
+    """
 
     def __init__(self, host: Host, loop: VirtualLoop) -> None:
         self._host = host
         self._loop = loop
         self._open: OpenSimulatedEnvironment | None = None
 
-    async def take_credentials(self, config: NetworkConfig) -> SimulatedHome:
+    async def claim_home(self, config: NetworkConfig) -> SimulatedHome:
         """Raises ``UsageError`` if the configuration names the node differently from its host."""
         if config.node_id not in (None, self._host.identity):
             raise UsageError(f"on the simulated host {self._host.identity} a node has that name, not {config.node_id}")
         return SimulatedHome(self._host, config.mesh_name, is_client=config.client)
 
     def open(
-        self, config: NetworkConfig, credentials: NodeHome, notify: Callable[[ControlNotice], None]
+        self, config: NetworkConfig, home: NodeHome, notify: Callable[[ControlNotice], None]
     ) -> OpenSimulatedEnvironment:
         """Raises ``UsageError`` if this host has joined a network already."""
         if self._open is not None and self._open.is_open:
             raise UsageError(f"a network is joined on the simulated host {self._host.identity} already")
-        self._open = OpenSimulatedEnvironment(self._host, self._loop, config, credentials.incarnation, notify)
+        self._open = OpenSimulatedEnvironment(self._host, self._loop, config, home.incarnation, notify)
         return self._open
 
     # -- for the process -----------------------------------------------------------------------------------------------
 
     def receive(self, now: float, sender: str, message: Any) -> bool:
         """Take in a message of a network. Returns False for a message that is for the program."""
-        planes = self._open
+        opened = self._open
         if isinstance(message, CARRIED):
-            if planes is not None and planes.is_open:
-                self._loop.call_soon(planes.transports.take, sender, message)
+            if opened is not None and opened.is_open:
+                self._loop.call_soon(opened.transports.take, sender, message)
             return True
         if is_control(message):
-            if planes is not None and planes.is_serving:
-                planes.process.receive(now, sender, message)
+            if opened is not None and opened.is_serving:
+                opened.process.receive(now, sender, message)
             return True
         return False
 

@@ -1,6 +1,6 @@
 """Histories of what clients did and saw, and checkers that say whether a store kept its promises (docs/testing.md).
 
-``History`` records calls. ``check_linearizability``, ``check_causality`` and ``check_isolation`` judge them. Each
+``History`` records calls. ``check_linearizability``, ``check_causality`` and ``check_isolation`` check them. Each
 returns a ``Verdict``, which names the few operations that contradict each other.
 """
 
@@ -54,7 +54,7 @@ __all__ = [
 
 
 class NoResult(enum.Enum):
-    """Takes the place of a result where there was none."""
+    """Stands for the result where there was none."""
 
     FAILED = "failed"  # the call had no effect, and never will
     UNKNOWN = "unknown"  # no answer came: it may take effect at any later time, or never
@@ -164,7 +164,7 @@ class Verdict(Struct, frozen=True):
 # Keys, values and messages are anything hashable.
 
 
-class Call:
+class PrintableCall:
     __slots__: tuple[str, ...] = ()
 
     def __str__(self) -> str:
@@ -172,26 +172,26 @@ class Call:
         return f"{type(self).__name__}({', '.join(values)})"
 
 
-class Put(Struct, Call, frozen=True):
+class Put(Struct, PrintableCall, frozen=True):
     """Write a value. The result does not matter."""
 
     key: Hashable
     value: Hashable
 
 
-class Get(Struct, Call, frozen=True):
+class Get(Struct, PrintableCall, frozen=True):
     """Read a value. The result is None for an absent key."""
 
     key: Hashable
 
 
-class Delete(Struct, Call, frozen=True):
+class Delete(Struct, PrintableCall, frozen=True):
     """Delete a key. The result is whether it was there, or None if the store does not say."""
 
     key: Hashable
 
 
-class CompareAndSet(Struct, Call, frozen=True):
+class CompareAndSet(Struct, PrintableCall, frozen=True):
     """Write ``value`` if the present value is ``expected``.
 
     None stands for an absent key. The result is whether it did.
@@ -202,13 +202,13 @@ class CompareAndSet(Struct, Call, frozen=True):
     value: Hashable
 
 
-class Acquire(Struct, Call, frozen=True):
+class Acquire(Struct, PrintableCall, frozen=True):
     """Take the lock. The result is a fencing token, a number, or None if another client has the lock."""
 
     key: Hashable
 
 
-class Release(Struct, Call, frozen=True):
+class Release(Struct, PrintableCall, frozen=True):
     """Give the lock back. The result is whether this client had it.
 
     A lock with a lease may end by itself. Record that as a ``Release`` by its holder with an unknown outcome, which
@@ -218,44 +218,44 @@ class Release(Struct, Call, frozen=True):
     key: Hashable
 
 
-class Send(Struct, Call, frozen=True):
+class Send(Struct, PrintableCall, frozen=True):
     """Send a message to other clients. All that the sender has seen is a cause of what they do after receiving it."""
 
     message: Hashable
 
 
-class Receive(Struct, Call, frozen=True):
+class Receive(Struct, PrintableCall, frozen=True):
     """Receive that message."""
 
     message: Hashable
 
 
-class Append(Struct, Call, frozen=True):
+class Append(Struct, PrintableCall, frozen=True):
     """Append a unique element to a list. The result does not matter."""
 
     key: Hashable
     element: Hashable
 
 
-class ReadList(Struct, Call, frozen=True):
+class ReadList(Struct, PrintableCall, frozen=True):
     """Read a list. The result is a tuple."""
 
     key: Hashable
 
 
-class WriteVersion(Struct, Call, frozen=True):
+class WriteVersion(Struct, PrintableCall, frozen=True):
     """Write a key. The result is the new version, such as a revision: a number greater than all before."""
 
     key: Hashable
 
 
-class ReadVersion(Struct, Call, frozen=True):
+class ReadVersion(Struct, PrintableCall, frozen=True):
     """Read a key. The result is its version, 0 if it is absent. Keys with versions are never deleted."""
 
     key: Hashable
 
 
-class Transaction(Struct, Call, frozen=True):
+class Transaction(Struct, PrintableCall, frozen=True):
     """Steps that happen at once. The result is a tuple of theirs. A key is a list or has versions, never both."""
 
     steps: tuple[Append | ReadList | WriteVersion | ReadVersion, ...]
@@ -297,7 +297,10 @@ def _parts(operations: Iterable[Operation], model: Model) -> dict[Hashable, tupl
     for operation in operations:
         if operation.result is not FAILED:
             must, optional = parts.setdefault(model.part(operation.call), ([], []))
-            (optional if operation.result is UNKNOWN else must).append(operation)
+            if operation.result is UNKNOWN:
+                optional.append(operation)
+            else:
+                must.append(operation)
     return parts
 
 
@@ -446,7 +449,7 @@ class _Order(NamedTuple):
     before: _Order | None
 
 
-class _Place(NamedTuple):
+class _SearchState(NamedTuple):
     """How far an order has come. All before ``step`` have taken effect, and of those under way the ones in ``done``."""
 
     step: int
@@ -468,7 +471,7 @@ class OrderSearch:
         """``limit`` is the number of calls of ``model.step``."""
         self.left = limit
         self.furthest = -1
-        self.states: dict[Hashable, None] = {}  # that were possible where no order went on
+        self.states: dict[Hashable, None] = {}  # that were possible where no order continued
         self._model = model
         self._optional = sorted(
             (operation for operation in optional if model.effect(operation) is not Effect.NONE),
@@ -485,20 +488,20 @@ class OrderSearch:
         self._twins = list(self._earlier_twins())
         self._returns = list(self._schedule(must))
         self._seen: dict[tuple[int, int, Any], list[int]] = {}
-        self._heap: list[tuple[int, int, int, int, _Place]] = []
+        self._heap: list[tuple[int, int, int, int, _SearchState]] = []
         self._serial = count()
         self._found: _Order | None = None
 
     def run(self) -> bool | None:
         """Whether there is an order; None if the limit was reached."""
-        if self._reach(_Place(0, 0, 0, self._model.initial, False, None)):
+        if self._reach(_SearchState(0, 0, 0, self._model.initial, False, None)):
             return True
         while self._heap:
             if self.left <= 0:
                 return None
-            _, _, is_second_visit, _, place = heappop(self._heap)
-            go_on = self._try_optional if is_second_visit else self._try_writes
-            if go_on(place):
+            _, _, is_second_visit, _, current = heappop(self._heap)
+            expand = self._try_optional if is_second_visit else self._try_writes
+            if expand(current):
                 return True
         return False
 
@@ -540,10 +543,10 @@ class OrderSearch:
 
     # -- steps ---------------------------------------------------------------------------------------------------------
 
-    def _reach(self, place: _Place) -> bool:
+    def _reach(self, current: _SearchState) -> bool:
         """Continue with an order that has come this far. Returns whether it is complete."""
-        place = self._settle(place)
-        step, done, used, state, _, order = place
+        current = self._settle(current)
+        step, done, used, state, _, order = current
         if step >= self.furthest:
             if step > self.furthest:
                 self.furthest = step
@@ -556,16 +559,18 @@ class OrderSearch:
         if any(fewer & used == fewer for fewer in known):
             return False
         known.append(used)
-        self._push(place, False)
+        self._push(current, False)
         return False
 
-    def _push(self, place: _Place, is_second_visit: bool) -> None:
-        costs = place.used.bit_count() + is_second_visit
-        heappush(self._heap, (-place.step, costs, is_second_visit, next(self._serial), place))
+    def _push(self, current: _SearchState, is_second_visit: bool) -> None:
+        costs = current.used.bit_count()
+        if is_second_visit:
+            costs += 1
+        heappush(self._heap, (-current.step, costs, is_second_visit, next(self._serial), current))
 
-    def _settle(self, place: _Place) -> _Place:
+    def _settle(self, current: _SearchState) -> _SearchState:
         """Advance as far as the state explains all results."""
-        step, done, used, state, is_idle, order = place
+        step, done, used, state, is_idle, order = current
         advance = self._model.step
         while step < len(self._returns):
             end = self._returns[step]
@@ -580,11 +585,11 @@ class OrderSearch:
                 break
             done &= ~end.bit
             step += 1
-        return _Place(step, done, used, state, is_idle, order)
+        return _SearchState(step, done, used, state, is_idle, order)
 
-    def _try_writes(self, place: _Place) -> bool:
+    def _try_writes(self, current: _SearchState) -> bool:
         """Let each operation that must take effect do so now, one at a time."""
-        step, done, used, state, is_idle, order = place
+        step, done, used, state, is_idle, order = current
         for bit, operation in self._returns[step].writes:
             if done & bit or (is_idle and self._model.effect(operation) is Effect.OVERWRITE):
                 continue
@@ -592,15 +597,15 @@ class OrderSearch:
             after = self._model.step(state, operation)
             if after is IMPOSSIBLE:
                 continue
-            if self._reach(_Place(step, done | bit, used, after, False, _Order(operation, order))):
+            if self._reach(_SearchState(step, done | bit, used, after, False, _Order(operation, order))):
                 return True
         if self._optional:
-            self._push(place, True)
+            self._push(current, True)
         return False
 
-    def _try_optional(self, place: _Place) -> bool:
+    def _try_optional(self, current: _SearchState) -> bool:
         """Let each operation that need not take effect do so now, one at a time; of equal ones only the first."""
-        step, done, used, state, is_idle, order = place
+        step, done, used, state, is_idle, order = current
         started = self._returns[step].optional
         self.left -= started // 8  # most are passed over, which takes time too
         for number, after in chain(self._changes_of(state), () if is_idle else self._overwriting):
@@ -609,7 +614,7 @@ class OrderSearch:
                 continue
             self.left -= 1
             order_after = _Order(self._optional[number], order)
-            if self._reach(_Place(step, done, used | 1 << number, after, True, order_after)):
+            if self._reach(_SearchState(step, done, used | 1 << number, after, True, order_after)):
                 return True
         return False
 
@@ -661,9 +666,8 @@ def explain(
         text = f"no order of all operations on {part!r} explains this result; which contradict it is not known:"
         return f"{text}\n  {stuck_at}", (stuck_at,)
     sources, _ = explaining.sources(few)
-    few = explaining.without_needless(
-        [*few, *explaining.ended(sources)]
-    )  # a write may say more than those that read it
+    # A write may say more than those that read it.
+    few = explaining.without_needless([*few, *explaining.ended(sources)])
     sources, last = explaining.sources(few)
     operations = sorted([*few, *sources], key=lambda operation: operation.started_at)
     rest = len(must) + len(optional) - len(operations)
@@ -687,14 +691,17 @@ class _Explanation:
         """Operations that contradict each other whatever the others did; None if the limit was reached."""
         few = [self._stuck_at]
         count = 1
-        while (attempt := self._try(few))[0] is not False:
-            found, search = attempt
+        while True:
+            found, search = self._try(few)
+            if found is False:
+                break
             misplaced = _misplaced(search.order, few) if found else None
             more = [misplaced] if misplaced is not None else self._latest(few, count)
             if self._left <= 0 or not more:
                 return None
             few += more
-            count *= 1 if misplaced is not None else 2
+            if misplaced is None:
+                count *= 2
         return self.without_needless(few)
 
     def without_needless(self, few: list[Operation]) -> list[Operation]:
@@ -838,8 +845,8 @@ def _check_read(causes: CausalGraph, read: int) -> Verdict | None:
         return _check_nothing(causes, read, key)
     for write in causes.known_writes(read, key):
         if write != source and causes.is_before(source, write):
-            way = [*causes.way(source, write), *causes.way(write, read)]
-            return _violation(causes, way, "a read returns what was overwritten by a write that it must have seen")
+            path = [*causes.path(source, write), *causes.path(write, read)]
+            return _violation(causes, path, "a read returns what was overwritten by a write that it must have seen")
     return None
 
 
@@ -849,7 +856,7 @@ def _check_nothing(causes: CausalGraph, read: int, key: Any) -> Verdict | None:
     puts = [write for write in known if isinstance(causes.operations[write].call, Put)]
     for put in puts:
         if not any(_may_explain(causes, deletion, put, read, known) for deletion in causes.writes_of(key)):
-            return _violation(causes, causes.way(put, read), "a read finds nothing, though it must have seen a write")
+            return _violation(causes, causes.path(put, read), "a read finds nothing, though it must have seen a write")
     return None
 
 
@@ -869,18 +876,18 @@ def _order_writes(causes: CausalGraph, read: int) -> None:
             causes.graph.add(write, source, "order", why)
 
 
-def _violation(causes: CausalGraph, way: list[Edge], what: str) -> Verdict:
-    """A violation with one line for each operation on the way."""
-    numbers = [way[0].source, *(edge.target for edge in way)]
-    lines = [f"{what}:", f"  {causes.operations[way[0].source]}"]
-    lines += [f"  {causes.operations[edge.target]}    <- {edge.why}" for edge in way]
+def _violation(causes: CausalGraph, path: list[Edge], what: str) -> Verdict:
+    """A violation with one line for each operation on the path."""
+    numbers = [path[0].source, *(edge.target for edge in path)]
+    lines = [f"{what}:", f"  {causes.operations[path[0].source]}"]
+    lines += [f"  {causes.operations[edge.target]}    <- {edge.why}" for edge in path]
     return Verdict(Answer.VIOLATED, "\n".join(lines), tuple(causes.operations[n] for n in dict.fromkeys(numbers)))
 
 
 class CausalGraph:
     """The graph of causes, with a vector clock for each operation.
 
-    A write of unknown outcome has causes, but is a cause only for those who have read it. So it is on a line of its
+    A write of unknown outcome has causes, but is a cause only for those who have read it. So it is on a timeline of its
     own.
     """
 
@@ -889,9 +896,9 @@ class CausalGraph:
         self.operations = [o for o in everything if o.result is not FAILED and not _is_nothing(o)]
         self.graph = Graph(len(self.operations))
         self.unexplained: tuple[str, tuple[Operation, ...]] | None = None  # a value or message from nowhere
-        self._line: list[int] = []  # of each operation: which one it is on, and its place there
-        self._place: list[int] = []
-        self._writes: dict[Any, dict[int, list[int]]] = {}  # by key and line
+        self._line: list[int] = []  # of each operation: its timeline, and its position there
+        self._positions: list[int] = []
+        self._writes: dict[Any, dict[int, list[int]]] = {}  # by key and timeline
         self._sources: dict[int, int] = {}
         self._draw_lines()
         self._find_sources([operation for operation in everything if operation.result is FAILED])
@@ -906,20 +913,20 @@ class CausalGraph:
         return [write for writes in self._writes.get(key, {}).values() for write in writes]
 
     def known_writes(self, reader: int, key: Any) -> list[int]:
-        """The last write of this key on each line that is a cause of ``reader``."""
+        """The last write of this key on each timeline that is a cause of ``reader``."""
         clock = self._clocks[reader]
         known = []
         for line, writes in self._writes.get(key, {}).items():
-            count = bisect_right(writes, clock.get(line, -1), key=self._place.__getitem__)
+            count = bisect_right(writes, clock.get(line, -1), key=self._positions.__getitem__)
             if count and writes[count - 1] != reader:
                 known.append(writes[count - 1])
         return known
 
     def is_before(self, one: int, other: int) -> bool:
         """Whether ``one`` is a cause of ``other``."""
-        return one != other and self._clocks[other].get(self._line[one], -1) >= self._place[one]
+        return one != other and self._clocks[other].get(self._line[one], -1) >= self._positions[one]
 
-    def way(self, one: int, other: int) -> list[Edge]:
+    def path(self, one: int, other: int) -> list[Edge]:
         """The edges by which ``one`` is a cause of ``other``."""
         return self.graph.path(one, other, ("cause",)) or []
 
@@ -933,10 +940,10 @@ class CausalGraph:
                 self.graph.add(before, number, "cause", "later, by the same client")
             if operation.result is UNKNOWN:
                 self._line.append(-1 - number)
-                self._place.append(0)
+                self._positions.append(0)
             else:
                 self._line.append(lines.setdefault(client, len(lines)))
-                self._place.append(number)
+                self._positions.append(number)
                 latest[client] = number
             if not isinstance(operation.call, Get | Send | Receive):
                 self._writes.setdefault(operation.call.key, {}).setdefault(self._line[number], []).append(number)
@@ -969,12 +976,12 @@ class CausalGraph:
         while free:
             number = free.pop()
             clock = clocks[number]
-            clock[self._line[number]] = self._place[number]
+            clock[self._line[number]] = self._positions[number]
             for edge in self.graph.edges[number]:
                 later = clocks[edge.target]
-                for line, place in clock.items():
-                    if later.get(line, -1) < place:
-                        later[line] = place
+                for line, position in clock.items():
+                    if later.get(line, -1) < position:
+                        later[line] = position
                 left[edge.target] -= 1
                 if not left[edge.target]:
                     free.append(edge.target)
@@ -1090,7 +1097,7 @@ def _cycle_violation(transactions: list[Operation], name: str, cycle: list[Edge]
 # -- which transaction wrote and read which version of a key -----------------------------------------------------------
 
 # The longest list that was read shows in which order its elements came (Kingsbury, Alvaro, "Elle: inferring isolation
-# anomalies from experimental observations", 2020). Where a store tells its versions, their numbers show it.
+# anomalies from experimental observations", 2020). Where a store reports its versions, their numbers show it.
 
 
 class Contradiction(Exception):  # it never leaves this file
@@ -1164,7 +1171,7 @@ def _compare(versions: Versions, elements: tuple[Any, ...], reader: int) -> None
 
 
 def _number_elements(versions: Versions, transactions: Sequence[Operation]) -> None:
-    """Note who wrote each element of a list, and check those who have read it."""
+    """Record who wrote each element of a list, and check those who have read it."""
     for version, element in enumerate(versions.elements, 1):
         writer = versions.appended.get(element)
         readers = [reader for reader, seen in versions.readers if seen >= version][:1]
@@ -1185,7 +1192,7 @@ def _number_elements(versions: Versions, transactions: Sequence[Operation]) -> N
 
 # -- which operation comes before which, and why -----------------------------------------------------------------------
 
-TRIED: Final = 200  # places at which a shortest cycle is looked for
+TRIED: Final = 200  # operations at which a shortest cycle is looked for
 
 
 class Edge(NamedTuple):
@@ -1217,7 +1224,7 @@ class Graph:
                 if edge.kind in kinds and edge.target not in reached:
                     reached[edge.target] = edge
                     if edge.target == end:
-                        return _way_back(reached, start, end)
+                        return _path_back(reached, start, end)
                     waiting.append(edge.target)
         return None
 
@@ -1265,8 +1272,8 @@ class Graph:
         return node
 
 
-def _way_back(reached: dict[int, Edge], start: int, end: int) -> list[Edge]:
-    way = [reached[end]]
-    while way[-1].source != start:
-        way.append(reached[way[-1].source])
-    return way[::-1]
+def _path_back(reached: dict[int, Edge], start: int, end: int) -> list[Edge]:
+    path = [reached[end]]
+    while path[-1].source != start:
+        path.append(reached[path[-1].source])
+    return path[::-1]

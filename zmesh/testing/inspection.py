@@ -1,6 +1,6 @@
 """``inspect_node``: what a running node holds at this moment, for tests and for people who look for a fault.
 
-Tests read this instead of private attributes, so that the code behind it can be arranged anew.
+Tests read this instead of private attributes, so that the code behind it can be rearranged.
 """
 
 from __future__ import annotations
@@ -45,12 +45,12 @@ class QueueSnapshot(Struct, frozen=True, kw_only=True):
     unacknowledged: int
     """Messages, requests and answers that the other side has not acknowledged."""
 
-    is_connected: bool  # Whether a connection stands.
+    is_connected: bool  # Whether there is a connection.
 
 
 @exported_from("zmesh.testing")
 class GroupsSnapshot(Struct, frozen=True, kw_only=True):
-    """From which peers this node gets broadcasts, and what is published to its groups."""
+    """The peers from which this node gets broadcasts, and the messages that are published to its groups."""
 
     subscribed_to: Mapping[str, str]
     """Peers whose publish socket this node listens to, each with its endpoint: "" while that is not known."""
@@ -61,7 +61,7 @@ class GroupsSnapshot(Struct, frozen=True, kw_only=True):
 
 @exported_from("zmesh.testing")
 class StateSnapshot(Struct, frozen=True, kw_only=True):
-    """Shared state, but for the strong store."""
+    """Shared state, except for the strong store."""
 
     shards: tuple[int, ...]
     """The shards of which this node has a copy."""

@@ -122,7 +122,7 @@ def power_off(simulation: Simulation) -> Callable[..., None]:
 
 @pytest.fixture
 def restart(simulation: Simulation) -> Callable[..., None]:
-    """``restart("a")`` runs its program anew, on the same disk."""
+    """``restart("a")`` restarts its program, on the same disk."""
     return simulation.restart
 
 

@@ -37,20 +37,20 @@ class Fault(Struct, frozen=True):
     kind: str  # as in ``Draw``
     at: float  # when it begins, in seconds from the start
     for_s: float  # how long it lasts
-    hosts: tuple[str, ...]  # whom it befalls
+    hosts: tuple[str, ...]  # the hosts that it affects
     amount: float = 0.0  # seconds, a share or bytes
 
 
 @exported_from("zmesh.testing")
 class Scenario(Struct, frozen=True):
-    """One run: its network, its clocks and its faults. The seed also decides everything that chance does in it."""
+    """One run: its network, its clocks and its faults. The seed also decides everything random in it."""
 
     subject: str  # its name
     seed: int  # from which all else was drawn
     nodes: int  # how many
     fault_s: float  # of the safety phase
     settle_s: float  # within which all must be well again, once everything is healed
-    delay_s: tuple[float, float] = PLAIN_DELAY_S  # least and mean
+    delay_s: tuple[float, float] = PLAIN_DELAY_S  # minimum and mean
     loss: float = 0.0  # the share of messages that is lost
     duplicate: float = 0.0  # the share that comes twice
     reorder: float = 0.0  # the share that may come out of order
@@ -74,8 +74,8 @@ class Draw(Struct, frozen=True):
 
     kind: str  # docs/testing.md lists them
     befalls: int = 1  # how many hosts
-    for_s: tuple[float, float] = (0.0, 0.0)  # least and most
-    amount: tuple[float, float] = (0.0, 0.0)  # least and most
+    for_s: tuple[float, float] = (0.0, 0.0)  # minimum and maximum
+    amount: tuple[float, float] = (0.0, 0.0)  # minimum and maximum
 
 
 # Faults that outlast a node's time limits, or take back what it knew: add them to the ``draws`` of a subject.
@@ -168,10 +168,10 @@ class Outcome:
 def run_trial(scenario: Scenario, subject_class: type[Subject], *, full_trace: bool = False) -> Outcome:
     """Run a scenario. Failures, exceptions of the subject included, are in the outcome and not raised."""
     with rare_collections(COLLECT_AFTER):
-        return _run_and_judge(scenario, subject_class, full_trace)
+        return _run_and_check(scenario, subject_class, full_trace)
 
 
-def _run_and_judge(scenario: Scenario, subject_class: type[Subject], full_trace: bool) -> Outcome:
+def _run_and_check(scenario: Scenario, subject_class: type[Subject], full_trace: bool) -> Outcome:
     world = World(scenario.seed, conditions=scenario.conditions, full_trace=full_trace)
     failure = ""
     place = ""
@@ -203,11 +203,11 @@ def _run(world: World, subject: Subject, scenario: Scenario) -> float:
 
 def _set_clocks(world: World, scenario: Scenario) -> None:
     for name, host in world.hosts.items():
-        chance = stream(scenario.seed, "clock", name)
+        rng = stream(scenario.seed, "clock", name)
         if scenario.skew_s:
-            host.clock.step_wall(chance.uniform(-scenario.skew_s, scenario.skew_s))
+            host.clock.step_wall(rng.uniform(-scenario.skew_s, scenario.skew_s))
         if scenario.drift:
-            host.drift(1.0 + chance.uniform(-scenario.drift, scenario.drift))
+            host.drift(1.0 + rng.uniform(-scenario.drift, scenario.drift))
 
 
 # -- drawing a scenario ------------------------------------------------------------------------------------------------
@@ -225,11 +225,11 @@ def names_of(nodes: int) -> list[str]:
 @exported_from("zmesh.testing")
 def draw_scenario(settings: Settings, seed: int) -> Scenario:
     """The scenario of a seed: the same one in every process."""
-    chance = stream(seed, "scenario", settings.subject)
-    least_s = chance.choice((0.0002, 0.001, 0.02))
+    rng = stream(seed, "scenario", settings.subject)
+    min_s = rng.choice((0.0002, 0.001, 0.02))
 
-    def sometimes(most: float) -> float:
-        return chance.uniform(0.0, most) if chance.random() < 0.5 else 0.0
+    def sometimes(maximum: float) -> float:
+        return rng.uniform(0.0, maximum) if rng.random() < 0.5 else 0.0
 
     return Scenario(
         subject=settings.subject,
@@ -237,7 +237,7 @@ def draw_scenario(settings: Settings, seed: int) -> Scenario:
         nodes=settings.nodes,
         fault_s=settings.fault_s,
         settle_s=settings.settle_s,
-        delay_s=(least_s, least_s * chance.choice((1.2, 2.0, 4.0))),
+        delay_s=(min_s, min_s * rng.choice((1.2, 2.0, 4.0))),
         loss=sometimes(settings.max_loss),
         duplicate=sometimes(settings.max_duplicate),
         reorder=sometimes(settings.max_reorder),
@@ -249,7 +249,7 @@ def draw_scenario(settings: Settings, seed: int) -> Scenario:
             QUIET_S,
             settings.fault_s - QUIET_S,
             settings.faults_per_minute,
-            chance,
+            rng,
         ),
     )
 
@@ -260,28 +260,30 @@ def draw_faults(
     start: float,
     for_s: float,
     faults_per_minute: float,
-    chance: random.Random,
+    rng: random.Random,
 ) -> tuple[Fault, ...]:
     """Draw the faults of the ``for_s`` seconds from ``start``: first which kinds, then how often, then each fault."""
-    chosen = [draw for draw in draws if chance.random() < CHANCE_OF_A_KIND]
+    chosen = [draw for draw in draws if rng.random() < CHANCE_OF_A_KIND]
     if not chosen:
         return ()
-    rate = faults_per_minute / 60.0 * chance.choice((0.3, 1.0, 2.0))
+    rate = faults_per_minute / 60.0 * rng.choice((0.3, 1.0, 2.0))
     faults = []
-    at = start + chance.expovariate(rate)
+    at = start + rng.expovariate(rate)
     while at < start + for_s:
-        faults.append(_draw_fault(chance.choice(chosen), at, names, chance))
-        at += chance.expovariate(rate)
+        faults.append(_draw_fault(rng.choice(chosen), at, names, rng))
+        at += rng.expovariate(rate)
     return tuple(faults)
 
 
-def _draw_fault(draw: Draw, at: float, names: Sequence[str], chance: random.Random) -> Fault:
+def _draw_fault(draw: Draw, at: float, names: Sequence[str], rng: random.Random) -> Fault:
     if draw.befalls > 0:
-        hosts = chance.sample(names, draw.befalls)
+        hosts = rng.sample(names, draw.befalls)
+    elif draw.befalls == 0:
+        hosts = rng.sample(names, rng.randint(1, len(names) - 1))
     else:
-        hosts = chance.sample(names, chance.randint(1, len(names) - 1)) if draw.befalls == 0 else []
-    for_s = chance.uniform(*draw.for_s)
-    amount = chance.uniform(*draw.amount)
+        hosts = []
+    for_s = rng.uniform(*draw.for_s)
+    amount = rng.uniform(*draw.amount)
     return Fault(draw.kind, round(at, 3), round(for_s, 3), tuple(hosts), round(amount, 6))
 
 
@@ -392,7 +394,7 @@ def _power_off(world: World, fault: Fault) -> End:
 def _upgrade(world: World, fault: Fault) -> End:
     """End one host after the other, and start it ``amount`` seconds later with the newer version of its program.
 
-    Hosts that have not had their turn when the fault is over keep the old version.
+    Hosts that were not upgraded yet when the fault is over keep the old version.
     """
     waiting = list(fault.hosts or world.hosts)
 
@@ -400,9 +402,9 @@ def _upgrade(world: World, fault: Fault) -> End:
         if waiting:
             host = world.host(waiting.pop(0))
             host.upgrade()
-            world.after(fault.amount, go_on, host)
+            world.after(fault.amount, restart_and_continue, host)
 
-    def go_on(host: Host) -> None:
+    def restart_and_continue(host: Host) -> None:
         host.start_again()
         upgrade_next()
 
@@ -508,14 +510,14 @@ def _bridge(world: World, fault: Fault) -> End:
 
 
 def _flap(world: World, fault: Fault) -> End:
-    """Cut off and connected in turn, each for ``amount`` seconds."""
+    """Cut off and connected alternately, each for ``amount`` seconds."""
     rules = between(fault.hosts, rest_of(world, fault.hosts))
     state = {"is_over": False, "is_cut": False}
 
-    def turn() -> None:
+    def flip() -> None:
         if not state["is_over"]:
             toggle()
-            world.after(fault.amount, turn)
+            world.after(fault.amount, flip)
 
     def toggle() -> None:
         change = world.network.lift if state["is_cut"] else world.network.apply
@@ -527,7 +529,7 @@ def _flap(world: World, fault: Fault) -> End:
         if state["is_cut"]:
             toggle()
 
-    turn()
+    flip()
     return end
 
 

@@ -101,13 +101,13 @@ class CoroutineProcess(Process):
         self._failures: list[tuple[str, BaseException | None]] = []
         self._inbox: asyncio.Queue[tuple[str, Any]] = asyncio.Queue()
         self._remains: list[asyncio.Task[Any]] = []
-        self._planes = SimulatedPlanes(host, self.loop)
+        self._environment = SimulatedPlanes(host, self.loop)
         bits = host.random("message ids").getrandbits
         self.loop.context.run(message_sources.set, (lambda: host.wall_ms, lambda: f"{bits(128):032x}"))
 
     def start(self, now: float) -> None:
         """Start ``main``."""
-        place = Place(self.host, self._inbox, self.host.run, self._planes)
+        place = Place(self.host, self._inbox, self.host.run, self._environment)
         main = self._main(place)
         if not asyncio.iscoroutine(main):
             raise UsageError(f"the program of {self.host.name!r} must be a coroutine function: it returned {main!r}")
@@ -117,25 +117,29 @@ class CoroutineProcess(Process):
 
     def receive(self, now: float, sender: str, message: Any) -> None:
         """Give messages of an ``AgentNetwork`` to it, and put all others into the inbox."""
-        if not self._planes.receive(now, sender, message):
+        if not self._environment.receive(now, sender, message):
             self._inbox.put_nowait((sender, message))
         self._run()
 
     def disconnected(self, now: float, peer: str) -> None:
-        """Tell an ``AgentNetwork``, which may have used the connection."""
-        self._planes.disconnected(now, peer)
+        """Notify an ``AgentNetwork``, which may have used the connection."""
+        self._environment.disconnected(now, peer)
         self._run()
 
     def handle_timeout(self, now: float) -> None:
         """Run what is due."""
-        self._planes.handle_timeout(now)
+        self._environment.handle_timeout(now)
         self._run()
 
     def next_deadline(self) -> float | None:
         """The earlier of the loop's and the network's."""
         first = self.loop.next_deadline()
-        second = self._planes.next_deadline()
-        return second if first is None else first if second is None else min(first, second)
+        second = self._environment.next_deadline()
+        if first is None:
+            return second
+        if second is None:
+            return first
+        return min(first, second)
 
     def ended(self) -> None:
         """Stop. Keep suspended coroutines, since collecting them would run their ``finally`` blocks in this world."""
@@ -149,7 +153,8 @@ class CoroutineProcess(Process):
         self._remains.clear()
 
     def _main_ended(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
+        error = None if task.cancelled() else task.exception()
+        if error is not None:
             self._failed("its main coroutine raised", error)
 
     def _failed(self, message: str, error: BaseException | None) -> None:
@@ -163,8 +168,8 @@ class CoroutineProcess(Process):
         message, error = self._failures[0]
         if isinstance(error, SimulationFailure):
             raise error
-        told = f"{message}: {type(error).__name__}: {error}" if error is not None else message
-        raise SafetyViolation(told, at=self.host.world.now, host=self.host.name) from error
+        text = f"{message}: {type(error).__name__}: {error}" if error is not None else message
+        raise SafetyViolation(text, at=self.host.world.now, host=self.host.name) from error
 
 
 @exported_from("zmesh.testing")
@@ -191,7 +196,7 @@ def direct(world: World, scenario: Coroutine[Any, Any, T]) -> T:
             if task.done():
                 return task.result()
             if not _advance(world, loop.next_deadline()):
-                raise SafetyViolation(f"{_place_of(task)} waits, and nothing will ever happen", at=world.now)
+                raise SafetyViolation(f"{_location_of(task)} waits, and nothing will ever happen", at=world.now)
     finally:
         task.cancel()
         loop.run_ready()
@@ -207,7 +212,7 @@ def _advance(world: World, deadline: float | None) -> bool:
     return True
 
 
-def _place_of(task: asyncio.Task[Any]) -> str:
+def _location_of(task: asyncio.Task[Any]) -> str:
     (frame,) = task.get_stack(limit=1)
     return f"{frame.f_code.co_name}, line {frame.f_lineno} of {Path(frame.f_code.co_filename).name},"
 
@@ -223,7 +228,7 @@ class Simulation:
     """
 
     def __init__(self, seed: int, conditions: Conditions = LAN) -> None:
-        self.seed = seed  # what decides all chance
+        self.seed = seed  # determines all randomness
         self.world = World(seed, conditions=conditions)  # for what this class does not offer
         self.injector = FaultInjector(self.world)
         self.faults: tuple[Fault, ...] = ()  # that ``chaos`` has drawn
@@ -273,8 +278,8 @@ class Simulation:
 
     def chaos(self, draws: Sequence[Draw], for_s: float, *, faults_per_minute: float = 30.0) -> tuple[Fault, ...]:
         """Draw faults for the next ``for_s`` seconds, and schedule them. The seed decides which kinds there are."""
-        chance = self.world.random("chaos", len(self.faults))
-        drawn = draw_faults(draws, list(self.world.hosts), self.world.now, for_s, faults_per_minute, chance)
+        rng = self.world.random("chaos", len(self.faults))
+        drawn = draw_faults(draws, list(self.world.hosts), self.world.now, for_s, faults_per_minute, rng)
         self.injector.schedule(drawn)
         self.faults += drawn
         return drawn
@@ -310,7 +315,7 @@ class Simulation:
             host.power_off()
 
     def restart(self, *names: str) -> None:
-        """Start these programs anew, whether they run or not."""
+        """Restart these programs, whether they run or not."""
         for host in self._hosts(names):
             host.kill()
             host.start()

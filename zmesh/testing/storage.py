@@ -49,7 +49,7 @@ Work = tuple[Sequence[Record], Callable[[bool], None]]
 
 
 class Crash:
-    """Ends the host at a step of a commit: 0 before the write, 1 between write and sync, 2 before anybody is told."""
+    """Ends the host at a step of a commit: 0 before the write, 1 between write and sync, 2 before the callbacks."""
 
     def __init__(self, host: Host, step: int, restart_s: float, *, is_power_off: bool) -> None:
         self._host = host
@@ -85,7 +85,7 @@ class CommitLog:
         self._queue: list[Work] = []
         self._group: list[Work] = []  # being committed
         self._is_written = False  # and not synced yet
-        self._chance = host.random(name)
+        self._rng = host.random(name)
         is_new = name not in host.disk.names()
         self._file = host.disk.open(name, create=True)
         try:
@@ -117,7 +117,7 @@ class CommitLog:
         """Commit everything submitted, at once. Call it before closing the file."""
         while self._group:
             if (self._is_written or self._append()) and self._secure():
-                self._tell(True)
+                self._complete(True)
 
     def _load(self) -> list[Record]:
         content = self._file.read()
@@ -147,7 +147,7 @@ class CommitLog:
         if (self.crash is not None and self.crash.comes(0)) or not self._append():
             return
         if self.crash is None or not self.crash.comes(1):
-            self._host.after(self._chance.uniform(*WRITE_S), self._sync)
+            self._host.after(self._rng.uniform(*WRITE_S), self._sync)
 
     def _append(self) -> bool:
         """Write the group. Returns whether that succeeded."""
@@ -157,7 +157,7 @@ class CommitLog:
         try:
             self._file.append(header + group)
         except OSError:
-            self._tell(False)
+            self._complete(False)
             return False
         self._is_written = True
         return True
@@ -166,27 +166,27 @@ class CommitLog:
         if not self._is_written:
             return  # it was flushed
         if self._secure() and (self.crash is None or not self.crash.comes(2)):
-            self._tell(True)
+            self._complete(True)
 
     def _secure(self) -> bool:
-        """Sync the group. If that fails, cut it off, so that the next one stands in its place."""
+        """Sync the group. If that fails, cut it off, so that the next group replaces it."""
         self._is_written = False
         try:
             self._file.sync()
         except OSError:
             self._file.truncate(self._synced_bytes)
-            self._tell(False)
+            self._complete(False)
             return False
         self._synced_bytes = len(self._file)
         return True
 
-    def _tell(self, is_committed: bool) -> None:
-        told = self._group
+    def _complete(self, is_committed: bool) -> None:
+        finished = self._group
         self._group = []
         if not is_committed:
-            told = told + self._queue
+            finished += self._queue
             self._queue = []
-        for _, done in told:
+        for _, done in finished:
             done(is_committed)
         if self._queue and not self._group:
             self._write()
@@ -231,7 +231,7 @@ class SimulatedMemberDisk:
         runs = grouped(entry for index, entry in sorted(self._entries.items()) if index > point.index)
         return StoredState(self._hard_state, point, point.index + 1, runs)
 
-    # -- beginnings ----------------------------------------------------------------------------------------------------
+    # -- the group -----------------------------------------------------------------------------------------------------
 
     async def bootstrap(self, group_id: bytes, node_id: str) -> None:
         await self.store_snapshot(SnapshotPoint(0, 0, *Configuration((node_id,))), KeyValueStore().freeze())
@@ -276,11 +276,11 @@ class SimulatedMemberDisk:
     async def _commit(self, record: Record) -> None:
         future: asyncio.Future[JournalError | None] = asyncio.get_running_loop().create_future()
 
-        def tell(error: JournalError | None) -> None:
+        def resolve(error: JournalError | None) -> None:
             if not future.done():
                 future.set_result(error)
 
-        self._write(record, lambda error: self._call(tell, error))
+        self._write(record, lambda error: self._call(resolve, error))
         if (error := await future) is not None:
             raise error
 
@@ -310,7 +310,10 @@ class SimulatedMemberDisk:
 
     def _reset(self, group_id: bytes, node_id: str, term: int, leader: str) -> None:
         self._begin_group(group_id, node_id)
-        self.damage, self._hard_state, self._entries, self._snapshot = "", HardState(term, leader), {}, (LOG_START, [])
+        self.damage = ""
+        self._hard_state = HardState(term, leader)
+        self._entries = {}
+        self._snapshot = LOG_START, []
 
     def _damage(self, reason: str) -> None:
         self.damage = reason
@@ -459,12 +462,15 @@ class SimulatedShardsDisk:
                 self.marker = context
                 continue
             contexts[shard] = context
-            there = items.setdefault(shard, {}) if rows is not None else items.pop(shard, {})
-            for key, blob in (rows or {}).items():
+            if rows is None:
+                items.pop(shard, None)
+                continue
+            blobs = items.setdefault(shard, {})
+            for key, blob in rows.items():
                 if blob is None:
-                    there.pop(key, None)
+                    blobs.pop(key, None)
                 else:
-                    there[key] = blob
+                    blobs[key] = blob
         for shard, context in contexts.items():
             restore(self, shard, context, items.get(shard, {}))
 
@@ -647,7 +653,8 @@ class SimulatedJournal:
         self._losses = []
         for task in group:
             if not is_committed:
-                task.value, task.error = None, JournalError(FULL)
+                task.value = None
+                task.error = JournalError(FULL)
             if task.done is not None:
                 self._call(task.done, task.value, task.error)
         for loss in losses if is_committed else ():

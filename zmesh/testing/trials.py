@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Collection, Generator, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, ThreadPoolExecutor, wait
 from contextlib import closing, contextmanager
+from itertools import islice
 from multiprocessing import resource_tracker
 from pathlib import Path
 from types import FrameType
@@ -55,7 +56,7 @@ def assert_holds(subject_class: type[Subject], seed: int | Scenario) -> Outcome:
 
 # -- subjects by name --------------------------------------------------------------------------------------------------
 
-# zmesh's own subjects are part of its tests: they are there in a checkout, not in an installed package.
+# zmesh's own subjects are part of its tests: they exist in a checkout, not in an installed package.
 SUBJECTS: Final = {
     "membership": "tests.subjects.membership:MembershipSubject",
     "membership-wide": "tests.subjects.membership:WideMembershipSubject",
@@ -105,7 +106,7 @@ def name_of(subject_class: type[Subject]) -> str:
 
 CHUNK: Final = 4  # seeds that a process gets at once: more would cost less to hand over, and fewer show progress sooner
 QUEUED: Final = 4  # chunks for each process
-GLANCE_S: Final = 0.2  # how soon an interrupt is noticed
+POLL_S: Final = 0.2  # how soon an interrupt is noticed
 
 
 class TrialRow(Struct, frozen=True):
@@ -149,14 +150,14 @@ class SoakReport(Struct, frozen=True):
         return self.events / self.cpu_s if self.cpu_s else 0.0
 
 
-def soak(subject: str, seeds: range, jobs: int, tell: Callable[[TrialRow], None]) -> SoakReport:
-    """Run every seed; ``tell`` is called with each trial as it ends. Interrupted, it reports what it has."""
+def soak(subject: str, seeds: range, jobs: int, on_progress: Callable[[TrialRow], None]) -> SoakReport:
+    """Run every seed; ``on_progress`` is called with each trial as it ends. Interrupted, it reports what it has."""
     started = time.monotonic()
     rows: list[TrialRow] = []
     with _Interrupts() as interrupts:
         for row in _rows(subject, seeds, jobs, interrupts):
             rows.append(row)
-            tell(row)
+            on_progress(row)
     return _sum_up(subject, seeds, rows, interrupts.came, time.monotonic() - started)
 
 
@@ -203,12 +204,12 @@ def _rows_of_pool(subject: str, seeds: range, jobs: int, interrupts: _Interrupts
         waiting: list[Future[list[TrialRow]]] = []
         try:
             while not interrupts.came:
-                while len(waiting) < jobs * QUEUED and (chunk := next(chunks, None)) is not None:
+                for chunk in islice(chunks, jobs * QUEUED - len(waiting)):
                     with interrupts.held_back():  # to hand over work may start a process
                         waiting.append(pool.submit(_run_chunk, subject, chunk))
                 if not waiting:
                     return
-                done, _ = wait(waiting, GLANCE_S, return_when=FIRST_COMPLETED)
+                done, _ = wait(waiting, POLL_S, return_when=FIRST_COMPLETED)
                 for future in [future for future in waiting if future in done]:
                     waiting.remove(future)
                     yield from future.result()
@@ -236,13 +237,13 @@ def _sum_up(subject: str, seeds: range, rows: list[TrialRow], is_interrupted: bo
 
 
 class _Interrupts:
-    """Notes Ctrl-C instead of raising: an exception while a pool holds its locks would leave them locked for ever."""
+    """Records Ctrl-C instead of raising: an exception while a pool holds its locks would leave them locked for ever."""
 
     def __init__(self) -> None:
         self.came = False
 
     def __enter__(self) -> Self:
-        self._before = signal.signal(signal.SIGINT, self._note)
+        self._before = signal.signal(signal.SIGINT, self._handle)
         return self
 
     def __exit__(self, *exc_info: object) -> None:
@@ -261,7 +262,7 @@ class _Interrupts:
         finally:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
 
-    def _note(self, number: int, frame: FrameType | None) -> None:
+    def _handle(self, number: int, frame: FrameType | None) -> None:
         if self.came:  # a second Ctrl-C ends it at once
             raise KeyboardInterrupt
         self.came = True
@@ -292,15 +293,15 @@ def digests(subject: str, seeds: range) -> Iterator[str]:
         yield run_trial(draw_scenario(subject_class.settings, seed), subject_class, full_trace=True).digest
 
 
-def replay(subject: str, seeds: range, replays: int, jobs: int, tell: Callable[[], None]) -> list[Difference]:
+def replay(subject: str, seeds: range, replays: int, jobs: int, on_progress: Callable[[], None]) -> list[Difference]:
     """Run the seeds ``replays`` times, each time in another process, and return where one differs from the first."""
     with ThreadPoolExecutor(jobs) as pool:
         runs = pool.map(lambda hash_seed: _in_a_process(subject, seeds, hash_seed), range(1, replays + 1))
         first = next(runs)
-        tell()
+        on_progress()
         found = []
         for hash_seed, again in enumerate(runs, start=2):
-            tell()
+            on_progress()
             pairs = zip(seeds, first, again, strict=True)
             found += [Difference(seed, hash_seed, one, other) for seed, one, other in pairs if one != other]
     return found
@@ -399,7 +400,7 @@ def _fewer_nodes(outcome: Outcome) -> Iterator[Scenario]:
         return
     left = names_of(scenario.nodes - 1)
     yield replace(scenario, nodes=len(left), faults=_among(scenario.faults, left))
-    if scenario.nodes > 2:  # perhaps the last one is needed: let it take the place of another
+    if scenario.nodes > 2:  # perhaps the last one is needed: let it replace another
         last = names_of(scenario.nodes)[-1]
         for name in left:
             renamed = tuple(replace(f, hosts=tuple(name if h == last else h for h in f.hosts)) for f in scenario.faults)
@@ -473,13 +474,13 @@ def read_scenario(path: Path, subject_class: type[Subject]) -> Scenario:
         raise UsageError(f"{path} is no scenario: {error} (--save writes one)") from error
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise UsageError(f"{path} is not JSON: {error}") from error
-    complaint = next(_complaints(scenario, subject_class), None)
-    if complaint is not None:
-        raise UsageError(f"{path}: {complaint}")
+    problem = next(_errors(scenario, subject_class), None)
+    if problem is not None:
+        raise UsageError(f"{path}: {problem}")
     return scenario
 
 
-def _complaints(scenario: Scenario, subject_class: type[Subject]) -> Iterator[str]:
+def _errors(scenario: Scenario, subject_class: type[Subject]) -> Iterator[str]:
     subject = subject_class.settings.subject
     if scenario.subject != subject:
         yield f"it is a scenario of {scenario.subject!r}, and this subject is {subject!r}"
@@ -494,11 +495,11 @@ def _complaints(scenario: Scenario, subject_class: type[Subject]) -> Iterator[st
     if not 0.0 <= scenario.delay_s[0] <= scenario.delay_s[1]:
         yield f"delay_s={list(scenario.delay_s)} is the least delay and the mean: neither is negative, the mean no less"
     for number, fault in enumerate(scenario.faults):
-        for what in _complaints_of(fault, subject_class.kinds, names_of(scenario.nodes)):
+        for what in _errors_of(fault, subject_class.kinds, names_of(scenario.nodes)):
             yield f"fault {number}: {what}"
 
 
-def _complaints_of(fault: Fault, own_kinds: Collection[str], names: list[str]) -> Iterator[str]:
+def _errors_of(fault: Fault, own_kinds: Collection[str], names: list[str]) -> Iterator[str]:
     kinds = {*KINDS, *own_kinds}
     if fault.kind not in kinds:
         yield f"there is no kind {fault.kind!r}; known: {', '.join(sorted(kinds))}"
@@ -600,7 +601,8 @@ def revision_of(source: str | Path | None) -> str:
     except (OSError, subprocess.SubprocessError):
         return version
     name = "zmesh" if OURS in file.parents else Path(root).name
-    return f"commit {commit}{'+' * is_changed} of {name}, {version}"
+    mark = "+" if is_changed else ""
+    return f"commit {commit}{mark} of {name}, {version}"
 
 
 def _git(directory: Path, *arguments: str) -> str:

@@ -64,7 +64,7 @@ class Checker:
     """
 
     def __init__(self, world: World) -> None:
-        self.world = world  # all that there is to look at
+        self.world = world  # the world that is checked
 
     def observed(self, host: Host, observation: Any) -> None:
         """A process reported something."""
@@ -95,10 +95,15 @@ Event = tuple[float, int, Callable[[Any, Any, Any], None], Any, Any, Any]
 
 @exported_from("zmesh.testing")
 class World:
-    """Hosts on a network, under a virtual clock."""
+    """Hosts on a network, under a virtual clock.
+
+    A world is a discrete-event simulation. Nothing happens between events, so the clock jumps from one to the next, and
+    a simulated minute takes only as long as its events need to compute. Add hosts with ``add``, start them, and advance
+    time with ``run_for`` or ``converge``.
+    """
 
     def __init__(self, seed: int, *, conditions: Conditions = LAN, full_trace: bool = False) -> None:
-        self.seed = seed  # what decides all chance
+        self.seed = seed  # determines all randomness
         self.now = 0.0  # true time, in seconds
         self.queue: list[Event] = []
         self.next_order = itertools.count().__next__
@@ -109,7 +114,7 @@ class World:
         self.graveyard: list[Process] = []  # the dead, of which something is left that must not run on
         self._failure: SafetyViolation | None = None
         self._full_trace = full_trace
-        self.observers: list[Checker] = []  # the checkers that are told of what nodes do
+        self.observers: list[Checker] = []  # the checkers that get the observations of processes
         self._steppers: list[Checker] = []
 
     # -- building ------------------------------------------------------------------------------------------------------
@@ -129,7 +134,7 @@ class World:
     ) -> Host:
         """Add a host, not started. ``program`` makes a process for each start, ``newer`` after an upgrade.
 
-        ``identity`` is what receivers are told of the sender, ``address`` where it is found; both are its name if not
+        ``identity`` is the sender that receivers see, ``address`` where it is found; both are its name if not
         given.
         """
         require(name not in self.hosts, f"there is a host {name!r} already: give each a name of its own")
@@ -144,8 +149,8 @@ class World:
         try:
             return self.hosts[name]
         except KeyError:
-            there = ", ".join(self.hosts) or "none yet"
-            raise UsageError(f"there is no host {name!r} in this world; its hosts: {there}") from None
+            names = ", ".join(self.hosts) or "none yet"
+            raise UsageError(f"there is no host {name!r} in this world; its hosts: {names}") from None
 
     def watch(self, checker: Checker) -> None:
         """Show a checker everything that happens from now on."""
@@ -295,7 +300,7 @@ Waiting = tuple[Callable[..., None], Any, Any]
 class Host:
     """A simulated computer with one program on it.
 
-    ``name`` identifies it in the world, receivers are told its ``identity``, and messages are sent to its ``address``.
+    ``name`` identifies it in the world, receivers see its ``identity``, and messages are sent to its ``address``.
     """
 
     __slots__ = (
@@ -338,7 +343,7 @@ class Host:
         self.clock = Clock()  # its clocks
         self.process: Process | None = None  # None while it is down
         self.links: dict[str, SimulatedLink] = {}  # by address
-        self.streams: list[Stream] = []  # of the present process
+        self.streams: list[Stream] = []  # of the current process
         self.chance = random_stream(world.seed, "network", name).random
         self.is_open = False  # up, and takes inputs at once
         self.incarnation = 0  # the last that ``new_incarnation`` gave
@@ -496,12 +501,13 @@ class Host:
     def pause(self) -> None:
         """Stop the process where it is, as SIGSTOP does. Its inputs wait."""
         if self.process is not None:
-            self.inbox = deque() if self.inbox is None else self.inbox
+            if self.inbox is None:
+                self.inbox = deque()
             self.is_paused = True
             self.is_open = False
 
     def resume(self) -> None:
-        """Let the process continue with the inputs that waited. Chance decides if timers or messages come first."""
+        """Let the process continue with the inputs that waited. Timers or messages come first, at random."""
         if not self.is_paused or self.inbox is None:
             return
         self.is_paused = False
@@ -692,12 +698,12 @@ def take_input(host: Host, function: Callable[..., Any], args: tuple[Any, ...]) 
 def disconnect(host: Host, peer: str, _: None) -> None:
     """A connection closes."""
     if not host.is_open:
-        host.hold(_tell_disconnected, peer, None)
+        host.hold(_notify_disconnected, peer, None)
         return
-    _tell_disconnected(host, peer, None)
+    _notify_disconnected(host, peer, None)
 
 
-def _tell_disconnected(host: Host, peer: str, _: None) -> None:
+def _notify_disconnected(host: Host, peer: str, _: None) -> None:
     if host.process is not None:
         take_input(host, host.process.disconnected, (peer,))
 
@@ -705,7 +711,7 @@ def _tell_disconnected(host: Host, peer: str, _: None) -> None:
 def fire(host: Host, deadline: float, run: int) -> None:
     """A timer goes off."""
     if deadline != host.armed or run != host.run:
-        return  # another timer took its place
+        return  # another timer has replaced it
     if not host.is_open:
         host.hold(time_out, deadline, run)
         return
@@ -713,7 +719,7 @@ def fire(host: Host, deadline: float, run: int) -> None:
 
 
 def time_out(host: Host, armed: float, run: int) -> None:
-    """Tell the process, unless its deadline has moved meanwhile."""
+    """Call ``handle_timeout``, unless its deadline has moved meanwhile."""
     process = host.process
     if process is None or armed != host.armed or run != host.run:
         return
@@ -782,7 +788,7 @@ def work_off(host: Host, inbox: deque[Waiting], _: None) -> None:
 # what is sent while it is cut does not. Messages are not copied, so they must not be changed after they were sent.
 
 
-BELOW_QUANTILES: Final = QUANTILES - 2.0**-30  # a chance of nearly 1 must not be rounded up to beyond the table
+BELOW_QUANTILES: Final = QUANTILES - 2.0**-30  # a random number of nearly 1 must not be rounded up to beyond the table
 REMEMBERED: Final = 1024  # rules that are over: a checker asks about the last seconds
 
 
@@ -806,7 +812,7 @@ class SimulatedLink:
         self.target = target
         self.base = base
         self.arrives_at = 0.0  # the last message that keeps its order
-        self.free_at = 0.0  # the line has sent all it was given: for throttled links
+        self.free_at = 0.0  # the link has sent all it was given: for throttled links
         self.clogged: list[tuple[Any, int]] = []
         self.become(base)
 
@@ -832,9 +838,7 @@ class Network:
         self._world = world
         self._base: dict[tuple[str, str], Conditions] = {}  # by names of hosts
         self._rules: list[Rule] = []
-        self._ended: deque[tuple[float, Rule]] = deque(
-            maxlen=REMEMBERED
-        )  # rules that were trouble, and when they ended
+        self._ended: deque[tuple[float, Rule]] = deque(maxlen=REMEMBERED)  # serious faults, and when they ended
 
     # -- what a scenario does ------------------------------------------------------------------------------------------
 
@@ -971,7 +975,7 @@ class Network:
         world.push(at, deliver, link.target, source.identity, message)
 
     def _close(self, source: Host, target: Host) -> None:
-        """Tell the target, after everything that is under way to it."""
+        """Notify the target, after all messages in flight to it."""
         link = self.link(source, target.address)
         if link is not None and not link.conditions.is_cut and not link.conditions.is_clogged:
             at = self._world.now + link.table[int(source.chance() * QUANTILES)]
@@ -994,10 +998,10 @@ class Network:
         link = source.links[address] = SimulatedLink(
             target, self._base.get((source.name, target.name), self.conditions)
         )
-        self._judge(source, link)
+        self._apply_rules(source, link)
         return link
 
-    def _judge(self, source: Host, link: SimulatedLink) -> None:
+    def _apply_rules(self, source: Host, link: SimulatedLink) -> None:
         conditions = self._base.get((source.name, link.target.name), self.conditions)
         for rule in self._rules:
             if rule.covers(source.name, link.target.name):
@@ -1016,7 +1020,7 @@ class Network:
             sources = [hosts[name] for name in rule.sources if name in hosts]
         for source in sources:
             for link in source.links.values() if rule.targets is None else self._links_to(source, rule.targets):
-                self._judge(source, link)
+                self._apply_rules(source, link)
 
     def _links_to(self, source: Host, targets: tuple[str, ...]) -> list[SimulatedLink]:
         hosts = self._world.hosts

@@ -16,7 +16,7 @@ from zmesh.node.admin.activity import read_report
 
 
 @in_loop
-async def test_a_node_tells_its_statistics_and_whom_it_talks_to(tmp_path: Path) -> None:
+async def test_a_node_reports_its_statistics_and_whom_it_talks_to(tmp_path: Path) -> None:
     async with Mesh(tmp_path / "home") as mesh:
         a, b = await mesh.pair()
         seven, _ = await agents(a, b, b_handler=lambda message: message.payload)
@@ -34,7 +34,7 @@ async def test_a_node_tells_its_statistics_and_whom_it_talks_to(tmp_path: Path) 
 
 
 @in_loop
-async def test_losses_of_all_nodes_are_told_to_who_administers_the_mesh(tmp_path: Path) -> None:
+async def test_losses_of_all_nodes_are_reported_to_whoever_administers_the_mesh(tmp_path: Path) -> None:
     async with Mesh(tmp_path / "home") as mesh:
         a, b = await mesh.pair()
         seven, _ = await agents(a, b, b_handler=lambda message: 1 // 0)
@@ -51,7 +51,7 @@ async def test_losses_of_all_nodes_are_told_to_who_administers_the_mesh(tmp_path
 
 
 @in_loop
-async def test_no_node_can_answer_in_the_place_of_another(tmp_path: Path) -> None:
+async def test_no_node_can_answer_for_another(tmp_path: Path) -> None:
     async with Mesh(tmp_path / "home") as mesh:
         a, b = await mesh.pair()
         c = await mesh.node("c")

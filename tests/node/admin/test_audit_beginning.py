@@ -29,7 +29,7 @@ def accepted(home: Path) -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize("damage", [b"init", b"format"], ids=["an entry", "the first line"])
-def test_a_machine_that_is_alone_begins_anew_and_keeps_the_evidence(tmp_path, damage):
+def test_a_machine_that_is_alone_resets_its_log_and_keeps_the_evidence(tmp_path, damage):
     def audit(*words: str) -> tuple[int, bytes]:
         ended = run_here("zmesh", "audit", *words, home=tmp_path)
         return ended.returncode, ended.stdout + ended.stderr
@@ -47,7 +47,7 @@ def test_a_machine_that_is_alone_begins_anew_and_keeps_the_evidence(tmp_path, da
     assert audit("verify")[0] == 1
 
 
-def test_a_beginning_that_was_changed_is_refused(tmp_path):
+def test_a_reset_that_was_changed_is_refused(tmp_path):
     (keystore := Keystore(tmp_path, "default")).found(now_ms())
     identity = keystore.claim(None, client=True, now_ms=now_ms()).identity
     proof = sign_log_reset(identity, "lamp", ["ab" * 16], "seen", now_ms()).proof
@@ -58,7 +58,7 @@ def test_a_beginning_that_was_changed_is_refused(tmp_path):
 
 
 @in_loop
-async def test_witnesses_accept_a_beginning_only_from_an_administrator_and_notice_later_damage(tmp_path):
+async def test_witnesses_accept_a_reset_only_from_an_administrator_and_notice_later_damage(tmp_path):
     async with machines(tmp_path, "desk", "lamp") as mesh:
         desk, lamp, log = mesh["desk"], mesh["lamp"], tmp_path / "lamp" / FIRST
         await desk.apply_policy(b'[admins]\nnodes = ["desk"]\nmay.administer = true\n')
@@ -72,7 +72,7 @@ async def test_witnesses_accept_a_beginning_only_from_an_administrator_and_notic
             await lamp.accept_audit_log("by itself")
         ended = [Keystore(tmp_path / "lamp", "default").audit().log_id()]
         own = sign_log_reset(node_of(lamp).home.identity, "lamp", ended, "by itself", now_ms())
-        assert "administer" in (await node_of(lamp).auditor.witness.tell("desk", own)).detail
+        assert "administer" in (await node_of(lamp).auditor.witness.send_reset("desk", own)).detail
         with pytest.raises(UsageError, match="is sound"):
             await desk.accept_audit_log("no need")
 
@@ -92,7 +92,7 @@ async def test_witnesses_accept_a_beginning_only_from_an_administrator_and_notic
 
 
 @in_loop
-async def test_a_witness_that_was_away_is_told_later_and_keeps_its_signatures_beyond_its_own_log(tmp_path):
+async def test_a_witness_that_was_away_is_notified_later_and_keeps_its_signatures_beyond_its_own_log(tmp_path):
     async with machines(tmp_path, "desk", "lamp") as mesh:
         desk, log = mesh["desk"], tmp_path / "desk" / FIRST
         assert [await node_of(each).auditor.checkpoint() for each in (mesh["lamp"], desk)] == [1, 1]

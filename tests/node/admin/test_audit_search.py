@@ -32,7 +32,7 @@ def told(found: list[AuditFindings]) -> dict[str, list[str]]:
 
 
 @in_loop
-async def test_those_who_administer_the_mesh_are_told_what_all_machines_have_seen(tmp_path: Path) -> None:
+async def test_those_who_administer_the_mesh_can_read_what_all_machines_have_seen(tmp_path: Path) -> None:
     async with machines(tmp_path, "desk", "lamp") as mesh:
         write(tmp_path, "desk", "at the desk")
         write(tmp_path, "lamp", "at the lamp", "again")

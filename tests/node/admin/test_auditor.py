@@ -14,7 +14,7 @@ def written(home, event):
 
 
 @in_loop
-async def test_each_refusal_is_written_once_also_when_a_new_policy_starts_the_count_anew(tmp_path):
+async def test_each_refusal_is_written_once_also_when_a_new_policy_resets_the_count(tmp_path):
     async with Mesh(tmp_path) as mesh:
         desk = await mesh.node("desk")
         node = node_of(desk)

@@ -47,7 +47,7 @@ def test_all_members_of_an_earlier_version_are_named_once_a_node_is_relayed() ->
     assert (finding.is_well, finding.advice) == (False, f"update {', '.join(names)}")
 
 
-def test_doctor_calls_only_a_proven_way_ok() -> None:
+def test_doctor_calls_only_a_proven_path_ok() -> None:
     check = DialCheck(reached_by=("desk",), failures={"a": "closed", "b": "closed"}, unanswered=("c",), outdated=())
     findings = dial_findings(check, SimpleNamespace(is_client=False, relays=("a",)), served=["a"])
     assert [(each.text.split()[0], each.is_well) for each in findings] == [
@@ -71,7 +71,7 @@ def test_doctor_names_this_nodes_relays_once_all_are_gone() -> None:
     assert [each.text for each in relay_findings([laptop, gone], ())] == ["this node's relay, server or spare, is gone"]
 
 
-def test_doctor_gives_the_missing_way_as_the_reason_for_a_silent_member(tmp_path: Path) -> None:
+def test_doctor_gives_the_one_way_connection_as_the_reason_for_a_silent_member(tmp_path: Path) -> None:
     silent = [listed(name, NodeStatus.INACTIVE) for name in ("server", "desk")]
     network = SimpleNamespace(
         registry=SimpleNamespace(nodes=lambda: silent, agents=list),

@@ -1,10 +1,10 @@
-"""What the doors refuse is logged with the token's name, and strangers cannot flood the log."""
+"""What the frontends refuse is logged with the token's name, and strangers cannot flood the log."""
 
 import aiohttp
 
 from tests.gateway.support.gateways import gateway, new_token, shown
 from tests.support.real_meshes import in_loop
-from zmesh.node.admin.auditor import AT_ONCE, ENTRY_S, DoorRefusal, DoorRefusals
+from zmesh.node.admin.refusals import BURST_ENTRIES, ENTRY_INTERVAL_S, FrontendRefusal, RefusalCounter
 from zmesh.security import AuditQuery, Keystore, Tokens
 
 POLICY = b'[desks]\nnodes = ["desk"]\nmay.do = "everything"\n[guests]\nroles = ["guest"]\nmay.ask = ["map"]'
@@ -42,14 +42,14 @@ async def test_the_log_names_refused_tokens_and_has_no_secret(tmp_path):
     assert "zmt_" not in repr(entries)
 
 
-def test_strangers_share_one_ration_and_hide_no_token():
-    doors, written = DoorRefusals(), []
+def test_strangers_share_one_rate_limit_and_hide_no_token():
+    counter, written = RefusalCounter(), []
     for second in range(0, 3600, 5):
         for number in range(30):
-            doors.add(DoorRefusal(f"10.{second}.{number}", "enter", "wrong", "http"), "token", second)
-        written += doors.take(second)
-    assert len(written) <= AT_ONCE + 3600 / ENTRY_S
-    anna = DoorRefusal("token anna", "read door", "limits", "http")
-    doors.add(anna, "limits", 3600)
-    assert (anna, 1) in (now := doors.take(3600))
-    assert sum(count for _, count in written + now + doors.take(3600, is_last=True)) == doors.counts.total()
+            counter.add(FrontendRefusal(f"10.{second}.{number}", "enter", "wrong", "http"), "token", second)
+        written += counter.take(second)
+    assert len(written) <= BURST_ENTRIES + 3600 / ENTRY_INTERVAL_S
+    anna = FrontendRefusal("token anna", "read door", "limits", "http")
+    counter.add(anna, "limits", 3600)
+    assert (anna, 1) in (now := counter.take(3600))
+    assert sum(count for _, count in written + now + counter.take(3600, is_last=True)) == counter.counts.total()

@@ -24,7 +24,7 @@ async def test_a_program_gives_the_reason_of_the_node_beside_it_while_that_lasts
         settings |= {"listen": f"tcp://127.0.0.1:{node_port()}", "mdns": False, "preset": "patient"}
         return zmesh.AgentNetwork(zmesh.NetworkConfig(home=tmp_path, **settings))
 
-    def noted() -> list[str]:
+    def reasons() -> list[str]:
         return [node.no_way for node in Keystore(tmp_path, "default").running()]
 
     async with network(node_id="server") as server:
@@ -32,9 +32,9 @@ async def test_a_program_gives_the_reason_of_the_node_beside_it_while_that_lasts
         laptop = replace(contact_of(node.record), node_id="laptop")
         node.control.call(lambda loop: loop.membership.heard_ms.update(laptop=now_ms() + HOUR_MS))
         node.control.call(lambda loop: loop.membership.cannot_dial(laptop))
-        await until(lambda: REASON in noted()[0], "the server has noted it")
+        await until(lambda: REASON in reasons()[0], "the server has stored the reason")
         async with network(client=True) as program:
             with pytest.raises(zmesh.UnknownFunction, match=f"node server of this machine reports that {REASON}"):
                 await program.remote("greet")(name="Ada")
         node.control.call(lambda loop: loop.membership.heard_ms.pop("laptop"))
-        await until(lambda: noted() == [""], "the note is gone")
+        await until(lambda: reasons() == [""], "the reason is gone")

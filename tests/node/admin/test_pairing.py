@@ -14,7 +14,7 @@ from zmesh.base.config import PORTS_PER_NODE
 from zmesh.base.incidents import IncidentLog
 from zmesh.errors import InvitationError
 from zmesh.node.admin import pairing
-from zmesh.node.admin.pairing import Greeting, JoinRequest, NearbyMesh, Pairing, PairingListener, ask_to_join
+from zmesh.node.admin.pairing import JoinRequest, NearbyMesh, Pairing, PairingHello, PairingListener, ask_to_join
 from zmesh.registry.discovery.addresses import Announcement
 from zmesh.testing import World, direct
 
@@ -22,13 +22,13 @@ HOST = "127.0.0.1"
 
 
 class House:
-    """A door, and a guest who asks at it."""
+    """A pairing listener, and a guest who asks it."""
 
     def __init__(self) -> None:
         self.invited = 0
         self.requests: asyncio.Queue[JoinRequest] = asyncio.Queue()
         self.codes: asyncio.Queue[str] = asyncio.Queue()
-        self.door = PairingListener(Greeting("lamp", "lab", "id"), self._invite, self.requests.put_nowait)
+        self.listener = PairingListener(PairingHello("lamp", "lab", "id"), self._invite, self.requests.put_nowait)
         self.port = 0
 
     def _invite(self) -> str:
@@ -42,11 +42,11 @@ class House:
 @contextlib.asynccontextmanager
 async def house() -> AsyncIterator[House]:
     made = House()
-    made.port = await made.door.open(HOST, 0)
+    made.port = await made.listener.open(HOST, 0)
     try:
         yield made
     finally:
-        await made.door.close()
+        await made.listener.close()
 
 
 def another(code: str) -> str:
@@ -54,7 +54,7 @@ def another(code: str) -> str:
 
 
 @in_loop
-async def test_a_machine_is_let_in_by_the_code_that_it_shows() -> None:
+async def test_a_machine_is_admitted_by_the_code_that_it_shows() -> None:
     async with house() as at:
         asking = asyncio.create_task(at.ask())
         request = await at.requests.get()
@@ -94,7 +94,7 @@ async def test_what_is_no_code_costs_no_guess() -> None:
 
 
 @in_loop
-async def test_a_machine_that_has_gone_cannot_be_let_in() -> None:
+async def test_a_machine_that_has_gone_cannot_be_admitted() -> None:
     async with house() as at:
         asking = asyncio.create_task(at.ask())
         request = await at.requests.get()
@@ -105,7 +105,7 @@ async def test_a_machine_that_has_gone_cannot_be_let_in() -> None:
 
 
 @in_loop
-async def test_strangers_take_no_place_for_long() -> None:
+async def test_strangers_hold_no_slot_for_long() -> None:
     """Connections that say nothing sensible are closed; beyond the limit they are not even listened to."""
     async with house() as at:
         for data in (b"GET / HTTP/1.1\r\n\r\n" * 10_000, b"\0\1\xc0", b""):
@@ -125,7 +125,7 @@ async def test_strangers_take_no_place_for_long() -> None:
 
 
 @in_loop
-async def test_the_last_place_at_the_door_is_open_and_guests_that_go_make_room() -> None:
+async def test_the_last_slot_of_the_listener_is_usable_and_guests_that_leave_free_theirs() -> None:
     async with house() as at:
         waiting = [await asyncio.open_connection(HOST, at.port) for _ in range(pairing.MAX_GUESTS - 1)]
         for reader, _ in waiting:
@@ -148,11 +148,11 @@ async def test_nobody_there() -> None:
 
 
 @in_loop
-async def test_a_door_whose_port_is_taken_opens_on_another() -> None:
+async def test_a_listener_whose_port_is_taken_opens_on_another() -> None:
     async with house() as at:
         other = House()
-        assert await other.door.open(HOST, at.port) != at.port
-        await other.door.close()
+        assert await other.listener.open(HOST, at.port) != at.port
+        await other.listener.close()
 
 
 # -- which mesh gives way ----------------------------------------------------------------------------------------------
@@ -161,13 +161,13 @@ async def test_a_door_whose_port_is_taken_opens_on_another() -> None:
 class Desk:
     """The pairing of a node that started at 100, in the mesh "m"."""
 
-    def __init__(self, *, is_alone: bool = True, given: tuple[tuple[str, int], ...] = ()) -> None:
+    def __init__(self, *, is_alone: bool = True, seeds: tuple[tuple[str, int], ...] = ()) -> None:
         self.ports: list[int] = []
         self.reports: list[object] = []
         self.pairing = Pairing(
-            greeting=Greeting("desk", "own", "m"),
+            hello=PairingHello("desk", "own", "m"),
             incarnation=100,
-            given=given,
+            seeds=seeds,
             listen_on=(HOST, 0),
             is_alone=lambda: is_alone,
             invite=lambda: "zmesh1.secret",
@@ -204,14 +204,14 @@ class Desk:
         (True, {"is_alone": True, "incarnation": 100, "mesh_id": "z"}, False),
     ],
 )
-def test_a_node_that_is_alone_gives_way_to_a_mesh_and_to_one_that_started_earlier(
+def test_a_node_that_is_alone_joins_a_larger_mesh_or_one_that_started_earlier(
     is_alone: bool, other: dict[str, object], gives_way: bool
 ) -> None:
     desk = Desk(is_alone=is_alone)
     assert (len(desk.hears(other)), len(desk.reports)) == (gives_way, gives_way)
 
 
-def test_a_mesh_is_offered_and_reported_once_with_the_last_door_that_it_opened() -> None:
+def test_a_mesh_is_offered_and_reported_once_with_the_last_pairing_port_that_it_opened() -> None:
     desk = Desk()
     (mesh,) = desk.hears(
         {}, {"pairing_port": 1}, {"pairing_port": 2}, {"node_id": "other", "pairing_port": 2}, {"node_id": "other"}
@@ -238,10 +238,10 @@ def test_a_node_waits_until_all_of_its_addresses_have_refused_it() -> None:
 
 
 @in_loop
-async def test_the_mesh_at_a_given_address_is_known_by_its_door() -> None:
+async def test_the_mesh_at_a_given_address_is_known_by_its_pairing_port() -> None:
     async with house() as at:
         port = at.port - PORTS_PER_NODE
-        desk, address = Desk(given=((HOST, port),)).pairing, f"tcp://{HOST}:{port}"
+        desk, address = Desk(seeds=((HOST, port),)).pairing, f"tcp://{HOST}:{port}"
         lab = NearbyMesh("lab", "id", "lamp", (HOST,), at.port)
         async with contextlib.aclosing(desk.meshes()) as meshes:
             assert await anext(meshes) == lab
@@ -251,11 +251,11 @@ async def test_the_mesh_at_a_given_address_is_known_by_its_door() -> None:
 
 
 @in_loop
-async def test_the_door_is_open_and_announced_only_while_somebody_waits_for_requests() -> None:
+async def test_the_pairing_port_is_open_and_announced_only_while_somebody_waits_for_requests() -> None:
     desk, codes = Desk(), asyncio.Queue[str]()
     async with contextlib.aclosing(desk.pairing.requests()) as requests:
         first = asyncio.ensure_future(anext(requests))
-        await until(lambda: desk.ports, "the door is open")
+        await until(lambda: desk.ports, "the pairing port is open")
         asking = asyncio.create_task(ask_to_join((HOST,), desk.ports[0], "guest", codes.put_nowait))
         await (await first).admit(await codes.get())
         assert await asking == "zmesh1.secret"

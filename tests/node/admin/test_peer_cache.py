@@ -13,7 +13,7 @@ from zmesh.base.incidents import Incident, IncidentLog
 from zmesh.base.model import now_ms
 from zmesh.base.records import MemberEvent, MemberEventKind, NodeRecord
 from zmesh.errors import KeystoreError
-from zmesh.node.peer_cache import DIALLED_AT_ONCE, LOOK_INTERVAL_S, MAX_REMEMBERED, SAVE_INTERVAL_S, PeerCache
+from zmesh.node.peer_cache import DIALLED_AT_ONCE, MAX_REMEMBERED, SAVE_INTERVAL_S, SCAN_INTERVAL_S, PeerCache
 from zmesh.node.real_environment import KeystoreHome, take_identity
 from zmesh.registry.registry import Registry
 from zmesh.testing import World, direct
@@ -32,24 +32,24 @@ class Case:
 
     def __init__(self, home: Path, *, has_bootstrap: bool = False, invited_at: tuple[str, ...] = ()) -> None:
         taken = take_identity(NetworkConfig(home=home, mesh="lab", node_id="self"))
-        self.credentials = KeystoreHome(taken.keystore, taken.claim, invited_at)
+        self.node_home = KeystoreHome(taken.keystore, taken.claim, invited_at)
         self.file = home / "lab" / "nodes" / "self" / "addresses"
         self.registry = Registry(lambda name: None, now_ms)
         self.registry.table.add_self(_record("self"), "10.0.0.1", "")
         self.dialled: list[list[tuple[str, int]]] = []
         self.reports: list[Incident] = []
-        self.looks: list[bool] = []
-        self.news = asyncio.Event()
+        self.local_scans: list[bool] = []
+        self.wakeup = asyncio.Event()
         self.peer_cache = PeerCache(
-            self.credentials,
+            self.node_home,
             self.registry,
             node_id="self",
             dial=self._dial,
-            look=lambda: self.looks.append(self.registry.is_alone),
+            dial_local_nodes=lambda: self.local_scans.append(self.registry.is_alone),
             incidents=IncidentLog(self.reports.append),
             awaited=set,
             has_bootstrap=has_bootstrap,
-            news=self.news,
+            wakeup=self.wakeup,
         )
 
     def _dial(self, addresses: Sequence[tuple[str, int]], persistent: bool) -> None:
@@ -59,7 +59,7 @@ class Case:
     def joined(self, *names: str) -> None:
         for name in names:
             _tell(self.registry, name, MemberEventKind.JOINED, f"10.0.1.{name[1:]}")
-        self.news.set()
+        self.wakeup.set()
 
     def lines(self) -> list[str]:
         return self.file.read_text().splitlines() if self.file.exists() else []
@@ -69,7 +69,7 @@ class Case:
 def case(tmp_path: Path) -> Iterator[Case]:
     case = Case(tmp_path)
     yield case
-    case.credentials.release()
+    case.node_home.release()
 
 
 async def _one_life(case: Case) -> None:
@@ -99,12 +99,12 @@ def test_members_are_remembered_and_read_again(case: Case, tmp_path: Path) -> No
     asyncio.run(_one_life(case))
     assert sorted(case.lines()) == [_address(1), _address(2)]
     assert case.file.stat().st_mode & 0o777 == 0o600
-    case.credentials.release()
+    case.node_home.release()
     again = Case(tmp_path)
     asyncio.run(_one_life(again))
     assert sorted(again.dialled[0]) == [("10.0.1.1", 7650), ("10.0.1.2", 7650)]
     assert again.reports == []
-    again.credentials.release()
+    again.node_home.release()
     assert sorted(again.lines()) == [_address(1), _address(2)]  # alone at its end as well: nothing is forgotten
 
 
@@ -118,7 +118,7 @@ def test_the_addresses_of_a_join_string_are_stored_at_once(tmp_path: Path) -> No
         await case.peer_cache.stop()
 
     direct(World(0), life())
-    case.credentials.release()
+    case.node_home.release()
 
 
 def test_the_address_of_a_relayed_member_is_not_remembered(case: Case) -> None:
@@ -154,7 +154,7 @@ def test_in_a_large_mesh_the_same_ones_are_kept_and_the_file_is_not_written_agai
 
 
 def test_a_few_are_dialled_at_once_and_the_next_ones_when_none_of_them_answers(case: Case) -> None:
-    case.credentials.claim.remember([_address(number) for number in range(1, 20)])
+    case.node_home.claim.remember([_address(number) for number in range(1, 20)])
 
     _alone(case, 70.0)
     assert [len(batch) for batch in case.dialled] == [DIALLED_AT_ONCE] * 6, "at 0, 2, 6, 14, 30 and 62 s"
@@ -164,10 +164,10 @@ def test_a_few_are_dialled_at_once_and_the_next_ones_when_none_of_them_answers(c
 @pytest.mark.parametrize("has_bootstrap", [False, True])
 def test_who_finds_nobody_says_so_once_unless_it_is_said_already(tmp_path: Path, has_bootstrap: bool) -> None:
     case = Case(tmp_path, has_bootstrap=has_bootstrap)
-    case.credentials.claim.remember([_address(1)])
+    case.node_home.claim.remember([_address(1)])
 
     _alone(case, 70.0)
-    case.credentials.release()
+    case.node_home.release()
     assert [notice.kind for notice in case.reports] == ([] if has_bootstrap else ["nobody_found"])
     if not has_bootstrap:
         assert "--bootstrap tcp://HOST:PORT" in case.reports[0].reason
@@ -185,11 +185,11 @@ def test_the_first_node_of_a_mesh_is_alone_without_a_word(case: Case) -> None:
 @pytest.mark.parametrize(
     "content", [b"\xff\xfe", b"tcp://10.0.0.5:7650\nnonsense here\n", b"tcp://10.0.0.5:0\n", b"\n"]
 )
-def test_a_damaged_file_is_reported_and_written_anew(case: Case, content: bytes) -> None:
+def test_a_damaged_file_is_reported_and_rewritten(case: Case, content: bytes) -> None:
     case.file.write_bytes(content)
     case.file.chmod(0o600)
     with pytest.raises(KeystoreError, match="is damaged"):
-        case.credentials.remembered()
+        case.node_home.remembered()
     case.joined("n1")
     asyncio.run(_one_life(case))
     assert [notice.kind for notice in case.reports] == ["addresses_unreadable"]
@@ -226,7 +226,7 @@ def test_a_client_remembers_nothing(tmp_path: Path) -> None:
     assert list(tmp_path.rglob("addresses")) == []
 
 
-def test_who_is_alone_looks_again_at_who_has_begun_on_its_machine(case: Case) -> None:
+def test_a_node_that_is_alone_keeps_scanning_for_local_nodes(case: Case) -> None:
 
-    _alone(case, 10.5 * LOOK_INTERVAL_S)
-    assert case.looks == [True] * 11
+    _alone(case, 10.5 * SCAN_INTERVAL_S)
+    assert case.local_scans == [True] * 11

@@ -1,4 +1,4 @@
-"""Work that stands still or fails is a problem of its node for as long as it lasts, and every node can ask for it."""
+"""Work that stalls or fails is a problem of its node for as long as it lasts, and every node can ask for it."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ def test_the_newest_signature_is_kept_and_older_ones_ever_further_apart() -> Non
     assert numbers == sorted(numbers)
 
 
-def test_an_end_that_goes_on_is_no_contradiction() -> None:
+def test_a_log_that_has_grown_is_no_contradiction() -> None:
     logs = SignedLogs()
     signed_to(logs, 10, 20)
     assert logs.contradiction("desk", "key", LogEnd("first", 20, "hash 20")) is None
@@ -45,10 +45,10 @@ def test_an_end_that_was_cut_off_changed_or_replaced_is_one() -> None:
         found = logs.contradiction("desk", "key", end)
         assert found is not None
         assert found[0].number == 20
-        assert logs.note_contradiction("desk", "key", end.log) is (end.number != 20)  # told once for each log
+        assert logs.record_contradiction("desk", "key", end.log) is (end.number != 20)  # reported once for each log
 
 
-def test_a_machine_that_was_made_anew_may_begin_a_log() -> None:
+def test_a_machine_that_was_reinstalled_may_begin_a_log() -> None:
     logs = SignedLogs()
     signed_to(logs, 10)
     assert logs.contradiction("desk", "another key", LogEnd("second", 1, "any")) is None
@@ -111,4 +111,4 @@ async def test_a_cut_is_found_by_the_signature_for_a_program_that_has_ended(tmp_
         desk = await mesh.start("desk")
         await until(lambda: sees(desk, "lamp") and sees(mesh["lamp"], "desk"), "the witness is there")
         assert "lamp has countersigned" in str((await desk.check_audit_log()).problem)
-        assert (await witness_of(desk).remembered("desk", log=END.log))[0] == [], "a machine was set up anew"
+        assert (await witness_of(desk).remembered("desk", log=END.log))[0] == [], "a machine was reinstalled"

@@ -1,4 +1,4 @@
-"""The backup of a whole machine, and what its restore refuses, mends and says."""
+"""The backup of a whole machine, and what its restore refuses, repairs and reports."""
 
 from __future__ import annotations
 

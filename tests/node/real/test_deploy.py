@@ -50,7 +50,7 @@ def test_systemd_understands_the_unit(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_abstract", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_a_node_tells_systemd_when_it_is_ready(tmp_path: Path, is_abstract: bool) -> None:
+def test_a_node_notifies_systemd_when_it_is_ready(tmp_path: Path, is_abstract: bool) -> None:
     name = f"@zmesh-{tmp_path.name}" if is_abstract else str(tmp_path / "notify")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind("\0" + name[1:] if is_abstract else name)

@@ -100,7 +100,7 @@ def resident_bytes() -> int:
 @pytest.mark.slow
 @in_loop
 async def test_a_receiver_that_is_stopped_for_ten_seconds(home: Path, tmp_path: Path) -> None:
-    """It is taken for dead after 3 s, and is not: its session is kept, bounded by its credit, and goes on."""
+    """It is taken for dead after 3 s, and is not: its session is kept, bounded by its credit, and resumes."""
     file, size, total = tmp_path / "numbers", 10_000, 2500
     async with Mesh(home) as mesh:
         a = await mesh.node("a", preset="lan")

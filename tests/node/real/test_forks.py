@@ -1,4 +1,4 @@
-"""Worker processes beside a node: a forked child keeps nothing of it, and ends when it is told to."""
+"""Worker processes beside a node: a forked child keeps nothing of it, and ends on a signal."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ async def test_a_child_keeps_the_sockets_of_its_program(home: Path) -> None:
 
 
 @in_loop
-async def test_a_child_is_told_that_it_cannot_use_the_network_of_its_parent(home: Path) -> None:
+async def test_a_child_gets_an_error_if_it_uses_the_network_of_its_parent(home: Path) -> None:
     """What it sends would go nowhere."""
     async with AgentNetwork(config(home, "work")) as network:
         agent = await network.register_agent(7, ["sum"], handler=lambda message: b"")
@@ -165,7 +165,7 @@ def _answer(server: socket.socket) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("number", "code"), [("SIGTERM", -signal.SIGTERM), ("SIGINT", 1)])
-def test_a_worker_ends_when_it_is_told_to_and_its_program_goes_on(number: str, code: int) -> None:
+def test_a_worker_ends_on_a_signal_and_its_program_continues(number: str, code: int) -> None:
     source = f"""
 import asyncio, multiprocessing, os, signal, time, zmesh
 
@@ -220,9 +220,9 @@ def work():
 
 async def main():
     await asyncio.to_thread(work)
-    print("goes on")
+    print("continues")
 
 zmesh.run(main())
 """
     done = subprocess.run([sys.executable, "-c", source], capture_output=True, text=True, timeout=50, check=True)
-    assert done.stdout == "goes on\n"
+    assert done.stdout == "continues\n"

@@ -71,7 +71,7 @@ async def test_who_has_the_only_vote_gives_the_store_to_others_when_it_leaves(ho
 
 
 @in_loop
-async def test_what_a_transaction_raises_over_a_torn_view_is_not_told(home: Path) -> None:
+async def test_what_a_transaction_raises_over_a_torn_view_is_not_propagated(home: Path) -> None:
     async def add(other: zmesh.AgentNetwork, seen: list[bool], transaction: Transaction) -> None:
         left = await transaction.get("left")
         if not seen:

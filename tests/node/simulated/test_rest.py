@@ -1,4 +1,4 @@
-"""A node at rest wakes for its pulse alone, and whatever begins after a rest is as punctual as ever."""
+"""An idle node wakes only once per idle interval, and whatever begins afterwards is as punctual as ever."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def echo(message: zmesh.AgentMessage) -> bytes:
 
 
 @simulated
-async def test_a_node_that_has_worked_returns_to_its_pulse(mesh: SimulatedMesh) -> None:
+async def test_a_node_that_has_worked_returns_to_its_idle_interval(mesh: SimulatedMesh) -> None:
     a, b = await mesh.node("a"), await mesh.node("b")
     seven, nine = await a.register_agent(7), await b.register_agent(9, ["echo"], echo)
     await nine.join_group("news")
@@ -50,14 +50,14 @@ async def test_a_node_that_has_worked_returns_to_its_pulse(mesh: SimulatedMesh) 
 
 
 @simulated
-async def test_a_node_with_slow_heartbeats_has_a_slow_pulse(mesh: SimulatedMesh) -> None:
+async def test_a_node_with_slow_heartbeats_has_a_long_idle_interval(mesh: SimulatedMesh) -> None:
     timings = zmesh.Timings(heartbeat_interval_s=10.0, suspect_after_s=30.0, dead_after_s=60.0)
     assert await wakeups_a_second(await mesh.node("a", timings=timings)) <= 1 / 10
 
 
 @pytest.mark.parametrize("to", [8, 9], ids=["here", "elsewhere"])
 @simulated
-async def test_deadlines_after_a_rest_are_kept_to_a_tick(mesh: SimulatedMesh, to: int) -> None:
+async def test_deadlines_after_an_idle_period_are_kept_to_a_tick(mesh: SimulatedMesh, to: int) -> None:
     a, b = await mesh.node("a"), await mesh.node("b")
     clock, ended = asyncio.get_running_loop().time, []
 
@@ -79,7 +79,7 @@ async def test_deadlines_after_a_rest_are_kept_to_a_tick(mesh: SimulatedMesh, to
 
 
 @simulated
-async def test_a_link_that_cannot_send_a_note_after_a_rest_is_given_up(mesh: SimulatedMesh) -> None:
+async def test_a_link_that_cannot_send_a_control_message_after_an_idle_period_is_given_up(mesh: SimulatedMesh) -> None:
     """Timers send such notes, as a publisher's reminders. They are no records, so no probe follows them."""
     a, _ = await mesh.pair(timings=zmesh.Timings(resume_window_s=2.0))
     await asyncio.sleep(SETTLE_S)

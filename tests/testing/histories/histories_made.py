@@ -33,7 +33,7 @@ class Attempt:
 
 
 def attempts(random: Random, count: int, clients: int, draw: Callable[[], Any], unknown: float) -> list[Attempt]:
-    """Each client does one thing after the other; of a share ``unknown`` it hears nothing and goes on."""
+    """Each client does one thing after the other; of a share ``unknown`` it hears nothing and continues."""
     made, now = [], [random.random() for _ in range(clients)]
     for _ in range(count):
         client = min(range(clients), key=now.__getitem__)

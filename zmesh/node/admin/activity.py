@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from heapq import nlargest
 from typing import Final, TypeVar
 
@@ -30,6 +30,7 @@ from zmesh.messaging.protocol.frames import (
     encodable,
 )
 from zmesh.messaging.protocol.loss_log import Loss, LossCause
+from zmesh.node.admin.propagation import PropagationCheck
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.rules import Act
 from zmesh.security.propagation import Unreached
@@ -43,7 +44,11 @@ T = TypeVar("T")
 
 
 class MeshActivity:
-    """Collects the activity and losses of nodes, and reports this node's. Used on the event loop's thread."""
+    """Collects the activity and losses of other nodes, and reports this node's. Used on the event loop's thread.
+
+    Each report is a single control message, so its lists are cut to what fits. Any member gets the numbers. The texts
+    of problems and errors, and the lost messages, are only for nodes that the policy lets ``administer``.
+    """
 
     def __init__(
         self,
@@ -52,11 +57,11 @@ class MeshActivity:
         rpc: NodeRpc,
         statistics: Callable[[], Statistics],
         problems: Callable[[], list[Incident]],
-        absent: Callable[[Collection[str]], Awaitable[set[str]]],
+        propagation: PropagationCheck,
     ) -> None:
-        """``statistics`` and ``problems`` return those of this node. For ``absent`` see ``ReachCheck``."""
+        """``statistics`` and ``problems`` return those of this node."""
         self._problems = problems
-        self._absent = absent
+        self._propagation = propagation
         self._own = plane.runtime.node_id
         self._links = plane.links
         self._mailboxes = plane.mailboxes
@@ -64,8 +69,8 @@ class MeshActivity:
         self._rpc = rpc
         self._statistics = statistics
         self._runtime = plane.runtime
-        plane.dispatcher.register_control(AskActivity, self._asked)
-        plane.dispatcher.register_control(AskLosses, self._asked_for_losses)
+        plane.dispatcher.register_control(AskActivity, self._handle_request)
+        plane.dispatcher.register_control(AskLosses, self._handle_losses_request)
 
     async def of(self, node_id: str, timeout_s: float) -> NodeActivity:
         """See ``AgentNetwork.activity``."""
@@ -98,7 +103,7 @@ class MeshActivity:
             errors=report.errors,
         )
 
-    def _asked(self, outbox: Outbox, note: AskActivity) -> None:
+    def _handle_request(self, reply_to: Outbox, request: AskActivity) -> None:
         numbers: dict[str, int] = {}
         durations: dict[str, tuple[int, list[int]]] = {}
         for name, value in msgspec.structs.asdict(self._statistics()).items():
@@ -106,11 +111,13 @@ class MeshActivity:
                 durations[name] = round(value.total_s * MICROSECONDS), list(value.counts)
             else:
                 numbers[name] = int(value)
-        report = ActivityReport(note.ticket, numbers, durations, self._sent_to(), self._agents(), [], self._failures())
-        if outbox.closed is None:
-            outbox.append_control(self._with_trouble(report, outbox.origin.node_id))
+        report = ActivityReport(
+            request.ticket, numbers, durations, self._sent_to(), self._agents(), [], self._failures()
+        )
+        if reply_to.closed is None:
+            reply_to.append_control(self._with_problems(report, reply_to.origin.node_id))
 
-    def _with_trouble(self, report: ActivityReport, asker: str) -> ActivityReport:
+    def _with_problems(self, report: ActivityReport, asker: str) -> ActivityReport:
         """Add problems and errors, as many as fit. Their texts are for those who administer the mesh."""
         # Not ``may``, which counts a refusal: a live page asks each second.
         may_read = self._runtime.access.may_some(asker, Act.ADMINISTER)
@@ -120,11 +127,11 @@ class MeshActivity:
             else (each.kind, each.at_ms, "", "")
             for each in _every_kind_first(self._problems())
         ]
-        told = _fitting(problems, _room_in(report))
-        if may_read and 0 < len(told) < len(problems):
-            more = f"... and {len(problems) - len(told):,} more problems: type 'zmesh doctor' on that machine"
-            told[-1] = (*told[-1][:3], f"{told[-1][3][: MAX_DETAIL_CHARS - len(more)]}{more}")
-        report = replace(report, problems=told)
+        reported = _fitting(problems, _room_in(report))
+        if may_read and 0 < len(reported) < len(problems):
+            more = f"... and {len(problems) - len(reported):,} more problems: type 'zmesh doctor' on that machine"
+            reported[-1] = (*reported[-1][:3], f"{reported[-1][3][: MAX_DETAIL_CHARS - len(more)]}{more}")
+        report = replace(report, problems=reported)
         return replace(report, errors=_fitting(self._errors(), _room_in(report))) if may_read else report
 
     async def losses(self, timeout_s: float, on_unreached: Callable[[Unreached], object] | None = None) -> list[Loss]:
@@ -132,18 +139,18 @@ class MeshActivity:
         records = [
             each for each in self._registry.table.present_records() if not each.client and each.node_id != self._own
         ]
-        told = await asyncio.gather(*(self._losses_of(each, timeout_s) for each in records[:MAX_REPORTED]))
+        reported = await asyncio.gather(*(self._losses_of(each, timeout_s) for each in records[:MAX_REPORTED]))
         if on_unreached is not None:
-            off = await self._absent([each.node_id for each in records])
+            off = await self._propagation.absent([each.node_id for each in records])
             unreached = [
-                *(each for each in told if isinstance(each, Unreached)),
+                *(each for each in reported if isinstance(each, Unreached)),
                 *(Unreached(each.node_id, "not_asked", TOO_MANY) for each in records[MAX_REPORTED:]),
                 *(Unreached(name, "off", "off or cut off") for name in off),
             ]
             for each in sorted(unreached, key=lambda each: each.node_id):
                 on_unreached(each)
         own = self._runtime.losses.log.losses()[-MAX_REPORTED:]
-        found = (loss for losses in (own, *told) if isinstance(losses, list) for loss in losses)
+        found = (loss for losses in (own, *reported) if isinstance(losses, list) for loss in losses)
         return sorted(found, key=lambda loss: loss.when_ms)
 
     async def _losses_of(self, record: NodeRecord, timeout_s: float) -> list[Loss] | Unreached:
@@ -163,13 +170,13 @@ class MeshActivity:
         losses = [each for each in reversed(report.losses) if each.cause in known]
         return [Loss(LossCause(each.cause), *astuple(each)[1:]) for each in losses]
 
-    def _asked_for_losses(self, outbox: Outbox, note: AskLosses) -> None:
-        told: list[ReportedLoss] = []
-        if self._runtime.access.may(outbox.origin.node_id, Act.ADMINISTER):
+    def _handle_losses_request(self, reply_to: Outbox, request: AskLosses) -> None:
+        reported: list[ReportedLoss] = []
+        if self._runtime.access.may(reply_to.origin.node_id, Act.ADMINISTER):
             losses = reversed(self._runtime.losses.log.losses()[-MAX_REPORTED:])
-            told = _fitting((ReportedLoss(*astuple(loss)) for loss in losses), REPORT_BYTES)
-        if outbox.closed is None:
-            outbox.append_control(LossReport(note.ticket, told))
+            reported = _fitting((ReportedLoss(*astuple(loss)) for loss in losses), REPORT_BYTES)
+        if reply_to.closed is None:
+            reply_to.append_control(LossReport(request.ticket, reported))
 
     def _sent_to(self) -> dict[str, int]:
         busiest = nlargest(MAX_REPORTED, self._links.all(), key=lambda link: link.next_record)
@@ -180,7 +187,7 @@ class MeshActivity:
         return {agent_id: (mailbox.delivered, mailbox.queued + mailbox.running) for agent_id, mailbox in busiest}
 
     def _failures(self) -> dict[int, int]:
-        """Of the agents that have failed last."""
+        """The number of failures of each of the agents that have failed most recently."""
         failed = [(agent_id, each.failures) for agent_id, each in self._mailboxes.items() if each.failures.count]
         latest = nlargest(MAX_REPORTED, failed, key=lambda each: max(each[1].errors.values()))
         return {agent_id: failures.count for agent_id, failures in latest}
@@ -205,24 +212,24 @@ def _room_in(report: ActivityReport) -> int:
 
 def _fitting(items: Iterable[T], room: int) -> list[T]:
     """The first items, as many as a report has room for."""
-    told: list[T] = []
+    reported: list[T] = []
     for item in items:
         room -= len(msgspec.msgpack.encode(item))
-        if room < 0 or len(told) == MAX_REPORTED:
+        if room < 0 or len(reported) == MAX_REPORTED:
             break
-        told.append(item)
-    return told
+        reported.append(item)
+    return reported
 
 
 def _every_kind_first(problems: list[Incident]) -> list[Incident]:
     """The first problem of each kind, then the second of each: a flood of one kind hides no other."""
     seen: Counter[str] = Counter()
 
-    def turn(problem: Incident) -> int:
+    def rank(problem: Incident) -> int:
         seen[problem.kind] += 1
         return seen[problem.kind]
 
-    return sorted(problems, key=turn)
+    return sorted(problems, key=rank)
 
 
 def _read_problem(kind: str, at_ms: int, source: str, reason: str) -> Incident:

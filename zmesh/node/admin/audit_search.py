@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -18,15 +18,15 @@ from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, AskAudit, AuditReport
+from zmesh.node.admin.propagation import PropagationCheck
 from zmesh.registry.registry import Registry
 from zmesh.security.auditing.log import AuditEntry, AuditFiles, AuditFindings, AuditQuery, decode_entry, encode_json
-from zmesh.security.ca.inventory import Machine
 from zmesh.security.policy.enforcer import explain_refusal, machine_of
 from zmesh.security.policy.rules import Act
 from zmesh.security.propagation import Cause, Unreached
 
 MAX_FOUND: Final = 1000  # the newest entries of one machine
-MAX_BYTES: Final = 1024 * 1024  # the total of these entries, since notes have no flow control
+MAX_BYTES: Final = 1024 * 1024  # the total of these entries, since control messages have no flow control
 REPORT_BYTES: Final = INLINE_BYTES - 64  # a report is one record
 HEADER_BYTES: Final = 5  # for each entry in a report
 MORE: Final = "it has older entries, too: --until finds them"
@@ -37,7 +37,12 @@ _CAUSES: Final[dict[str, Cause]] = {AWAY: "off", EARLIER: "earlier_version"}
 
 
 class AuditSearch:
-    """Searches audit logs, for this node and for others. Used on the event loop's thread."""
+    """Searches audit logs, for this node and for others. Used on the event loop's thread.
+
+    The nodes of a machine share one log, so one node per machine is asked. It filters its log on a thread, and replies
+    with the newest matches in several parts. If that node fails in between, the result has the entries that have
+    arrived.
+    """
 
     def __init__(
         self,
@@ -45,16 +50,16 @@ class AuditSearch:
         registry: Registry,
         files: AuditFiles | None,
         rpc: NodeRpc,
-        expected: Callable[[], Awaitable[list[Machine]]],
+        propagation: PropagationCheck,
     ) -> None:
-        """``files`` is the log of this machine, if there is one. ``expected`` returns the other machines."""
-        self._expected = expected
+        """``files`` is the log of this machine, if there is one."""
+        self._propagation = propagation
         self._runtime = plane.runtime
         self._registry = registry
         self._files = files
         self._rpc = rpc
-        self._searching = asyncio.Lock()  # one search at a time, since it may take a second of processor time
-        plane.dispatcher.register_control(AskAudit, self._asked)
+        self._searching = asyncio.Lock()  # one search at a time, since it may take a second of CPU time
+        plane.dispatcher.register_control(AskAudit, self._handle_request)
 
     async def find(self, query: AuditQuery, timeout_s: float) -> list[AuditFindings]:
         """See ``AgentNetwork.search_audit_logs``."""
@@ -71,22 +76,26 @@ class AuditSearch:
         for at, each in enumerate(found):
             found[at] = replace(each, entries=tuple(entry for entry in each.entries if entry not in seen))
             seen.update(each.entries)
-        off = {each.name for each in await self._expected() if machines.keys().isdisjoint((each.name, each.home))}
+        off = {
+            each.name
+            for each in await self._propagation.expected()
+            if machines.keys().isdisjoint((each.name, each.home))
+        }
         return [*found, *(AuditFindings(name, (), AWAY, Unreached(name, "off", AWAY)) for name in sorted(off))]
 
     async def _findings(self, node_id: str, query: AuditQuery, timeout_s: float) -> AuditFindings:
         entries: Sequence[bytes] = ()
         if node_id == self._runtime.node_id:
-            entries, trouble = await self._search(query)
+            entries, error_text = await self._search(query)
         elif not self._registry.is_alive(node_id):
-            trouble = AWAY
+            error_text = AWAY
         elif self._registry.table.supports_audit(node_id):
-            entries, trouble = await self._ask(node_id, query, timeout_s)
+            entries, error_text = await self._ask(node_id, query, timeout_s)
         else:
-            trouble = EARLIER
-        cause = _CAUSES.get(trouble, "silent" if trouble.startswith(SILENT) else "refused")
-        unreached = Unreached(node_id, cause, trouble) if trouble not in ("", MORE) else None
-        return AuditFindings(node_id, tuple(_decoded(entries))[::-1], trouble, unreached)
+            error_text = EARLIER
+        cause = _CAUSES.get(error_text, "silent" if error_text.startswith(SILENT) else "refused")
+        unreached = Unreached(node_id, cause, error_text) if error_text not in ("", MORE) else None
+        return AuditFindings(node_id, tuple(_decoded(entries))[::-1], error_text, unreached)
 
     async def _ask(self, node_id: str, query: AuditQuery, timeout_s: float) -> tuple[Sequence[bytes], str]:
         entries: list[bytes] = []  # the newest first
@@ -110,20 +119,20 @@ class AuditSearch:
 
     # -- for other nodes -----------------------------------------------------------------------------------------------
 
-    def _asked(self, outbox: Outbox, note: AskAudit) -> None:
-        self._runtime.tasks.spawn(self._answer(outbox, note))
+    def _handle_request(self, reply_to: Outbox, request: AskAudit) -> None:
+        self._runtime.tasks.spawn(self._answer(reply_to, request))
 
-    async def _answer(self, outbox: Outbox, note: AskAudit) -> None:
-        if self._runtime.access.may(outbox.origin.node_id, Act.ADMINISTER):
-            query = AuditQuery(note.words, note.since_ms, note.until_ms, note.refused)
-            entries, trouble = await self._search(query)
+    async def _answer(self, reply_to: Outbox, request: AskAudit) -> None:
+        if self._runtime.access.may(reply_to.origin.node_id, Act.ADMINISTER):
+            query = AuditQuery(request.words, request.since_ms, request.until_ms, request.refused)
+            entries, error_text = await self._search(query)
         else:
             entries = []
-            trouble = explain_refusal(outbox.origin.node_id, Act.ADMINISTER, "")
-        if outbox.closed is None:
+            error_text = explain_refusal(reply_to.origin.node_id, Act.ADMINISTER, "")
+        if reply_to.closed is None:
             for part in _parts(entries):
-                outbox.append_control(AuditReport(note.ticket, part, is_last=False))
-            outbox.append_control(AuditReport(note.ticket, [], error=trouble[:MAX_DETAIL_CHARS]))
+                reply_to.append_control(AuditReport(request.ticket, part, is_last=False))
+            reply_to.append_control(AuditReport(request.ticket, [], error=error_text[:MAX_DETAIL_CHARS]))
 
     async def _search(self, query: AuditQuery) -> tuple[list[bytes], str]:
         """The matching entries of this machine, the newest first, and the reason if some are missing, or ""."""
@@ -132,19 +141,19 @@ class AuditSearch:
             return [], "it keeps no audit log"
         async with self._searching:
             try:
-                return await in_thread(_newest, files, query)
+                return await in_thread(_newest_matches, files, query)
             except KeystoreError as error:
                 return [], str(error)
 
 
-def _newest(files: AuditFiles, query: AuditQuery) -> tuple[list[bytes], str]:
+def _newest_matches(files: AuditFiles, query: AuditQuery) -> tuple[list[bytes], str]:
     found = deque(query.find(files.entries()), maxlen=MAX_FOUND + 1)
-    told = list[bytes]()
+    reported = list[bytes]()
     room = MAX_BYTES
-    while found and len(told) < MAX_FOUND and room > 0:
-        told.append(_encoded(found.pop()))
-        room -= len(told[-1])
-    return told, MORE if found else ""
+    while found and len(reported) < MAX_FOUND and room > 0:
+        reported.append(_encoded(found.pop()))
+        room -= len(reported[-1])
+    return reported, MORE if found else ""
 
 
 def _encoded(entry: AuditEntry) -> bytes:

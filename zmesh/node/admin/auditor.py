@@ -13,7 +13,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -24,11 +24,12 @@ from zmesh.base.records import MemberEventKind, NodeRecord
 from zmesh.errors import KeystoreError, Refused, UsageError
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
+from zmesh.node.admin.refusals import RefusalCounter
 from zmesh.node.admin.witness import Witness
 from zmesh.node.environment import NodeHome
 from zmesh.registry.control_events import ControlNotice, ExpelledNotice, PeerNotice, PolicyNotice
 from zmesh.registry.registry import Registry
-from zmesh.security.auditing.log import MAX_TEXT, AuditEntry, AuditEvent, AuditFiles, AuditLog, LogEnd
+from zmesh.security.auditing.log import AuditEntry, AuditEvent, AuditFiles, AuditLog, LogEnd
 from zmesh.security.auditing.reset import SignedLogReset, check_reason, log_reset_of, logs_so_far, sign_log_reset
 from zmesh.security.auditing.verify import AuditProblem, AuditVerdict, Checkpoint, check_log, end_log
 from zmesh.security.ca.administration import key_label
@@ -41,8 +42,8 @@ from zmesh.security.protocol.rulings import Ruling, Standing
 
 logger = logging.getLogger("zmesh.audit")
 
-SUMMARY_INTERVAL_S: Final = 5.0  # between two reviews of the counters and of the authority's rulings
-REVIEW_PULSES: Final = 5  # the same at rest: other threads and processes change them
+SUMMARY_INTERVAL_S: Final = 5.0  # between two summaries of the counters and of the authority's rulings
+SUMMARY_IDLE_INTERVALS: Final = 5  # the same on an idle node: other threads and processes change them
 FIRST_CHECKPOINT_S: Final = 60.0  # from the first new entry to its checkpoint
 CHECKPOINT_S: Final = 600.0  # between two checkpoints; entries since the last one could be cut off unnoticed
 CHECK_S: Final = 3600.0  # between two checks of the whole log, which take seconds if it is full
@@ -72,20 +73,22 @@ _MEMBER_EVENTS: Final = {
     MemberEventKind.DIED: AuditEvent.MEMBER_LOST,
     MemberEventKind.LEFT: AuditEvent.MEMBER_LEFT,
 }
-_CHANGES: Final = {True: AuditEvent.MAINTENANCE_BEGUN, False: AuditEvent.MAINTENANCE_ENDED}
 
 
 class Auditor:
     """Writes the audit log of a node. Used on the event loop's thread.
 
-    It does nothing on a node that has no log, such as a command or a simulated node.
+    Rare events, such as a member that joins, become an entry at once. A timer turns counters and new rulings into
+    entries, has the ``Witness`` countersign the end of the log, and verifies the whole log every hour. ``AuditLog``
+    does the writing, on a thread of its own. Nothing happens on a node that has no log, such as a command or a
+    simulated node.
     """
 
     def __init__(
         self,
         plane: DataPlane,
         registry: Registry,
-        credentials: NodeHome,
+        home: NodeHome,
         rpc: NodeRpc,
         counted: Callable[[], Mapping[str, int]],
         *,
@@ -97,25 +100,25 @@ class Auditor:
         """
         self._runtime = plane.runtime
         self._registry = registry
-        self._credentials = credentials
+        self._home = home
         self._counted = counted
-        files = credentials.audit if not is_client else None
-        self._log = AuditLog(files, self._tell_trouble) if files is not None else None
-        self._rulings = credentials.open_rulings() if files is not None else None
+        files = home.audit if not is_client else None
+        self._log = AuditLog(files, self._on_write_error) if files is not None else None
+        self._rulings = home.open_rulings() if files is not None else None
         self._known: dict[bytes, Ruling] = {}
-        self._is_looking = False  # whether the rulings are being read
+        self._is_reading_rulings = False  # whether the rulings are being read
         self._lost: dict[str, None] = {}  # nodes that have fallen silent
         self._written: Counter[str] = Counter()  # by kind: the incidents that the entries cover
-        self._counts: Mapping[str, int] = {}  # the result of ``counted`` at the last review
+        self._counts: Mapping[str, int] = {}  # the result of ``counted`` at the last summary
         # by node and request: the refusals of the policy that the entries cover
         self._refused: Counter[tuple[str, str, str]] = Counter()
         self._impostors: Counter[tuple[str, int]] = Counter()
-        self.doors = DoorRefusals()
-        self._review_at = 0.0
+        self.refusals = RefusalCounter()
+        self._summary_at = 0.0
         self._checkpoint_at: float | None = None  # None if nothing was written since the last one
         self._checkpointed_at = -CHECKPOINT_S
-        self.witness = Witness(plane, registry, credentials, files, rpc, self.note, self._begin_anew)
-        self._noted_at = 0.0
+        self.witness = Witness(plane, registry, home, files, rpc, self.record, self._reset_log)
+        self._recorded_at = 0.0
         self._check_at = self._runtime.clock() + FIRST_CHECKPOINT_S  # when the whole log is checked next
         self._damaged_log: str | None = None  # the log's id, while an alarm about it stands
         self._unsigned_since: float | None = None  # the time of the first entry that no other node has signed
@@ -126,27 +129,28 @@ class Auditor:
             return
         self._known = {ruling.subject: ruling for ruling in self._rulings.in_force()}
         self._log.start()
-        self.note(AuditEvent.NODE_STARTED, self._runtime.node_id)
+        self.record(AuditEvent.NODE_STARTED, self._runtime.node_id)
         self._runtime.timers.add(self._tick)
 
     async def close(self) -> None:
         """Write the last entries, and close the log."""
         if self._log is not None:
-            await self._look_at_rulings()  # the next start takes those of the last seconds for old ones
+            await self._record_new_rulings()  # the next start takes those of the last seconds for old ones
             self.summarize()
-            self._summarize_doors(is_last=True)
-            self.note(AuditEvent.NODE_STOPPED, self._runtime.node_id)
+            self._summarize_frontend_refusals(is_last=True)
+            self.record(AuditEvent.NODE_STOPPED, self._runtime.node_id)
             await in_thread(self._log.close)
 
-    def note(self, event: AuditEvent, who: str = "", target: str = "", **more: Any) -> None:
+    def record(self, event: AuditEvent, who: str = "", target: str = "", **more: Any) -> None:
         """Write an entry. ``more`` are further fields of ``AuditEntry``."""
         if self._log is None:
             return
         if self._checkpoint_at is None and not event.startswith("log."):
             self._checkpoint_at = max(self._runtime.clock() + FIRST_CHECKPOINT_S, self._checkpointed_at + CHECKPOINT_S)
         if not event.startswith("log."):
-            self._noted_at = self._runtime.clock()
-            self._unsigned_since = self._noted_at if self._unsigned_since is None else self._unsigned_since
+            self._recorded_at = self._runtime.clock()
+            if self._unsigned_since is None:
+                self._unsigned_since = self._recorded_at
         more.setdefault("key", self._registry.table.fingerprint_of(who))
         now_ms = self._runtime.wall_ms()
         self._log.record(
@@ -156,7 +160,9 @@ class Auditor:
     def acted(self, event: AuditEvent, count: int = 1, outcome: str = "done") -> None:
         """Write an entry for something that the program of this node has done to it."""
         if count:
-            self.note(event, self._runtime.node_id, count=count, outcome=outcome, rule="the program of the node itself")
+            self.record(
+                event, self._runtime.node_id, count=count, outcome=outcome, rule="the program of the node itself"
+            )
 
     # -- events --------------------------------------------------------------------------------------------------------
 
@@ -168,13 +174,13 @@ class Auditor:
             self._peer(notice)
         elif isinstance(notice, ExpelledNotice):
             reason = notice.reason
-            self.note(AuditEvent.CONNECTION_REFUSED, notice.node_id, outcome="refused", rule="revoked", detail=reason)
+            self.record(AuditEvent.CONNECTION_REFUSED, notice.node_id, outcome="refused", rule="revoked", detail=reason)
         elif isinstance(notice, PolicyNotice):
             order = notice.order
             texts = zip(("is in force", "is observed"), texts_of(order), strict=True)
             detail = "; beside it, another ".join(f"{what}; {_digest_of(text)}" for what, text in texts if text)
             detail = detail or f"allows everything; {_digest_of(b'')}"
-            self.note(AuditEvent.POLICY_APPLIED, order.by, f"policy {order.number}", outcome="allowed", detail=detail)
+            self.record(AuditEvent.POLICY_APPLIED, order.by, f"policy {order.number}", outcome="allowed", detail=detail)
 
     def _peer(self, notice: PeerNotice) -> None:
         kind = notice.event.kind
@@ -188,7 +194,7 @@ class Auditor:
         if kind in _MEMBER_EVENTS:
             detail = notice.event.reason or ("a command" if record.client else record.software)
             is_new = kind in (MemberEventKind.JOINED, MemberEventKind.RESTARTED)
-            self.note(
+            self.record(
                 _MEMBER_EVENTS[kind],
                 name,
                 notice.host,
@@ -198,16 +204,16 @@ class Auditor:
                 detail=detail,
             )
         elif kind is MemberEventKind.RECOVERED and was_lost:
-            self.note(AuditEvent.MEMBER_RETURNED, name, notice.host)
+            self.record(AuditEvent.MEMBER_RETURNED, name, notice.host)
         elif kind is MemberEventKind.CHANGED and self._registry.certificate_of(name) not in (None, record.certificate):
-            self.note(AuditEvent.CERTIFICATE_RENEWED, name)
+            self.record(AuditEvent.CERTIFICATE_RENEWED, name)
 
     def own_record_changed(self, before: NodeRecord, now: NodeRecord) -> None:
         """Handle a change of this node's own record."""
         if before.maintenance is not now.maintenance:
-            self.note(_CHANGES[now.maintenance], now.node_id)
+            self.record(AuditEvent.MAINTENANCE_BEGUN if now.maintenance else AuditEvent.MAINTENANCE_ENDED, now.node_id)
         if before.certificate != now.certificate:
-            self.note(AuditEvent.CERTIFICATE_RENEWED, now.node_id)
+            self.record(AuditEvent.CERTIFICATE_RENEWED, now.node_id)
 
     def incident(self, incident: Incident) -> None:
         """Handle an incident that this node reports to its operator."""
@@ -224,30 +230,30 @@ class Auditor:
         elif kind == IncidentKind.POLICY_NOT_UNDERSTOOD:
             event = AuditEvent.POLICY_REFUSED
             outcome = "refused"
-        self.note(event, source, outcome=outcome, rule=kind, detail=incident.reason)
+        self.record(event, source, outcome=outcome, rule=kind, detail=incident.reason)
 
     # -- counters and rulings ------------------------------------------------------------------------------------------
 
     def _tick(self, now: float) -> float:
-        if now < self._review_at:
-            return self._review_at
-        at_rest = self._runtime.timers.next_idle_check(now, REVIEW_PULSES)
-        self._review_at = min(now + SUMMARY_INTERVAL_S, at_rest)
+        if now < self._summary_at:
+            return self._summary_at
+        idle_at = self._runtime.timers.next_idle_check(now, SUMMARY_IDLE_INTERVALS)
+        self._summary_at = min(now + SUMMARY_INTERVAL_S, idle_at)
         self.summarize()
-        self._summarize_doors()
-        if not self._is_looking:  # on a busy machine, reading them can take longer than the interval
-            self._is_looking = True
-            self._runtime.tasks.spawn(self._look_at_rulings())
+        self._summarize_frontend_refusals()
+        if not self._is_reading_rulings:  # on a busy machine, reading them can take longer than the interval
+            self._is_reading_rulings = True
+            self._runtime.tasks.spawn(self._record_new_rulings())
             if self._has_alarm:
-                self._runtime.tasks.spawn(self._review_alarm())
+                self._runtime.tasks.spawn(self._end_alarm_if_reset())
         if now >= self._check_at:
             self._check_at = now + CHECK_S
-            self._runtime.tasks.spawn(self._look_for_damage())
+            self._runtime.tasks.spawn(self._check_for_damage())
         if self._checkpoint_at is not None and now >= self._checkpoint_at:
             self._checkpoint_at = None
             self._checkpointed_at = now
             self._runtime.tasks.spawn(self._have_countersigned())
-        return at_rest
+        return idle_at
 
     def refused_connections(self) -> int:
         """See ``Statistics``."""
@@ -256,7 +262,7 @@ class Auditor:
 
     def summarize(self) -> None:
         """Write one entry for all refusals of the same kind since the last call."""
-        # Use the counts of the last review, since the notice of an incident that was just counted may not be here yet.
+        # Use the counts of the last summary, since the notice of an incident that was just counted may not be here yet.
         counts = self._counts
         self._counts = self._counted()
         for kind, total in counts.items():
@@ -264,7 +270,7 @@ class Auditor:
             if more > 0 and _is_refused_connection(kind):
                 self._written[kind] = total
                 detail = "more refusals, from sources that earlier entries name, or that were too many to name"
-                self.note(AuditEvent.CONNECTION_REFUSED, count=more, outcome="refused", rule=kind, detail=detail)
+                self.record(AuditEvent.CONNECTION_REFUSED, count=more, outcome="refused", rule=kind, detail=detail)
         refused = Counter({(one.node, one.what, one.observed): one.count for one in self._runtime.access.refusals()})
         refused -= self._runtime.access.logged_elsewhere
         for key, total in refused.items():
@@ -274,21 +280,21 @@ class Auditor:
                 is_observing = self._runtime.access.is_observing or key[2] == REFUSES
                 outcome = "allowed" if is_observing else "refused"
                 rule = "no line of the policy allows it" + (", which is only observed" if is_observing else "")
-                self.note(AuditEvent.REQUEST_REFUSED, key[0], key[1], count=more, outcome=outcome, rule=rule)
+                self.record(AuditEvent.REQUEST_REFUSED, key[0], key[1], count=more, outcome=outcome, rule=rule)
         self._refused = refused
         for (name, agent_id), total in self._runtime.access.impostors.items():
             if more := total - self._impostors[name, agent_id]:
                 self._impostors[name, agent_id] = total
                 rule = "an agent belongs to one node, and only that one speaks for it"
                 target = f"speak for agent {agent_id}"
-                self.note(AuditEvent.REQUEST_REFUSED, name, target, count=more, outcome="refused", rule=rule)
+                self.record(AuditEvent.REQUEST_REFUSED, name, target, count=more, outcome="refused", rule=rule)
 
-    def _summarize_doors(self, *, is_last: bool = False) -> None:
-        for (who, what, rule, door), count in self.doors.take(self._runtime.clock(), is_last=is_last):
-            detail = door and f"over {door}"
-            self.note(AuditEvent.REQUEST_REFUSED, who, what, count=count, outcome="refused", rule=rule, detail=detail)
+    def _summarize_frontend_refusals(self, *, is_last: bool = False) -> None:
+        for (who, what, rule, frontend), count in self.refusals.take(self._runtime.clock(), is_last=is_last):
+            detail = f"over {frontend}" if frontend else ""
+            self.record(AuditEvent.REQUEST_REFUSED, who, what, count=count, outcome="refused", rule=rule, detail=detail)
 
-    async def _look_at_rulings(self) -> None:
+    async def _record_new_rulings(self) -> None:
         """Write an entry for each new ruling of the authority, on whichever machine it was made."""
         if self._rulings is None:
             return
@@ -298,16 +304,16 @@ class Auditor:
             logger.debug("rulings cannot be read: %s", error)  # the control plane reports it
             return
         finally:
-            self._is_looking = False
+            self._is_reading_rulings = False
         for ruling in self._rulings.in_force():
             before = self._known.get(ruling.subject)
             if before is None or before.number < ruling.number:
                 self._known[ruling.subject] = ruling
-                self._note_ruling(ruling, before)
+                self._record_ruling(ruling, before)
 
-    def _note_ruling(self, ruling: Ruling, before: Ruling | None) -> None:
+    def _record_ruling(self, ruling: Ruling, before: Ruling | None) -> None:
         if is_amendment(ruling):
-            self._note_amendment(ruling)
+            self._record_amendment(ruling)
             return
         if ruling.standing is Standing.REVOKED:
             event = AuditEvent.MEMBER_REVOKED
@@ -317,35 +323,37 @@ class Auditor:
             event = AuditEvent.AUTHORITY_TAKEN
         else:
             event = AuditEvent.MEMBER_REINSTATED
-        self.note(event, ruling.by, ruling.name or key_label(ruling), outcome="allowed", rule=f"ruling {ruling.number}")
+        self.record(
+            event, ruling.by, ruling.name or key_label(ruling), outcome="allowed", rule=f"ruling {ruling.number}"
+        )
 
-    def _note_amendment(self, ruling: Ruling) -> None:
+    def _record_amendment(self, ruling: Ruling) -> None:
         amendment = amendment_in(ruling)
         rule = f"ruling {ruling.number}"
         if amendment is not None and amendment.kind is AmendmentKind.ROLES:
             name = ruling.name.partition("/")[0]
             roles = " and ".join(amendment.roles) or "no role"
-            self.note(AuditEvent.ROLES_CHANGED, ruling.by, name, outcome="allowed", rule=rule, detail=roles)
+            self.record(AuditEvent.ROLES_CHANGED, ruling.by, name, outcome="allowed", rule=rule, detail=roles)
         elif amendment is not None:
             label = ruling.name.replace("/", " ")
-            self.note(AuditEvent.INVITATION_WITHDRAWN, ruling.by, label, outcome="allowed", rule=rule)
+            self.record(AuditEvent.INVITATION_WITHDRAWN, ruling.by, label, outcome="allowed", rule=rule)
 
     # -- when the log cannot be written --------------------------------------------------------------------------------
 
-    def _tell_trouble(self, reason: str) -> None:
+    def _on_write_error(self, reason: str) -> None:
         """Called on the log's thread."""
         try:
-            self._runtime.loop.call_soon_threadsafe(self._take_trouble, reason)
+            self._runtime.loop.call_soon_threadsafe(self._handle_write_error, reason)
         except RuntimeError:
             logger.warning("the audit log: %s", reason or "it is written again")  # the loop is closed
 
-    def _take_trouble(self, reason: str) -> None:
+    def _handle_write_error(self, reason: str) -> None:
         access = self._runtime.access
         incidents = self._runtime.incidents
         own = self._runtime.node_id
         access.set_audit_state(is_written=not reason)
         if reason:
-            what = "until then the policy lets no message in" if access.is_suspended else "the node goes on"
+            what = "until then the policy lets no message in" if access.is_suspended else "the node continues"
             reason = f"the audit log cannot be written, and is tried again each second; {what}: {reason}"
             incidents.begin(IncidentKind.AUDIT_FAILED, source=own, reason=reason)
         else:
@@ -362,7 +370,7 @@ class Auditor:
 
     @property
     def _files(self) -> AuditFiles:
-        files = self._credentials.audit
+        files = self._home.audit
         if files is None:
             raise KeystoreError("this node has no key directory, and so no audit log")
         return files
@@ -370,7 +378,7 @@ class Auditor:
     async def _remembered(
         self, among: Sequence[str] | None = None, log: str | None = None
     ) -> tuple[list[Checkpoint], list[str]]:
-        names = {machine_of(self._runtime.node_id), *(node.node_id for node in self._credentials.local_nodes())}
+        names = {machine_of(self._runtime.node_id), *(node.node_id for node in self._home.local_nodes())}
         found = [await self.witness.remembered(name, among, log) for name in sorted(names)]
         asked = sorted({name for _, answered in found for name in answered})
         return [checkpoint for checkpoints, _ in found for checkpoint in checkpoints], asked
@@ -378,7 +386,7 @@ class Auditor:
     async def check(self, among: Sequence[str] | None = None) -> AuditVerdict:
         """See ``AgentNetwork.check_audit_log``. ``among`` has the nodes to ask, if not all."""
         files = self._files
-        identity = self._credentials.identity
+        identity = self._home.identity
         log = await in_thread(files.log_id)
         remembered, asked = await self._remembered(among, log)
         verdict = await in_thread(check_log, files, identity.mesh_id, identity.authority_public, remembered)
@@ -390,23 +398,23 @@ class Auditor:
             )
         return replace(verdict, asked=tuple(asked))
 
-    async def _look_for_damage(self) -> None:
+    async def _check_for_damage(self) -> None:
         with suppress(KeystoreError):  # writing fails too, and is reported
             await self.check(self.witness.choose())
 
     async def _have_countersigned(self) -> None:
-        if not await self.checkpoint():  # no other node was there
+        if not await self.checkpoint():  # no other node was up
             self._checkpoint_at = self._runtime.clock() + FIRST_CHECKPOINT_S
 
-    # -- a new beginning -----------------------------------------------------------------------------------------------
+    # -- resets --------------------------------------------------------------------------------------------------------
 
     @property
     def _has_alarm(self) -> bool:
         return any(each.kind == IncidentKind.AUDIT_CHANGED for each in self._runtime.incidents.problems())
 
-    async def _review_alarm(self) -> None:
-        """End the alarm if the log has begun anew. Any process of the machine may have done that."""
-        identity = self._credentials.identity
+    async def _end_alarm_if_reset(self) -> None:
+        """End the alarm if the log was reset. Any process of the machine may have done that."""
+        identity = self._home.identity
         with suppress(KeystoreError):
             signed = await in_thread(log_reset_of, self._files, identity.mesh_id, identity.authority_public)
             if signed is not None and self._damaged_log not in (None, signed.reset.log):
@@ -417,7 +425,7 @@ class Auditor:
         self._runtime.incidents.end(IncidentKind.AUDIT_CHANGED, source=machine_of(self._runtime.node_id))
         self._check_at = self._checkpoint_at = self._runtime.clock()
 
-    async def _begin_anew(self, signed: SignedLogReset) -> None:
+    async def _reset_log(self, signed: SignedLogReset) -> None:
         problem = (await self.check()).problem
         for each in self._runtime.incidents.problems():  # the witness that has shown the damage may be away now
             if problem is None and each.kind == IncidentKind.AUDIT_CHANGED:
@@ -427,7 +435,7 @@ class Auditor:
 
     async def accept(self, reason: str, machine: str | None, timeout_s: float) -> Reach:
         """See ``AgentNetwork.accept_audit_log``."""
-        identity = self._credentials.identity
+        identity = self._home.identity
         reason = check_reason(reason)
         others = self.witness.others()
         machine = machine_of(identity.node_id if machine is None else machine)
@@ -437,25 +445,25 @@ class Auditor:
             ended += await self.witness.own_logs_of(machine)
             ended += [each.log for each in (await self._remembered())[0]]
             signed = sign_log_reset(identity, machine, ended, reason, self._runtime.wall_ms())
-            await self._begin_anew(signed)
+            await self._reset_log(signed)
         else:
-            signed = await self._order_beginning(machine, reason, timeout_s)
+            signed = await self._order_reset(machine, reason, timeout_s)
         await self.witness.accept(signed)
-        answers = await asyncio.gather(*(self.witness.tell(name, signed) for name in others))
+        answers = await asyncio.gather(*(self.witness.send_reset(name, signed) for name in others))
         away = [each for each in self._registry.nodes(NodeStatus.DISCONNECTED) if not (each.is_client or each.has_left)]
         later = [Unreached(each.node_id, "off", "it is told when it is next asked about the log") for each in away]
-        told = tuple(name for name, answer in zip(others, answers, strict=True) if answer is None)
-        return Reach(told, (*filter(None, answers), *later))
+        accepted = tuple(name for name, answer in zip(others, answers, strict=True) if answer is None)
+        return Reach(accepted, (*filter(None, answers), *later))
 
-    async def _order_beginning(self, machine: str, reason: str, timeout_s: float) -> SignedLogReset:
+    async def _order_reset(self, machine: str, reason: str, timeout_s: float) -> SignedLogReset:
         nodes = [name for name in self.witness.others() if machine_of(name) == machine]
         if not nodes:
             raise UsageError(f"no node of a machine {machine!r:.80} is up: start one ('zmesh members' lists them)")
         ended = await self.witness.own_logs_of(machine)
         for name in dict.fromkeys((machine, *nodes)):
             ended += [each.log for each in (await self.witness.remembered(name))[0]]
-        signed = sign_log_reset(self._credentials.identity, machine, ended, reason, self._runtime.wall_ms())
-        if refusal := await self.witness.tell(nodes[0], signed, timeout_s):
+        signed = sign_log_reset(self._home.identity, machine, ended, reason, self._runtime.wall_ms())
+        if refusal := await self.witness.send_reset(nodes[0], signed, timeout_s):
             why = "it runs an earlier version: update it" if refusal.cause == "earlier_version" else refusal.detail
             raise Refused(f"{nodes[0]} has not confirmed a new audit log: {why}")
         return signed
@@ -470,16 +478,16 @@ class Auditor:
             if not ended.done():
                 ended.set_result(end)
 
-        def hand_over(end: LogEnd) -> None:
-            with suppress(RuntimeError):  # the loop is closed, and the log's thread must go on
+        def pass_to_loop(end: LogEnd) -> None:
+            with suppress(RuntimeError):  # the loop is closed, and the log's thread must continue
                 self._runtime.loop.call_soon_threadsafe(take, end)
 
-        self._log.call_with_end(hand_over)
+        self._log.call_with_end(pass_to_loop)
         end = await ended
         asked_at = self._runtime.clock()
         count = await self.witness.have_countersigned(end)
         if count:
-            self._unsigned_since = asked_at if self._noted_at > asked_at else None
+            self._unsigned_since = asked_at if self._recorded_at > asked_at else None
         if self._damaged_log is None and self._has_alarm:
             self._damaged_log = end.log
         return count
@@ -487,70 +495,3 @@ class Auditor:
 
 def _digest_of(text: bytes) -> str:
     return f"{len(text)} bytes, BLAKE2b {hashlib.blake2b(text, digest_size=16).hexdigest()}"
-
-
-AT_ONCE: Final = 20  # entries that a ration holds
-ENTRY_S: Final = 60.0  # after which it holds one more: some 1,400 a day, of the log's 200,000
-MAX_WAITING: Final = 20  # different refusals that wait for a ration; further ones are counted together
-MAX_NAMED: Final = 1000  # tokens with a ration of their own; further ones share that of the strangers
-MAX_KINDS: Final = 100  # pairs of a door and a cause
-OTHERS: Final = "others"
-TOO_MANY: Final = "too many different refusals to name"
-
-
-class DoorRefusal(NamedTuple):
-    """Equal refusals, which become one entry."""
-
-    who: str
-    what: str
-    rule: str
-    door: str
-
-
-class _Ration:
-    def __init__(self, who: str, now: float) -> None:
-        self._overflow = DoorRefusal(who, "", TOO_MANY, "")
-        self._waiting: Counter[DoorRefusal] = Counter()
-        self._left = float(AT_ONCE)
-        self._at = now
-
-    def add(self, refusal: DoorRefusal) -> None:
-        has_room = refusal in self._waiting or len(self._waiting) < MAX_WAITING
-        self._waiting[refusal if has_room else self._overflow] += 1
-
-    def take(self, now: float, *, is_last: bool) -> list[tuple[DoorRefusal, int]]:
-        self._left = min(AT_ONCE, self._left + (now - self._at) / ENTRY_S)
-        self._at = now
-        oldest = list(self._waiting)[: None if is_last else max(0, int(self._left))]
-        self._left -= len(oldest)
-        return [(refusal, self._waiting.pop(refusal)) for refusal in oldest]
-
-    @property
-    def is_unused(self) -> bool:
-        return not self._waiting and self._left >= AT_ONCE
-
-
-class DoorRefusals:
-    """Each token has a ration of entries, and all strangers together have one. What exceeds it is written later."""
-
-    def __init__(self) -> None:
-        self.counts: Counter[tuple[str, str]] = Counter()  # by door and cause
-        self._rations: dict[str, _Ration] = {}
-
-    def add(self, refusal: DoorRefusal, cause: str, now: float) -> None:
-        """Count a refusal. It is logged only if it has a ``who``."""
-        kind = refusal.door, cause
-        self.counts[kind if kind in self.counts or len(self.counts) < MAX_KINDS else (OTHERS, OTHERS)] += 1
-        if not (who := refusal.who):
-            return
-        if who not in self._rations and not (who.startswith("token ") and len(self._rations) < MAX_NAMED):
-            who = OTHERS
-        if who not in self._rations:
-            self._rations[who] = _Ration(who, now)
-        self._rations[who].add(refusal._replace(what=refusal.what[: MAX_TEXT + 1]))
-
-    def take(self, now: float, *, is_last: bool = False) -> list[tuple[DoorRefusal, int]]:
-        """The refusals that may be written now, with their numbers. With ``is_last``, all of them."""
-        found = [each for ration in self._rations.values() for each in ration.take(now, is_last=is_last)]
-        self._rations = {who: ration for who, ration in self._rations.items() if not ration.is_unused}
-        return found

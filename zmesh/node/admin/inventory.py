@@ -1,7 +1,7 @@
-"""Keeps the inventory of a running node: notes its contacts, and exchanges entries with the holders of the authority.
+"""The inventory of a running node: records its contacts, and exchanges entries with the other issuers.
 
-Each holder knows whom it has admitted. It tells the other holders of every change, so that they know a machine that has
-never started even while the holder is off.
+An *issuer* is a machine with a part of the mesh's authority. Each issuer knows whom it has admitted. It notifies the
+other issuers of every change, so that they know a machine that has never started, even while its issuer is off.
 """
 
 from __future__ import annotations
@@ -31,37 +31,44 @@ from zmesh.security.policy.enforcer import explain_refusal, machine_of
 from zmesh.security.policy.rules import Act
 from zmesh.security.propagation import Reach, Unreached
 
-REVIEW_S: Final = 2.0  # changes within this time are stored together
+BATCH_S: Final = 2.0  # changes within this time are stored together
 PER_NODE_S: Final = 0.25  # and this for each node, because the file grows with the mesh
 SLACK_MS: Final = 60_000  # programs that end within this time of each other do not all write the file
 MAX_AT_THE_END: Final = 64  # in a larger mesh, a node that leaves stores nothing: enough others have seen it go
 CONTACT_S: Final = 600.0  # how often the contact with nodes that stay is stored
 ANSWER_S: Final = 10.0  # for the pages that are fetched in the background
 MAX_PAGES: Final = 2048  # enough for the largest inventory
-MAX_ANSWERING: Final = 32  # questions that wait for the disk
+MAX_ANSWERING: Final = 32  # requests that wait for the disk
 
 
 class MeshInventory:
-    """Used on the event loop's thread."""
+    """Keeps this machine's list of all machines up to date. Used on the event loop's thread.
 
-    def __init__(self, plane: DataPlane, registry: Registry, credentials: NodeHome, rpc: NodeRpc) -> None:
+    The registry knows only the nodes that run. The inventory also has the machines that are off, with their last
+    contact, so that an operator can tell who has missed a revocation. Contacts are collected in memory, and stored in
+    batches.
+    """
+
+    def __init__(self, plane: DataPlane, registry: Registry, home: NodeHome, rpc: NodeRpc) -> None:
         self._runtime = plane.runtime
         self._registry = registry
-        self._credentials = credentials
+        self._home = home
         self._rpc = rpc
         self._heard: dict[str, tuple[NodeRecord, int]] = {}  # by machine: contacts that are not stored yet
-        self._certificates: dict[str, bytes] = {}  # by node that is here: the one that was noted
-        self._to_ask: set[str] = set()  # holders of the authority that have news
+        self._certificates: dict[str, bytes] = {}  # by node that is up: the one that was recorded
+        self._to_ask: set[str] = set()  # issuers whose entries have changed
         self._answering = 0
-        self._news = plane.runtime.timers.wake_event()
-        plane.dispatcher.register_control(AskInventory, self._asked)
-        plane.dispatcher.register_control(InventoryChanged, lambda outbox, _: self._to_ask.add(outbox.origin.node_id))
+        self._wakeup = plane.runtime.timers.wake_event()
+        plane.dispatcher.register_control(AskInventory, self._handle_request)
+        plane.dispatcher.register_control(
+            InventoryChanged, lambda reply_to, _: self._to_ask.add(reply_to.origin.node_id)
+        )
 
     async def listing(self, timeout_s: float) -> InventoryListing:
         """See ``AgentNetwork.inventory``."""
-        asked = self._other_holders()
+        asked = self._other_issuers()
         verdicts = await asyncio.gather(*(self._fetch(record, timeout_s) for record in asked))
-        self._note_all()
+        self._record_all_contacts()
         await self.store()
         inventory = await self._open()
         now_ms = self._runtime.wall_ms()
@@ -86,7 +93,7 @@ class MeshInventory:
             for each in listing.expected(now_ms)
             if each.has_authority and met.isdisjoint((each.name, each.home))
         }
-        if not (off or asked or self._is_holder()):
+        if not (off or asked or self._is_issuer()):
             off = {FOUNDER}
         unreached = (*filter(None, verdicts), *(Unreached(name, "off", "off or cut off") for name in sorted(off)))
         reached = tuple(record.node_id for record, verdict in zip(asked, verdicts, strict=True) if verdict is None)
@@ -95,7 +102,7 @@ class MeshInventory:
     async def warnings(self) -> tuple[str, ...]:
         """A sentence for each role that machines have, and that the policy does not name."""
         with suppress(KeystoreError):  # reported where the inventory is written
-            if (inventory := await in_thread(self._credentials.inventory)) is not None:
+            if (inventory := await in_thread(self._home.inventory)) is not None:
                 return tuple(warnings_about((await in_thread(inventory.listing, self._runtime.wall_ms())).machines))
         return ()
 
@@ -104,7 +111,7 @@ class MeshInventory:
         return "/" in record.node_id or self._registry.table.fingerprint_of(record.node_id) == fingerprint
 
     async def _open(self) -> Inventory:
-        inventory = await in_thread(self._credentials.inventory)
+        inventory = await in_thread(self._home.inventory)
         if inventory is None:
             raise UsageError("a simulated mesh has no inventory: its registry lists the nodes")
         return inventory
@@ -112,33 +119,36 @@ class MeshInventory:
     # -- contacts ------------------------------------------------------------------------------------------------------
 
     def control_notice(self, notice: ControlNotice) -> None:
-        """Note a node that comes, goes, or has a new certificate. Call this before the registry gets the notice."""
-        if not isinstance(notice, PeerNotice) or not (record := notice.event.record).certificate:
+        """Record a node that joins, leaves, or has a new certificate. Call this before the registry is updated."""
+        if not isinstance(notice, PeerNotice) or not notice.event.record.certificate:
             return
+        record = notice.event.record
         name = record.node_id
         kind = notice.event.kind
         if record.authority and not record.client and kind in (MemberEventKind.JOINED, MemberEventKind.RESTARTED):
             self._to_ask.add(name)
         if kind in (MemberEventKind.DIED, MemberEventKind.LEFT):
             self._certificates.pop(name, None)
-            self._note(record, self._registry.table.last_heartbeat_of(name))
+            self._record_contact(record, self._registry.table.last_heartbeat_of(name))
         elif self._certificates.get(name) != record.certificate:
             self._certificates[name] = record.certificate
-            self._note(record, self._runtime.wall_ms())
+            self._record_contact(record, self._runtime.wall_ms())
 
-    def _note(self, record: NodeRecord, at_ms: int) -> None:
-        if at_ms >= self._heard.get(machine := machine_of(record.node_id), (record, 1))[1]:
+    def _record_contact(self, record: NodeRecord, at_ms: int) -> None:
+        machine = machine_of(record.node_id)
+        _, last_ms = self._heard.get(machine, (record, 1))
+        if at_ms >= last_ms:
             self._heard[machine] = record, at_ms
 
-    def _note_all(self) -> None:
+    def _record_all_contacts(self) -> None:
         for record in self._registry.table.present_records():
             is_own = record.node_id == self._runtime.node_id
-            self._note(
+            self._record_contact(
                 record, self._runtime.wall_ms() if is_own else self._registry.table.last_heartbeat_of(record.node_id)
             )
 
     async def store(self, slack_ms: int = 0) -> None:
-        """Store the contacts that were noted."""
+        """Store the contacts that were recorded."""
         heard = self._heard
         self._heard = {}
         contacts = [(each.node_id, each.certificate, each.software, at_ms) for each, at_ms in heard.values()]
@@ -146,7 +156,7 @@ class MeshInventory:
             return
         own = self._runtime.node_id
         try:
-            if (inventory := await in_thread(self._credentials.inventory)) is not None:
+            if (inventory := await in_thread(self._home.inventory)) is not None:
                 await in_thread(inventory.note_contacts, contacts, self._runtime.wall_ms(), slack_ms)
         except KeystoreError as error:
             reason = f"'zmesh machines' will lack recent contacts: {error}"
@@ -157,51 +167,51 @@ class MeshInventory:
     async def leave(self) -> None:
         """Store the last contacts."""
         if len(self._registry.names()) <= MAX_AT_THE_END:
-            self._note_all()
+            self._record_all_contacts()
             await self.store(SLACK_MS)
 
-    async def keep(self) -> None:
-        """Store contacts, and exchange news with the other holders of the authority. Runs until cancelled."""
+    async def run(self) -> None:
+        """Store contacts, and exchange changes with the other issuers. Runs until cancelled."""
         all_at = 0.0
         store_at = 0.0
         stored_at = -inf
-        told = None
+        announced = None
         others: list[NodeRecord] = []
         while True:
             if not others:  # else other processes may change the ledger, and nobody announces that
+                wake_at = min(all_at, store_at) if self._heard else all_at
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(
-                        (min(all_at, store_at) if self._heard else all_at) - self._runtime.clock()
-                    ):
-                        await self._news.wait()
-            await asyncio.sleep(REVIEW_S)
-            self._news.clear()
+                    async with asyncio.timeout(wake_at - self._runtime.clock()):
+                        await self._wakeup.wait()
+            await asyncio.sleep(BATCH_S)
+            self._wakeup.clear()
             if self._runtime.clock() >= all_at:
                 all_at = self._runtime.clock() + CONTACT_S
-                self._note_all()
+                self._record_all_contacts()
             store_at = stored_at + PER_NODE_S * len(self._registry.names())  # by the present size: joins come first
             if self._heard and self._runtime.clock() >= store_at:
                 stored_at = self._runtime.clock()
                 await self.store()
-            others = self._other_holders() if self._is_holder() else []
+            others = self._other_issuers() if self._is_issuer() else []
             if not others:
                 continue
             with suppress(KeystoreError):  # reported by those who use the ledger
-                issued = await in_thread(lambda: self._credentials.authority().stamp())
-                if (news := (issued, [(each.node_id, each.incarnation) for each in others])) != told:
-                    told = news
-                    self._tell(others)
+                issued = await in_thread(lambda: self._home.authority().stamp())
+                version = issued, [(each.node_id, each.incarnation) for each in others]
+                if version != announced:
+                    announced = version
+                    self._notify(others)
             asked = self._to_ask
             self._to_ask = set()
             verdicts = await asyncio.gather(*(self._fetch(each, ANSWER_S) for each in others if each.node_id in asked))
             self._to_ask.update(each.node_id for each in verdicts if each is not None and each.cause == "silent")
 
-    # -- the other holders of the authority ----------------------------------------------------------------------------
+    # -- the other issuers ---------------------------------------------------------------------------------------------
 
-    def _is_holder(self) -> bool:
+    def _is_issuer(self) -> bool:
         return any(each.authority for each in self._registry.records_up() if each.node_id == self._runtime.node_id)
 
-    def _other_holders(self) -> list[NodeRecord]:
+    def _other_issuers(self) -> list[NodeRecord]:
         """One node of each other machine that says that it holds the authority. Its signature proves it."""
         here = [each for each in self._registry.table.present_records() if each.authority]
         own = {_directory_of(each) for each in here if each.node_id == self._runtime.node_id}
@@ -212,14 +222,14 @@ class MeshInventory:
         }
         return [record for directory, record in found.items() if directory not in own]
 
-    def _tell(self, others: list[NodeRecord]) -> None:
+    def _notify(self, others: list[NodeRecord]) -> None:
         for record in others:
             if record.supports_rulings:
                 with suppress(NetworkError):  # it asks when it is back
                     self._rpc.notify(record.node_id, InventoryChanged())
 
     async def _fetch(self, record: NodeRecord, timeout_s: float) -> Unreached | None:
-        """Store the entries of a holder."""
+        """Store the entries of an issuer."""
         name = record.node_id
         pages = list[bytes]()
         first = 0
@@ -242,32 +252,32 @@ class MeshInventory:
             return Unreached(name, "refused", str(error))
         return None
 
-    def _asked(self, outbox: Outbox, note: AskInventory) -> None:
+    def _handle_request(self, reply_to: Outbox, request: AskInventory) -> None:
         if self._answering >= MAX_ANSWERING:
-            outbox.append_control(InventoryPage(note.ticket, refusal="too many nodes ask it at once: try again"))
+            reply_to.append_control(InventoryPage(request.ticket, refusal="too many nodes ask it at once: try again"))
             return
         self._answering += 1
-        self._runtime.tasks.spawn(self._answer(outbox, note))
+        self._runtime.tasks.spawn(self._answer(reply_to, request))
 
-    async def _answer(self, outbox: Outbox, note: AskInventory) -> None:
-        asker = outbox.origin.node_id
+    async def _answer(self, reply_to: Outbox, request: AskInventory) -> None:
+        asker = reply_to.origin.node_id
         try:
             inventory = await self._open()
-            is_holder = any(each.name == machine_of(asker) for each in holders(inventory.rulings))
-            if is_holder or self._runtime.access.may(asker, Act.ADMINISTER):
+            is_issuer = any(each.name == machine_of(asker) for each in holders(inventory.rulings))
+            if is_issuer or self._runtime.access.may(asker, Act.ADMINISTER):
                 now_ms = self._runtime.wall_ms()
-                page = await in_thread(lambda: inventory.page(self._credentials.authority(), note.first, now_ms))
-                answer = InventoryPage(note.ticket, *page)
+                page = await in_thread(lambda: inventory.page(self._home.authority(), request.first, now_ms))
+                answer = InventoryPage(request.ticket, *page)
             else:
                 answer = InventoryPage(
-                    note.ticket, refusal=explain_refusal(asker, Act.ADMINISTER, "")[:MAX_DETAIL_CHARS]
+                    request.ticket, refusal=explain_refusal(asker, Act.ADMINISTER, "")[:MAX_DETAIL_CHARS]
                 )
         except NetworkError:
-            answer = InventoryPage(note.ticket, refusal="it cannot read its inventory: run 'zmesh machines' there")
+            answer = InventoryPage(request.ticket, refusal="it cannot read its inventory: run 'zmesh machines' there")
         finally:
             self._answering -= 1
-        if outbox.closed is None:
-            outbox.append_control(answer)
+        if reply_to.closed is None:
+            reply_to.append_control(answer)
 
 
 def _directory_of(record: NodeRecord) -> tuple[bool, str]:

@@ -42,16 +42,16 @@ logger = logging.getLogger("zmesh")
 MAX_GUESTS: Final = 8  # limits the connections that strangers can keep open
 ANSWER_S: Final = 10.0  # for an answer that needs no user
 TYPING_S: Final = 600.0  # time for the user to go to the other machine
-ADVICE_AFTER_S: Final = 5.0  # a node may open its door some time after it was discovered
-GREETING_S: Final = 1.0  # for an answer that needs no user, while the user's program waits
-GREET_AGAIN_S: Final = 2.0  # between two attempts at an address that the user has given
+ADVICE_AFTER_S: Final = 5.0  # a node may open its pairing port some time after it was discovered
+HELLO_TIMEOUT_S: Final = 1.0  # for an answer that needs no user, while the user's program waits
+PROBE_INTERVAL_S: Final = 2.0  # between two attempts at an address that the user has given
 MAX_MESHES: Final = 64  # limited, because anyone can announce meshes that do not exist
 CODES: Final = 3  # each allows one guess; after that, the program must be started again
 
 _FrameT = TypeVar("_FrameT", bound=msgspec.Struct)
 
 
-class Greeting(msgspec.Struct, array_like=True, tag=0, frozen=True, forbid_unknown_fields=True):
+class PairingHello(msgspec.Struct, array_like=True, tag=0, frozen=True, forbid_unknown_fields=True):
     """The host's first frame. It has everything that a guest needs to know, apart from the address."""
 
     node_id: Annotated[str, Meta(min_length=1, max_length=64)]
@@ -76,8 +76,8 @@ class _Invitation(msgspec.Struct, array_like=True, tag=4, frozen=True, forbid_un
     sealed: bytes
 
 
-class _Connection:
-    """Frames over TCP."""
+class _PairingConnection:
+    """Sends and receives the frames of pairing over TCP."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -107,7 +107,7 @@ class _Connection:
             raise InvitationError("the other machine has hung up") from None
 
     async def wait_closed(self) -> None:
-        """Wait until the other side closes the connection, or sends something out of turn."""
+        """Wait until the other side closes the connection, or sends something unexpected."""
         with contextlib.suppress(OSError):
             await self._reader.read(1)
 
@@ -148,12 +148,12 @@ class JoinRequest:
 class PairingListener:
     """Accepts requests to join. ``asked`` is called with each of them, and ``invite`` creates a join string."""
 
-    def __init__(self, greeting: Greeting, invite: Callable[[], str], asked: Callable[[JoinRequest], None]) -> None:
-        self._greeting = greeting
+    def __init__(self, hello: PairingHello, invite: Callable[[], str], asked: Callable[[JoinRequest], None]) -> None:
+        self._hello = hello
         self._invite = invite
         self._asked = asked
         self._server: asyncio.Server | None = None
-        self._guests: dict[asyncio.Task[None], _Connection] = {}
+        self._guests: dict[asyncio.Task[None], _PairingConnection] = {}
 
     async def open(self, host: str, port: int) -> int:
         """Listen on this port, or on any other if it is in use. Returns the port. Raises ``OSError``."""
@@ -174,7 +174,7 @@ class PairingListener:
             await asyncio.gather(*self._guests, return_exceptions=True)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        connection = _Connection(reader, writer)
+        connection = _PairingConnection(reader, writer)
         task = asyncio.current_task()
         if task is None or len(self._guests) >= MAX_GUESTS:
             connection.close()
@@ -188,8 +188,8 @@ class PairingListener:
             del self._guests[task]
             connection.close()
 
-    async def _receive(self, connection: _Connection) -> None:
-        await connection.send(self._greeting)
+    async def _receive(self, connection: _PairingConnection) -> None:
+        await connection.send(self._hello)
         offer = await connection.receive(_Offer, ANSWER_S)
         request = JoinRequest(offer.name, connection.peer_host)
         self._asked(request)
@@ -208,8 +208,8 @@ class PairingListener:
         finally:
             request._outcome.cancel()  # only after a bug, so that ``admit`` does not wait for ever
 
-    async def _admit(self, connection: _Connection, offer: _Offer, code: str) -> None:
-        host = await in_thread(PairingHost, code, offer.message, offer.name, self._greeting.mesh_id)
+    async def _admit(self, connection: _PairingConnection, offer: _Offer, code: str) -> None:
+        host = await in_thread(PairingHost, code, offer.message, offer.name, self._hello.mesh_id)
         await connection.send(_Reply(host.reply))
         try:
             proof = await connection.receive(_Proof, ANSWER_S)
@@ -227,7 +227,7 @@ async def ask_to_join(hosts: Sequence[str], port: int, name: str, show: Callable
     for _ in range(CODES):
         connection = await _connect(hosts, port)
         try:
-            mesh_id = (await connection.receive(Greeting, ANSWER_S)).mesh_id
+            mesh_id = (await connection.receive(PairingHello, ANSWER_S)).mesh_id
             code = new_code()
             guest = await in_thread(PairingGuest, code, name, mesh_id)
             await connection.send(_Offer(name, guest.offer))
@@ -244,12 +244,12 @@ async def ask_to_join(hosts: Sequence[str], port: int, name: str, show: Callable
     raise InvitationError(f"{CODES} wrong codes were typed: start this program again to try once more")
 
 
-async def _connect(hosts: Sequence[str], port: int, timeout_s: float = ANSWER_S) -> _Connection:
+async def _connect(hosts: Sequence[str], port: int, timeout_s: float = ANSWER_S) -> _PairingConnection:
     why = ""
     for host in hosts:
         try:
             async with asyncio.timeout(timeout_s):
-                return _Connection(*await asyncio.open_connection(host, port))
+                return _PairingConnection(*await asyncio.open_connection(host, port))
         except (OSError, TimeoutError) as error:
             why = why or str(error) or "no answer"
     raise InvitationError(
@@ -291,18 +291,19 @@ async def speaks_curve(host: str, port: int, timeout_s: float) -> bool:
 
 
 class Pairing:
-    """The door of this node, and the meshes that it could join.
+    """Both sides of pairing on one node: its pairing port, and the meshes that it could join.
 
-    Two nodes that were started on two machines each have a mesh of their own. The mesh that has only one node gives
-    way. If both have only one, that of the node that started later gives way.
+    Two nodes that were started on two machines each have a mesh of their own. They see each other's announcements, and
+    must agree on which of them asks to join. It is the one that is alone in its mesh. If both are alone, it is the one
+    that started later.
     """
 
     def __init__(
         self,
         *,
-        greeting: Greeting,
+        hello: PairingHello,
         incarnation: int,
-        given: Sequence[tuple[str, int]],
+        seeds: Sequence[tuple[str, int]],
         listen_on: tuple[str, int],
         is_alone: Callable[[], bool],
         invite: Callable[[], str],
@@ -310,9 +311,9 @@ class Pairing:
         incidents: IncidentLog,
         least_wait_s: float = 0.0,
     ) -> None:
-        self._greeting = greeting
-        self._greeting_s = max(GREETING_S, least_wait_s)
-        self._given = given
+        self._hello = hello
+        self._hello_timeout_s = max(HELLO_TIMEOUT_S, least_wait_s)
+        self._seeds = seeds
         self._incarnation = incarnation
         self._listen_on = listen_on
         self._is_alone = is_alone
@@ -351,11 +352,11 @@ class Pairing:
     def _should_join(self, node: Announcement) -> bool:
         if not self._is_alone():
             return False
-        return not node.is_alone or (node.incarnation, node.mesh_id) < (self._incarnation, self._greeting.mesh_id)
+        return not node.is_alone or (node.incarnation, node.mesh_id) < (self._incarnation, self._hello.mesh_id)
 
     async def meshes(self) -> AsyncGenerator[NearbyMesh, None]:
-        """Yield the meshes that this node could join now, and then each one that appears or opens its door."""
-        asking = [asyncio.create_task(self._greet(host, port + PORTS_PER_NODE)) for host, port in self._given]
+        """Yield the meshes that this node could join now, then each that appears or opens its pairing port."""
+        asking = [asyncio.create_task(self._probe_seed(host, port + PORTS_PER_NODE)) for host, port in self._seeds]
         try:
             async for mesh in self._meshes.watch(lambda: tuple(self._nearby.values())):
                 yield mesh
@@ -363,18 +364,18 @@ class Pairing:
             for task in asking:
                 task.cancel()
 
-    async def _greet(self, host: str, port: int) -> None:
+    async def _probe_seed(self, host: str, port: int) -> None:
         """Find out without mDNS which mesh is at an address that the user has given."""
         while self._is_alone():
             with contextlib.suppress(InvitationError):
-                greeting = await _greeting_of(host, port, ANSWER_S)
-                if greeting.mesh_id != self._greeting.mesh_id:
-                    self._add(NearbyMesh(greeting.mesh, greeting.mesh_id, greeting.node_id, (host,), port))
+                hello = await _hello_of(host, port, ANSWER_S)
+                if hello.mesh_id != self._hello.mesh_id:
+                    self._add(NearbyMesh(hello.mesh, hello.mesh_id, hello.node_id, (host,), port))
                 return
-            await asyncio.sleep(GREET_AGAIN_S)
+            await asyncio.sleep(PROBE_INTERVAL_S)
 
     def refused_at(self, address: str) -> None:
-        """Note that the node at this address is not in this mesh."""
+        """Record that the node at this address is not in this mesh."""
         self._refusals.add(address)
         self._refused.set()
 
@@ -395,11 +396,11 @@ class Pairing:
         """The first of these addresses where another mesh answers, with what is known of it; None if there is none."""
         for address in filter(self._is_refused, addresses):
             host, port = parse_peer_address(address)
-            door = port + PORTS_PER_NODE
+            pairing_port = port + PORTS_PER_NODE
             with contextlib.suppress(InvitationError):
-                greeting = await _greeting_of(host, door, self._greeting_s)
-                return address, NearbyMesh(greeting.mesh, greeting.mesh_id, greeting.node_id, (host,), door)
-            if await speaks_curve(host, port, self._greeting_s):
+                hello = await _hello_of(host, pairing_port, self._hello_timeout_s)
+                return address, NearbyMesh(hello.mesh, hello.mesh_id, hello.node_id, (host,), pairing_port)
+            if await speaks_curve(host, port, self._hello_timeout_s):
                 known = (mesh for mesh in self._nearby.values() if host in mesh.hosts)
                 return address, next(known, NearbyMesh("", "", "", (host,), 0))
         return None
@@ -407,17 +408,17 @@ class Pairing:
     async def ask_to_join(self, mesh: NearbyMesh, show: Callable[[str], None]) -> str:
         """See ``ask_to_join``."""
         self._asked.add(mesh.mesh_id)
-        return await ask_to_join(mesh.hosts, mesh.door, self._greeting.node_id, show)
+        return await ask_to_join(mesh.hosts, mesh.door, self._hello.node_id, show)
 
     async def requests(self) -> AsyncGenerator[JoinRequest, None]:
-        """Yield each machine that asks to join. The door is open while this is being iterated."""
-        door = PairingListener(self._greeting, self._invite, self._requests.emit)
-        await self._update_pairing_port(await door.open(*self._listen_on))
+        """Yield each machine that asks to join. The pairing port is open while this is being iterated."""
+        listener = PairingListener(self._hello, self._invite, self._requests.emit)
+        await self._update_pairing_port(await listener.open(*self._listen_on))
         try:
             async for request in self._requests.watch(lambda: ()):
                 yield request
         finally:
-            await door.close()
+            await listener.close()
             await self._update_pairing_port(0)
 
     def close(self) -> None:
@@ -428,11 +429,11 @@ class Pairing:
         self._requests.close()
 
 
-async def _greeting_of(host: str, port: int, timeout_s: float) -> Greeting:
-    """The greeting of the door at this port. Raises ``InvitationError``."""
+async def _hello_of(host: str, port: int, timeout_s: float) -> PairingHello:
+    """The first frame of the listener at this port. Raises ``InvitationError``."""
     connection = await _connect((host,), port, timeout_s)
     try:
-        return await connection.receive(Greeting, timeout_s)
+        return await connection.receive(PairingHello, timeout_s)
     finally:
         connection.close()
 
@@ -447,10 +448,10 @@ def how_to_join(address: str, mesh: NearbyMesh, *, by_program: bool) -> str:
             "`zmesh-node` over there; or run `zmesh invite` on the machine that founded that mesh, and give the string "
             "to NetworkConfig(join=...)"
         )
-    door = parse_peer_address(address)[1] + PORTS_PER_NODE
+    pairing_port = parse_peer_address(address)[1] + PORTS_PER_NODE
     return (
         f"{what} To join it by a code, run `zmesh-node` in a terminal of the machine that founded it, and open port "
-        f"{door} there. Without a code, run `zmesh invite` there, and `zmesh-node --join STRING` here"
+        f"{pairing_port} there. Without a code, run `zmesh invite` there, and `zmesh-node --join STRING` here"
     )
 
 

@@ -46,7 +46,7 @@ ANSWER_S: Final = 2.0  # for the report of one node
 MAX_INHERITED: Final = 2**32  # refusals of one kind from one node, so that the sum fits into a report
 POLL_S: Final = 0.05  # between two checks how many nodes have a new policy
 READ_AT_ONCE_BYTES: Final = 8192  # a few milliseconds; larger policies are read on another thread
-KINDS: Final = ("", REFUSES, ALLOWS)  # of refusals, in the order of their lists in notes
+KINDS: Final = ("", REFUSES, ALLOWS)  # of refusals, in the order of their lists in reports
 
 
 class _ReadOrder(NamedTuple):
@@ -67,32 +67,37 @@ def _read(texts: tuple[bytes, bytes]) -> _ReadOrder:
 
 
 class MeshPolicy:
-    """Puts policies in force, and reports their status. Used on the event loop's thread."""
+    """Puts policies in force, and reports their status. Used on the event loop's thread.
+
+    A policy arrives from the control plane as a signed *order*, which has the text of the enforced policy, and perhaps
+    that of an observed one for a dry run. This class parses the texts, large ones on a thread, and installs them in
+    ``AccessControl``. It also answers and sends the requests for each node's policy, refusals and policy history.
+    """
 
     def __init__(
         self,
         plane: DataPlane,
         registry: Registry,
-        messenger: AgentManager,
+        agent_manager: AgentManager,
         rpc: NodeRpc,
-        rulings: Callable[[], Rulings],
+        rulings: Rulings,
     ) -> None:
-        """``rulings`` returns those of this machine, and may block."""
+        """``rulings`` are those of this machine."""
         self._runtime = plane.runtime
         self._access = plane.runtime.access
         self._registry = registry
-        self._messenger = messenger
+        self._agent_manager = agent_manager
         self._rpc = rpc
         self._rulings = rulings
         self._order: PolicyOrder | None = None
         self._texts = b"", b""  # of the policy in force, and of the observed one
         self._to_read: PolicyOrder | None = None  # the newest order, while one is being read
-        plane.dispatcher.register_control(AskPolicy, self._asked)
+        plane.dispatcher.register_control(AskPolicy, self._handle_request)
         plane.dispatcher.register_control(RefusalsLeft, self._inherit)
         self._access.on_policy.append(self._rights_changed)
 
     async def start(self, order: PolicyOrder | None) -> None:
-        """Put the policy in force that this machine has stored, before the node lets anything in."""
+        """Put the policy in force that this machine has stored, before the node accepts anything."""
         if order is not None and _is_large(order):
             self._to_read = order
             await self._read_newest()
@@ -108,7 +113,8 @@ class MeshPolicy:
             self._access.await_policy({record.node_id for record in self._registry.records_up()})
             self._runtime.tasks.spawn(self._read_newest(), "reading the policy")
         else:
-            self._install(order, texts := texts_of(order), _read(texts))
+            texts = texts_of(order)
+            self._install(order, texts, _read(texts))
 
     async def _read_newest(self) -> None:
         try:
@@ -141,12 +147,17 @@ class MeshPolicy:
         self._order = order
         self._texts = texts
         self._access.install(enforced, beside=observed)
-        what = "is in force" if enforced else "is observed" if observed else "allows everything"
+        if enforced:
+            what = "is in force"
+        elif observed:
+            what = "is observed"
+        else:
+            what = "allows everything"
         beside = ", and another is observed" if enforced and observed else ""
         logger.info("policy %d of %s %s%s", order.number, order.by, what, beside)
 
     def _rights_changed(self) -> None:
-        self._messenger.policy_changed()
+        self._agent_manager.policy_changed()
         for agent in self._registry.agents_of(self._runtime.node_id).values():
             self.warn_of(agent.capabilities)
 
@@ -168,8 +179,8 @@ class MeshPolicy:
         if policy is None:
             raise UsageError("there is no policy: every node may do everything")
         sentence = parse_sentence(question, policy)
-        is_there = sentence.who not in policy.parties and sentence.who in self._registry.names()
-        return sentence, ask_policy(policy, sentence, self._access.actor_of(sentence.who) if is_there else None)
+        is_present = sentence.who not in policy.parties and sentence.who in self._registry.names()
+        return sentence, ask_policy(policy, sentence, self._access.actor_of(sentence.who) if is_present else None)
 
     # -- status on all nodes -------------------------------------------------------------------------------------------
 
@@ -179,7 +190,8 @@ class MeshPolicy:
         records = [record for record in self._registry.table.present_records() if not record.client]
         asked = [record.node_id for record in records if record.has_policies and record.node_id != own]
         nodes = await asyncio.gather(*map(self._ask, asked))
-        nodes += [self._own()] if own in [record.node_id for record in records] else []  # as it is after the wait
+        if any(record.node_id == own for record in records):
+            nodes.append(self._own_status())  # as it is after the wait
         nodes += [NodePolicy(record.node_id, enforces=False) for record in records if not record.has_policies]
         nodes.sort(key=lambda node: node.node_id)
         order = self._order
@@ -204,18 +216,18 @@ class MeshPolicy:
                 return status
             await asyncio.sleep(POLL_S)
 
-    def _own(self) -> NodePolicy:
+    def _own_status(self) -> NodePolicy:
         number = self._order.number if self._order is not None else 0
         refusals = self._access.refusals()
         return NodePolicy(self._runtime.node_id, number, refusals=tuple(chain(*_by_kind(refusals))))
 
     async def _ask(self, node_id: str) -> NodePolicy:
-        said = await self._report_of(node_id, AskPolicy)
-        if said is None:
+        report = await self._report_of(node_id, AskPolicy)
+        if report is None:
             return NodePolicy(node_id)
-        lists = zip(KINDS, (said.refusals, said.would_refuse, said.would_allow), strict=True)
+        lists = zip(KINDS, (report.refusals, report.would_refuse, report.would_allow), strict=True)
         refusals = (Refusal(*refusal, observed=kind) for kind, listed in lists for refusal in listed)
-        return NodePolicy(node_id, said.number, refusals=tuple(refusals))
+        return NodePolicy(node_id, report.number, refusals=tuple(refusals))
 
     async def _report_of(self, node_id: str, question: Callable[[int], AskPolicy]) -> PolicyReport | None:
         try:
@@ -224,17 +236,21 @@ class MeshPolicy:
         except (TimeoutError, NetworkError):
             return None
 
-    def _asked(self, outbox: Outbox, note: AskPolicy) -> None:
+    def _handle_request(self, reply_to: Outbox, request: AskPolicy) -> None:
         order = self._order
-        asker = outbox.origin.node_id
+        asker = reply_to.origin.node_id
         is_administrator = order is not None and self._administers(asker, order)
-        if (note.wants_history or note.wanted) and (is_administrator or self._access.may_some(asker, Act.ADMINISTER)):
-            self._runtime.tasks.spawn(self._tell_history(outbox, note))
+        if (request.wants_history or request.wanted) and (
+            is_administrator or self._access.may_some(asker, Act.ADMINISTER)
+        ):
+            self._runtime.tasks.spawn(self._send_history(reply_to, request))
             return
         shown = _by_kind(self._access.refusals() if is_administrator else [])
         refused, refuses, allows = ([(one.node, _short(one), one.count) for one in each] for each in shown)
-        if outbox.closed is None:
-            outbox.append_control(PolicyReport(note.ticket, order.number if order else 0, refused, refuses, allows))
+        if reply_to.closed is None:
+            reply_to.append_control(
+                PolicyReport(request.ticket, order.number if order else 0, refused, refuses, allows)
+            )
 
     def _administers(self, node_id: str, order: PolicyOrder) -> bool:
         """Whether a node may see the refusals: it is an administrator, or on the machine that signed the policy."""
@@ -256,26 +272,28 @@ class MeshPolicy:
         for node_id, report in zip(asked, reports, strict=True):
             for number in report.history[-MAX_VERSIONS:] if report is not None else ():
                 if number not in orders:
-                    if (said := await self._report_of(node_id, partial(AskPolicy, wanted=number))) is None:
+                    fetched = await self._report_of(node_id, partial(AskPolicy, wanted=number))
+                    if fetched is None:
                         break
-                    orders |= await in_thread(_orders_in, rulings, said.wanted)
+                    orders |= await in_thread(_orders_in, rulings, fetched.wanted)
         newest = rulings.policy.order.number if rulings.policy is not None else 0
         return await in_thread(changes_among, [order for order in orders.values() if order.number <= newest])
 
     def _refreshed(self) -> Rulings:
-        rulings = self._rulings()
-        rulings.refresh()
-        return rulings
+        self._rulings.refresh()
+        return self._rulings
 
-    async def _tell_history(self, outbox: Outbox, note: AskPolicy) -> None:
+    async def _send_history(self, reply_to: Outbox, request: AskPolicy) -> None:
         def read() -> tuple[list[int], bytes]:
             history = self._refreshed().history
-            return history.numbers(), history.signed(note.wanted)
+            return history.numbers(), history.signed(request.wanted)
 
         with suppress(NetworkError):  # the files cannot be read: other machines are asked too
             numbers, wanted = await in_thread(read)
-            if outbox.closed is None:
-                outbox.append_control(PolicyReport(note.ticket, self._own().number, history=numbers, wanted=wanted))
+            if reply_to.closed is None:
+                reply_to.append_control(
+                    PolicyReport(request.ticket, self._own_status().number, history=numbers, wanted=wanted)
+                )
 
     # -- refusals of programs that end ---------------------------------------------------------------------------------
 
@@ -291,22 +309,24 @@ class MeshPolicy:
         if order is None or not refusals:
             return
         lists = ([(_short(one), one.count) for one in each] for each in _by_kind(refusals))
-        heirs = [
-            (not is_near, record.incarnation, record.node_id)
-            for record in self._registry.records_up()
-            if record.has_policies and not record.client and record.node_id != own
-            if (is_near := machine_of(record.node_id) == machine) or self._administers(record.node_id, order)
-        ]
-        if heirs:
+        successors = []
+        for record in self._registry.records_up():
+            if not record.has_policies or record.client or record.node_id == own:
+                continue
+            is_remote = machine_of(record.node_id) != machine
+            if not is_remote or self._administers(record.node_id, order):
+                successors.append((is_remote, record.incarnation, record.node_id))
+        if successors:
+            _, _, successor = min(successors)
             with suppress(NetworkError):  # that node is leaving too
-                self._rpc.notify(min(heirs)[-1], RefusalsLeft(order.number, *lists))
+                self._rpc.notify(successor, RefusalsLeft(order.number, *lists))
 
-    def _inherit(self, outbox: Outbox, note: RefusalsLeft) -> None:
-        if self._order is None or self._order.number != note.number:
+    def _inherit(self, reply_to: Outbox, request: RefusalsLeft) -> None:
+        if self._order is None or self._order.number != request.number:
             return
-        sender = outbox.origin.node_id
+        sender = reply_to.origin.node_id
         has_log = not any(record.node_id == sender and record.client for record in self._registry.records_up())
-        for kind, listed in zip(KINDS, (note.refusals, note.would_refuse, note.would_allow), strict=True):
+        for kind, listed in zip(KINDS, (request.refusals, request.would_refuse, request.would_allow), strict=True):
             for what, count in listed:
                 self._access.count_refusal(sender, what, min(count, MAX_INHERITED), is_logged=has_log, observed=kind)
 
@@ -317,7 +337,7 @@ def _is_large(order: PolicyOrder) -> bool:
 
 
 def _by_kind(refusals: list[Refusal]) -> list[list[Refusal]]:
-    """The most frequent refusals of each of the ``KINDS``. Where they do not fit into a note, the last is the rest."""
+    """The most frequent refusals of each of the ``KINDS``. If there are too many, the last sums up the rest."""
     lists = [[each for each in refusals if each.observed == kind] for kind in KINDS]
     for kind, listed in zip(KINDS, lists, strict=True):
         if len(listed) > MAX_REFUSALS:

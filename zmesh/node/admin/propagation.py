@@ -1,6 +1,6 @@
 """Finds out which machines have the authority's decisions: revocations, shares, roles, invitations and the policy.
 
-Nodes with the same decisions have the same digest of them. So one question serves for every kind of decision.
+Nodes with the same decisions have the same digest of them. So one request serves for every kind of decision.
 """
 
 from __future__ import annotations
@@ -33,14 +33,19 @@ NOT_STORED: Final = "cannot store it, and will forget it at a restart: 'zmesh do
 IGNORES: Final = "an earlier version, which ignores it: install this one"
 
 
-class ReachCheck:
-    """Asks other nodes for the digest of their rulings, and tells them this node's. Used on the event loop's thread."""
+class PropagationCheck:
+    """Waits until other nodes have this machine's rulings, and names the rest. Used on the event loop's thread.
+
+    Rulings spread by gossip, which gives no confirmation. So this class polls each node, with exponential backoff, for
+    two digests: that of the rulings in force, and that of the rulings on its disk. A node counts as reached when both
+    equal this node's.
+    """
 
     def __init__(
         self,
         plane: DataPlane,
         registry: Registry,
-        credentials: NodeHome,
+        home: NodeHome,
         control: ControlPlaneApi,
         rpc: NodeRpc,
         problems: Callable[[], list[Incident]],
@@ -49,21 +54,21 @@ class ReachCheck:
         """``problems`` returns those of this node, and ``revocation_of`` why a listed node was revoked."""
         self._runtime = plane.runtime
         self._registry = registry
-        self._credentials = credentials
+        self._home = home
         self._control = control
         self._rpc = rpc
         self._problems = problems
         self._revocation_of = revocation_of
         self._stored: Rulings | None = None  # it learns only from the disk
         self._answering: dict[Outbox, list[int]] = {}  # the tickets that wait for an answer
-        plane.dispatcher.register_control(AskRulings, self._asked)
+        plane.dispatcher.register_control(AskRulings, self._handle_request)
 
     async def wait(
         self, timeout_s: float, *, concerns: Callable[[str], bool] = lambda machine: True, ignored: str = ""
     ) -> Reach:
         """Wait until all nodes have this machine's decisions in force and on their disks, for ``timeout_s`` at most.
 
-        ``concerns`` chooses the machines, by name. ``ignored`` says what nodes of earlier versions do in place of
+        ``concerns`` chooses the machines, by name. ``ignored`` says what nodes of earlier versions do instead of
         following the decision, if they only store it and pass it on.
         """
         own = self._runtime.node_id
@@ -90,7 +95,7 @@ class ReachCheck:
         return Reach(tuple(sorted(set(reached))), tuple(sorted(unreached, key=lambda each: each.node_id)))
 
     async def absent(self, nodes: Collection[str], concerns: Callable[[str], bool] = lambda machine: True) -> set[str]:
-        """The machines and nodes that are off or cut off, if only these nodes are there."""
+        """The machines and nodes that are off or cut off, if only these nodes are up."""
         asked = {machine_of(each) for each in (self._runtime.node_id, *nodes)}
         expected = await self.expected()
         off = {each.name for each in expected if concerns(each.name) and asked.isdisjoint((each.name, each.home))}
@@ -103,7 +108,7 @@ class ReachCheck:
         """The other machines that can take part."""
         now_ms = self._runtime.wall_ms()
         with suppress(KeystoreError):  # reported where the inventory is written; the decision is made all the same
-            if (inventory := await in_thread(self._credentials.inventory)) is not None:
+            if (inventory := await in_thread(self._home.inventory)) is not None:
                 listing = await in_thread(inventory.listing, now_ms, warns=False)
                 return [each for each in listing.expected(now_ms) if each.name not in inventory.own]
         names = [each.node_id for each in self._registry.nodes() if not each.is_client]
@@ -117,13 +122,16 @@ class ReachCheck:
         running: set[str] = set()  # on this machine, the others are known to have ended
         if silent:
             with suppress(KeystoreError):
-                running = {each.node_id for each in await in_thread(self._credentials.local_nodes)}
+                running = {each.node_id for each in await in_thread(self._home.local_nodes)}
         return {name for name in silent if name in running or machine_of(name) in machines}
 
     async def _until_own_applied(self) -> None:
         """Wait until this node has read the decision from the disk. Until then, its digest is that of the others."""
         self._control.refresh_rulings()
-        while (own := await self._own()).digest != own.stored and not own.cannot_store:  # noqa: ASYNC110 -- no event
+        while True:
+            own = await self._own_report()
+            if own.digest == own.stored or own.cannot_store:
+                return
             await asyncio.sleep(FIRST_POLL_S)
 
     async def _confirm(self, record: NodeRecord, until: float, timeout_s: float, ignored: str) -> Unreached | None:
@@ -149,7 +157,7 @@ class ReachCheck:
 
     async def _report_of(self, record: NodeRecord) -> RulingsReport | None:
         if record.node_id == self._runtime.node_id:
-            return await self._own()
+            return await self._own_report()
         if not record.supports_rulings:  # an earlier version, whose heartbeats say nothing about its disk
             digest = self._control.rulings_digest(record.node_id)
             return RulingsReport(0, digest, digest)
@@ -160,7 +168,7 @@ class ReachCheck:
 
     # -- this node -----------------------------------------------------------------------------------------------------
 
-    async def _own(self) -> RulingsReport:
+    async def _own_report(self) -> RulingsReport:
         # Read before the wait, during which the loop handles the notices that put these rulings in force.
         digest = self._control.rulings_digest(self._runtime.node_id)
         stored = await in_thread(self._stored_digest)
@@ -169,23 +177,23 @@ class ReachCheck:
 
     def _stored_digest(self) -> int:
         try:
-            self._stored = self._stored or self._credentials.open_rulings()
+            self._stored = self._stored or self._home.open_rulings()
             self._stored.refresh()
         except KeystoreError:
             return 0
         return self._stored.digest
 
-    def _asked(self, outbox: Outbox, note: AskRulings) -> None:
-        if outbox not in self._answering:
-            self._runtime.tasks.spawn(self._answer(outbox))
-        self._answering.setdefault(outbox, []).append(note.ticket)
+    def _handle_request(self, reply_to: Outbox, request: AskRulings) -> None:
+        if reply_to not in self._answering:
+            self._runtime.tasks.spawn(self._answer(reply_to))
+        self._answering.setdefault(reply_to, []).append(request.ticket)
 
-    async def _answer(self, outbox: Outbox) -> None:
+    async def _answer(self, reply_to: Outbox) -> None:
         """One thread for each node that asks, however often it does."""
         try:
-            own = await self._own()
+            own = await self._own_report()
         finally:
-            tickets = self._answering.pop(outbox)
-        if outbox.closed is None:
+            tickets = self._answering.pop(reply_to)
+        if reply_to.closed is None:
             for ticket in tickets:
-                outbox.append_control(RulingsReport(ticket, own.digest, own.stored, own.cannot_store))
+                reply_to.append_control(RulingsReport(ticket, own.digest, own.stored, own.cannot_store))

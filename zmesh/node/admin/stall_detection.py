@@ -1,8 +1,8 @@
-"""Whether a node gets its work done: heartbeats only say that its process lives.
+"""Detects whether a node makes progress: heartbeats only show that its process is alive.
 
-``ProgressWatch`` looks at numbers that links, subscriptions and mailboxes keep anyway, once a second while the node
-works, and begins and ends the problems of this node (``IncidentLog.begin``). Time is counted in looks, so a pause of
-this process is not held against its peers.
+``StallDetector`` reads counters that links, subscriptions and mailboxes keep anyway, once per second while the node is
+busy, and begins and ends the problems of this node (``IncidentLog.begin``). Time is measured by counting these checks,
+so a pause of this process is not held against its peers.
 """
 
 from __future__ import annotations
@@ -24,49 +24,53 @@ from zmesh.messaging.mailboxes.mailbox import Mailbox, Mailboxes
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import KEYED
 
-LOOK_S: Final = 1.0
+CHECK_INTERVAL_S: Final = 1.0
 
 
-class ProgressWatch:
-    """Runs the watches of this module. Used on the event loop's thread."""
+class StallDetector:
+    """Runs the detectors of this module on the node's timers. Used on the event loop's thread.
+
+    Each detector has a method ``check(now)``, which returns when it wants to be called next: ``now`` to keep polling,
+    and infinity to sleep until the node has work again.
+    """
 
     def __init__(
         self,
         plane: DataPlane,
         registry: Registry,
         subscriptions: Subscriptions,
-        ways: Callable[[], Mapping[str, str]],
+        discovery_states: Callable[[], Mapping[str, str]],
     ) -> None:
-        """``ways`` returns the state of each way of discovery."""
+        """``discovery_states`` returns the state of each discovery method."""
         self._runtime = runtime = plane.runtime
-        self._ways = ways
+        self._discovery_states = discovery_states
         self._links = LinkWatch(runtime, plane.links, registry)
         self._feeds = FeedWatch(runtime, subscriptions, registry)
         self._loop = LoopWatch(runtime)
         self._agents = AgentWatch(runtime, plane.mailboxes, registry)
-        for look in (self._links.look, self._feeds.look, self._agents.look):
-            runtime.timers.add(look, LOOK_S)
-        runtime.timers.add(self._loop.look)
-        runtime.timers.add(self._look_at_discovery, LOOK_S / 2)
-        runtime.timers.on_fire.append(self._loop.note_delay)
+        for check in (self._links.check, self._feeds.check, self._agents.check):
+            runtime.timers.add(check, CHECK_INTERVAL_S)
+        runtime.timers.add(self._loop.check)
+        runtime.timers.add(self._check_discovery, CHECK_INTERVAL_S / 2)
+        runtime.timers.on_fire.append(self._loop.record_delay)
 
-    def _look_at_discovery(self, now: float) -> float:
+    def _check_discovery(self, now: float) -> float:
         incidents = self._runtime.incidents
-        for way in incidents.sources(IncidentKind.DISCOVERY_FAILED):  # the ways report only when they fail
-            state = self._ways().get(way, "failed")
+        for method in incidents.sources(IncidentKind.DISCOVERY_FAILED):  # the methods report only when they fail
+            state = self._discovery_states().get(method, "failed")
             if not state.startswith("failed") and "cannot resolve" not in state:
-                incidents.end(IncidentKind.DISCOVERY_FAILED, source=way)
+                incidents.end(IncidentKind.DISCOVERY_FAILED, source=method)
         return self._runtime.timers.next_idle_check(now)
 
 
-def _is_there(registry: Registry, node_id: str) -> bool:
+def _is_up(registry: Registry, node_id: str) -> bool:
     """A node that is dead or has left is reported as that, and not by what does not reach it."""
     return bool(registry.incarnation_of(node_id)) and registry.is_alive(node_id)
 
 
 # -- links -------------------------------------------------------------------------------------------------------------
 
-STALLED_S: Final = 10.0  # twice as long as a connection takes to break and to be made anew
+STALLED_S: Final = 10.0  # twice as long as a connection takes to break and to be reopened
 BY_MTU: Final = (
     "the line may drop large packets, as a VPN or tunnel with a wrong MTU does (try 'ping -M do -s 1472' to that "
     "machine, and lower the MTU)"
@@ -81,7 +85,7 @@ class _Stall(Struct):
 
 
 class LinkWatch:
-    """Finds peers that live, and acknowledge nothing. It does not matter which transport or direction fails."""
+    """Finds peers that are alive, but acknowledge nothing. It does not matter which transport or direction fails."""
 
     def __init__(self, runtime: NodeContext, links: LinkTable, registry: Registry) -> None:
         self._incidents = runtime.incidents
@@ -90,9 +94,9 @@ class LinkWatch:
         self._registry = registry
         self._stalls: dict[str, _Stall] = {}  # by peer, because a link that cannot connect is replaced
 
-    def look(self, now: float) -> float:
+    def check(self, now: float) -> float:
         for node_id, stall in list(self._stalls.items()):
-            if self._goes_on(node_id, stall):
+            if self._is_still_stalled(node_id, stall):
                 self._wait(node_id, stall)
             else:
                 del self._stalls[node_id]
@@ -103,8 +107,8 @@ class LinkWatch:
                 self._stalls[link.node_id] = _Stall(incarnation, link.session, link.sending.acked)
         return now if self._stalls else inf
 
-    def _goes_on(self, node_id: str, stall: _Stall) -> bool:
-        if not _is_there(self._registry, node_id) or self._registry.incarnation_of(node_id) != stall.incarnation:
+    def _is_still_stalled(self, node_id: str, stall: _Stall) -> bool:
+        if not _is_up(self._registry, node_id) or self._registry.incarnation_of(node_id) != stall.incarnation:
             return False
         link = self._links.link_to_node(node_id)
         if link.session != stall.session:
@@ -116,7 +120,7 @@ class LinkWatch:
     def _wait(self, node_id: str, stall: _Stall) -> None:
         if all(record.node_id != node_id for record in self._registry.records_up()):
             return  # it sends no heartbeats either
-        stall.waited_s += LOOK_S
+        stall.waited_s += CHECK_INTERVAL_S
         if stall.waited_s >= self._limit_s:
             reason = (
                 f"messages to {node_id} do not get through: it sends heartbeats, but has acknowledged nothing for "
@@ -128,7 +132,7 @@ class LinkWatch:
 
 # -- messages to groups ------------------------------------------------------------------------------------------------
 
-# A publisher gives up messages that a subscriber lacks after some seconds, and the next ones stall anew. So the seconds
+# A publisher gives up messages that a subscriber lacks after some seconds, and the next ones stall too. So the seconds
 # without progress add up, until there has been none for ``FLOWING_S``.
 FLOWING_S: Final = 15.0
 
@@ -146,10 +150,10 @@ class FeedWatch:
         self._limit_s = runtime.with_min_wait(STALLED_S)
         self._subscriptions = subscriptions
         self._registry = registry
-        self._lacking: dict[TopicFeed, int | None] = {}  # the first missing message, at the last look
+        self._lacking: dict[TopicFeed, int | None] = {}  # the first missing message, at the last check
         self._gaps: dict[str, _Gaps] = {}
 
-    def look(self, now: float) -> float:
+    def check(self, now: float) -> float:
         stalled = self._stalled_peers()
         if stalled:  # of the others, no heartbeats arrive either
             stalled = {each.node_id: None for each in self._registry.records_up() if each.node_id in stalled}
@@ -157,11 +161,11 @@ class FeedWatch:
             self._gaps.setdefault(node_id, _Gaps())
         for node_id, gaps in list(self._gaps.items()):
             if node_id in stalled:
-                gaps.waited_s = gaps.waited_s + LOOK_S
+                gaps.waited_s += CHECK_INTERVAL_S
                 gaps.flowing_s = 0.0
             else:
-                gaps.flowing_s += LOOK_S
-            if gaps.flowing_s >= FLOWING_S or not _is_there(self._registry, node_id):
+                gaps.flowing_s += CHECK_INTERVAL_S
+            if gaps.flowing_s >= FLOWING_S or not _is_up(self._registry, node_id):
                 del self._gaps[node_id]
                 self._runtime.incidents.end(IncidentKind.GROUPS_STALLED, source=node_id)
             elif gaps.waited_s >= self._limit_s:
@@ -173,7 +177,7 @@ class FeedWatch:
         return now if self._gaps or self._lacking else inf
 
     def _stalled_peers(self) -> dict[str, None]:
-        """Those that confirm no subscription, and those that have not repaired a gap since the last look."""
+        """Those that confirm no subscription, and those that have not repaired a gap since the last check."""
         before = self._lacking
         self._lacking = {feed: feed.subscriber.expected for feed in self._subscriptions.unreported if self._lacks(feed)}
         stalled = {feed.node_id: None for feed, first in self._lacking.items() if before.get(feed) == first}
@@ -192,12 +196,12 @@ class FeedWatch:
 
 # -- the event loop ----------------------------------------------------------------------------------------------------
 
-LEAST_BLOCK_S: Final = 0.02  # a timer that is later than this has waited for more than a busy turn of the loop
-LONGEST_BLOCK_S: Final = 4.0  # the control thread reports longer ones, with their line, and tells them from a pause
+MIN_BLOCK_S: Final = 0.02  # a timer that is later than this has waited for more than a busy iteration of the loop
+MAX_BLOCK_S: Final = 4.0  # the control thread reports longer ones, with the line of code that blocks
 LOOP_WINDOW_S: Final = 30.0
 BLOCKED_SHARE: Final = 0.2  # of the window. The problem ends below half of it
 ALERT_FACTOR: Final = 4 / BLOCKED_SHARE  # how long the next block is watched for, in lengths of the last one
-LOOKS_IN_BLOCK: Final = 8  # meanwhile, within that length: more would add to the load of a machine that is too busy
+CHECKS_PER_BLOCK: Final = 8  # meanwhile, within that length: more would add to the load of a machine that is too busy
 
 
 class LoopWatch:
@@ -207,24 +211,26 @@ class LoopWatch:
         self._runtime = runtime
         self._limit_s = runtime.with_min_wait(BLOCKED_SHARE * LOOP_WINDOW_S)
         self._blocks: deque[tuple[float, float]] = deque()  # when each ended, and how long it took
-        self._look_at = 0.0
+        self._check_at = 0.0
 
-    def note_delay(self, now: float, late_s: float) -> None:
-        if LEAST_BLOCK_S < late_s < LONGEST_BLOCK_S:
+    def record_delay(self, now: float, late_s: float) -> None:
+        if MIN_BLOCK_S < late_s < MAX_BLOCK_S:
             self._blocks.append((now, late_s))
 
-    def look(self, now: float) -> float:
-        """Only a timer that is due can be late. So after a block this looks often, and else at each pulse."""
-        if now >= self._look_at:
-            self._look_at = now + LOOK_S / 2
-            self._judge(now)
-        pulse_at = self._runtime.timers.next_idle_check(now)
+    def check(self, now: float) -> float:
+        """Only a due timer can be late. So after a block this checks often, else once per idle interval."""
+        if now >= self._check_at:
+            self._check_at = now + CHECK_INTERVAL_S / 2
+            self._update_problem(now)
+        idle_at = self._runtime.timers.next_idle_check(now)
         if not self._blocks or self._limit_s >= LOOP_WINDOW_S:
-            return pulse_at
+            return idle_at
         ended_at, late_s = self._blocks[-1]
-        return min(pulse_at, now + late_s / LOOKS_IN_BLOCK) if now - ended_at < ALERT_FACTOR * late_s else pulse_at
+        if now - ended_at < ALERT_FACTOR * late_s:
+            return min(idle_at, now + late_s / CHECKS_PER_BLOCK)
+        return idle_at
 
-    def _judge(self, now: float) -> None:
+    def _update_problem(self, now: float) -> None:
         while self._blocks and self._blocks[0][0] < now - LOOP_WINDOW_S:
             self._blocks.popleft()
         blocked_s = sum(late_s for _, late_s in self._blocks)
@@ -244,7 +250,7 @@ class LoopWatch:
 # -- agents ------------------------------------------------------------------------------------------------------------
 
 FAILING_SHARE: Final = 0.1  # of an agent's recent messages. The problem ends below half of it
-LEAST_FAILURES: Final = 3  # fewer are no pattern
+MIN_FAILURES: Final = 3  # fewer are no pattern
 # Recent messages are those of ``RECENT_S``. If they are fewer than ``ENOUGH_MESSAGES``, those of up to ``OLDEST_S``.
 RECENT_S: Final = 30.0
 ENOUGH_MESSAGES: Final = 20
@@ -254,8 +260,8 @@ PROVING_MESSAGES: Final = 50
 PROVING_S: Final = 10.0
 
 
-class _Look(NamedTuple):
-    """An agent's messages and failures between two looks."""
+class _Sample(NamedTuple):
+    """An agent's messages and failures between two checks."""
 
     at: float
     messages: int
@@ -263,28 +269,28 @@ class _Look(NamedTuple):
 
 
 class _AgentHistory:
-    __slots__ = ("delivered", "failed", "looks")
+    __slots__ = ("delivered", "failed", "samples")
 
     def __init__(self) -> None:
-        self.delivered = self.failed = 0  # at the last look
-        self.looks: list[_Look] = []
+        self.delivered = self.failed = 0  # at the last check
+        self.samples: list[_Sample] = []
 
     def recent(self, now: float, delivered: int, failed: int) -> tuple[int, int]:
         """Take the present counts. Returns the number of recent messages, and of their failures."""
         if (delivered, failed) != (self.delivered, self.failed):
-            self.looks.append(_Look(now, delivered - self.delivered, failed - self.failed))
+            self.samples.append(_Sample(now, delivered - self.delivered, failed - self.failed))
             self.delivered = delivered
             self.failed = failed
         messages = failures = kept = 0
-        for look in reversed(self.looks):
-            age_s = now - look.at
+        for sample in reversed(self.samples):
+            age_s = now - sample.at
             is_old = age_s > (RECENT_S if messages >= ENOUGH_MESSAGES else OLDEST_S)
-            if is_old or (look.failures and not failures and messages >= PROVING_MESSAGES and age_s >= PROVING_S):
+            if is_old or (sample.failures and not failures and messages >= PROVING_MESSAGES and age_s >= PROVING_S):
                 break
-            messages = messages + look.messages
-            failures = failures + look.failures
-            kept = kept + 1
-        del self.looks[: len(self.looks) - kept]
+            messages += sample.messages
+            failures += sample.failures
+            kept += 1
+        del self.samples[: len(self.samples) - kept]
         return max(messages, failures), failures  # a request times out long after it has come
 
 
@@ -296,9 +302,9 @@ class AgentWatch:
         self._mailboxes = mailboxes
         self._registry = registry
         self._histories: dict[Mailbox, _AgentHistory] = {}
-        self._delivered: dict[Mailbox, int] = {}  # at the last look, for agents that have never failed
+        self._delivered: dict[Mailbox, int] = {}  # at the last check, for agents that have never failed
 
-    def look(self, now: float) -> float:
+    def check(self, now: float) -> float:
         for mailbox in [mailbox for mailbox in self._histories if mailbox.closed]:
             del self._histories[mailbox]
             self._runtime.incidents.end(IncidentKind.AGENT_FAILING, source=f"agent {mailbox.agent_id}")
@@ -311,14 +317,14 @@ class AgentWatch:
                 if (history := self._histories.get(mailbox)) is None:
                     history = self._histories[mailbox] = _AgentHistory()
                     history.delivered = before.get(mailbox, 0)
-                self._judge(mailbox, *history.recent(now, mailbox.delivered, mailbox.failures.count))
+                self._update_problem(mailbox, *history.recent(now, mailbox.delivered, mailbox.failures.count))
         may_fail = any(mailbox.running or mailbox.backlog for mailbox in self._mailboxes.values())
-        return now if may_fail or any(history.looks for history in self._histories.values()) else inf
+        return now if may_fail or any(history.samples for history in self._histories.values()) else inf
 
-    def _judge(self, mailbox: Mailbox, messages: int, failures: int) -> None:
+    def _update_problem(self, mailbox: Mailbox, messages: int, failures: int) -> None:
         incidents = self._runtime.incidents
         source = f"agent {mailbox.agent_id}"
-        if failures >= max(LEAST_FAILURES, FAILING_SHARE * messages):
+        if failures >= max(MIN_FAILURES, FAILING_SHARE * messages):
             record = self._registry.agents_of(self._runtime.node_id).get(mailbox.agent_id)
             able = f" ({', '.join(record.capabilities[:3])})" if record is not None and record.capabilities else ""
             if record is not None and KEYED in record.metadata:

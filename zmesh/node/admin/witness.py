@@ -42,50 +42,53 @@ logger = logging.getLogger("zmesh.audit")
 WITNESSES: Final = 2  # nodes that countersign a log each time, so that one may be lost
 ANSWER_S: Final = 5.0
 ANSWER_BYTES: Final = 15 * 1024  # less than ``INLINE_BYTES``, since it is one record
-LEAST_INTERVAL_S: Final = 10.0  # between two signatures for one node, so that it cannot fill the logs of others
+MIN_INTERVAL_S: Final = 10.0  # between two signatures for one node, so that it cannot fill the logs of others
 MAX_SIGNED: Final = 6  # signatures that are remembered for one log
 MAX_LOGS: Final = 10_000  # logs with remembered signatures, some 5 KB each
 
 
-Note = Callable[..., None]  # ``Auditor.note``
+WriteEntry = Callable[..., None]  # ``Auditor.record``
 
 
 class Witness:
     """Has this node's log countersigned, and countersigns those of others. Used on the event loop's thread.
 
-    A node without a log signs nothing.
+    An audit log is a hash chain, so its last hash vouches for all entries. From time to time a node sends that hash to
+    two *witnesses*, which sign it and record the signature in their own logs. A log that was truncated or rewritten
+    later contradicts these *checkpoints*. Only an administrator can clear the alarm, by signing a *reset* that starts a
+    new log. A node without a log signs nothing.
     """
 
     def __init__(
         self,
         plane: DataPlane,
         registry: Registry,
-        credentials: NodeHome,
+        home: NodeHome,
         files: AuditFiles | None,
         rpc: NodeRpc,
-        note: Note,
-        begin_anew: Callable[[SignedLogReset], Awaitable[None]],
+        write_entry: WriteEntry,
+        reset_log: Callable[[SignedLogReset], Awaitable[None]],
     ) -> None:
-        """``begin_anew`` ends this machine's log if it is damaged, and raises ``NetworkError`` otherwise."""
-        self._begin_anew = begin_anew
+        """``reset_log`` ends this machine's log if it is damaged, and raises ``NetworkError`` otherwise."""
+        self._reset_log = reset_log
         self._runtime = plane.runtime
         self._registry = registry
-        self._credentials = credentials
+        self._home = home
         self._files = files
         self._rpc = rpc
-        self._note = note
+        self._write_entry = write_entry
         self._signed: SignedLogs | None = None
         self._signed_at: dict[str, float] = {}
         self._signing = asyncio.Lock()
         self._loading = asyncio.Lock()
-        plane.dispatcher.register_control(AskCountersignature, self._asked_to_sign)
-        plane.dispatcher.register_control(AskCheckpoints, self._asked)
+        plane.dispatcher.register_control(AskCountersignature, self._handle_sign_request)
+        plane.dispatcher.register_control(AskCheckpoints, self._handle_request)
 
     # -- this node's log -----------------------------------------------------------------------------------------------
 
     async def have_countersigned(self, end: LogEnd) -> int:
         """Ask some nodes to countersign the present end of this node's log. Returns how many have done so."""
-        beginning = await self._own_beginning()
+        beginning = await self._own_reset()
         asked = [self._have_signed_by(name, end, beginning) for name in self.choose()]
         return sum(await asyncio.gather(*asked))
 
@@ -106,11 +109,11 @@ class Witness:
 
     async def _have_signed_by(self, node_id: str, end: LogEnd, beginning: SignedLogReset | None) -> bool:
         if beginning is not None:  # the witness may have been away
-            await self.tell(node_id, beginning)
+            await self.send_reset(node_id, beginning)
         report = await self._ask(node_id, lambda ticket: AskCountersignature(ticket, end.log, end.number, end.hash))
         for checkpoint, proof in self._read(report.proofs if report else (), self._runtime.node_id):
             if LogEnd(checkpoint.log, checkpoint.number, checkpoint.hash) == end and checkpoint.witness == node_id:
-                self._note(AuditEvent.COUNTERSIGNED, node_id, f"entry {end.number}", proof=proof)
+                self._write_entry(AuditEvent.COUNTERSIGNED, node_id, f"entry {end.number}", proof=proof)
                 return True
             reason = (
                 f"{node_id} has countersigned entry {checkpoint.number} of another audit log of this node, or of this "
@@ -134,7 +137,7 @@ class Witness:
         Those that were made for other nodes of its machine count if they are for ``log``, the present one.
         """
         names = [name for name in (self.others() if among is None else among) if name != node_id]
-        own = await self._own_beginning()
+        own = await self._own_reset()
         proof, ended = (own.proof, own.reset.ended) if own is not None else (b"", ())
         reports = await asyncio.gather(
             *(self._ask(name, lambda t: AskCheckpoints(t, node_id, proof)) for name in names)
@@ -151,8 +154,8 @@ class Witness:
         """The logs of that machine which this node has signed."""
         return (await self._load(self._files)).logs_of(machine) if self._files is not None else []
 
-    async def tell(self, node_id: str, signed: SignedLogReset, timeout_s: float = ANSWER_S) -> Unreached | None:
-        """Tell a node that a log begins anew. Returns None if it has accepted that."""
+    async def send_reset(self, node_id: str, signed: SignedLogReset, timeout_s: float = ANSWER_S) -> Unreached | None:
+        """Notify a node of the reset of a log. Returns None if it has accepted that."""
         machine = signed.reset.machine
         report = await self._ask(node_id, lambda ticket: AskCheckpoints(ticket, machine, signed.proof), timeout_s)
         if report is None:
@@ -161,15 +164,15 @@ class Witness:
             return Unreached(node_id, "earlier_version", "it runs an earlier version, and reports the new log once")
         return Unreached(node_id, "refused", report.refusal) if report.refusal else None
 
-    async def _own_beginning(self) -> SignedLogReset | None:
-        identity = self._credentials.identity
+    async def _own_reset(self) -> SignedLogReset | None:
+        identity = self._home.identity
         with suppress(KeystoreError):  # a client without the key; a node reports it when it writes
-            if (files := self._credentials.audit) is not None:
+            if (files := self._home.audit) is not None:
                 return await in_thread(log_reset_of, files, identity.mesh_id, identity.authority_public)
         return None
 
     def _read(self, proofs: Sequence[bytes], node_id: str, log: str | None = None) -> list[tuple[Checkpoint, bytes]]:
-        identity = self._credentials.identity
+        identity = self._home.identity
         found = []
         for proof in proofs:
             try:
@@ -193,38 +196,40 @@ class Witness:
 
     # -- other nodes' logs ---------------------------------------------------------------------------------------------
 
-    def _asked_to_sign(self, outbox: Outbox, note: AskCountersignature) -> None:
-        end = LogEnd(note.log, note.number, note.hash)
-        self._runtime.tasks.spawn(self._answer(outbox, note.ticket, outbox.origin.node_id, end))
+    def _handle_sign_request(self, reply_to: Outbox, request: AskCountersignature) -> None:
+        end = LogEnd(request.log, request.number, request.hash)
+        self._runtime.tasks.spawn(self._answer(reply_to, request.ticket, reply_to.origin.node_id, end))
 
-    def _asked(self, outbox: Outbox, note: AskCheckpoints) -> None:
-        self._runtime.tasks.spawn(self._answer(outbox, note.ticket, note.node_id, None, note.beginning))
+    def _handle_request(self, reply_to: Outbox, request: AskCheckpoints) -> None:
+        self._runtime.tasks.spawn(self._answer(reply_to, request.ticket, request.node_id, None, request.beginning))
 
-    async def _answer(self, outbox: Outbox, ticket: int, node_id: str, end: LogEnd | None, news: bytes = b"") -> None:
+    async def _answer(
+        self, reply_to: Outbox, ticket: int, node_id: str, end: LogEnd | None, reset_proof: bytes = b""
+    ) -> None:
         files = self._files
-        refusal = await self._hear(news, outbox.origin.node_id) if news else None
+        refusal = await self._receive_reset(reset_proof, reply_to.origin.node_id) if reset_proof else None
         proofs: list[bytes] = []
         if files is not None:
             async with self._signing:  # one at a time, since each depends on the earlier ones
                 signed = await self._load(files)
                 key = self._registry.table.fingerprint_of(node_id)
                 proofs = signed.proofs(node_id, key) if end is None else self._countersign(signed, node_id, key, end)
-        if outbox.closed is None:
-            outbox.append_control(CheckpointReport(ticket, proofs, refusal))
+        if reply_to.closed is None:
+            reply_to.append_control(CheckpointReport(ticket, proofs, refusal))
 
-    async def _hear(self, proof: bytes, sender: str) -> str:
-        """Act on a new beginning of a log, if an administrator has signed it. Returns why not, or ""."""
-        identity = self._credentials.identity
+    async def _receive_reset(self, proof: bytes, sender: str) -> str:
+        """Act on the reset of a log, if an administrator has signed it. Returns why not, or ""."""
+        identity = self._home.identity
         files = self._files
         try:
             signed = read_log_reset(proof, identity.mesh_id, identity.authority_public)
-            told = signed.reset
-            if files is None or told.log in (await self._load(files)).begun:
+            reset = signed.reset
+            if files is None or reset.log in (await self._load(files)).begun:
                 return ""
             await self._check_right(signed)
-            is_order = told.machine == machine_of(identity.node_id) and sender == told.by
-            if is_order and await in_thread(files.log_id) != told.log:
-                await self._begin_anew(signed)
+            is_order = reset.machine == machine_of(identity.node_id) and sender == reset.by
+            if is_order and await in_thread(files.log_id) != reset.log:
+                await self._reset_log(signed)
             await self.accept(signed)
         except NetworkError as error:
             return str(error)[:MAX_DETAIL_CHARS]
@@ -232,10 +237,10 @@ class Witness:
 
     async def _check_right(self, signed: SignedLogReset) -> None:
         """Raises ``Refused``. The signer may be gone, so its certificate decides."""
-        identity = self._credentials.identity
+        identity = self._home.identity
         access = self._runtime.access
         by = signed.reset.by
-        rulings = await in_thread(self._credentials.open_rulings)
+        rulings = await in_thread(self._home.open_rulings)
         refusal = Verifier(identity.mesh_id, identity.authority_public, rulings).revocation_of(signed.certificate)
         policy = access.enforced
         if policy is not None and policy.find(Actor(by, signed.roles(rulings)), Act.ADMINISTER) is None:
@@ -257,7 +262,7 @@ class Witness:
                 self._signed_at.pop(node_id, None)
         entry = signed.entry(0, "as a witness")
         more = {name: getattr(entry, name) for name in ("outcome", "rule", "detail", "proof")}
-        self._note(entry.event, entry.who, entry.target, **more)
+        self._write_entry(entry.event, entry.who, entry.target, **more)
 
     def _countersign(self, signed: SignedLogs, node_id: str, key: str, end: LogEnd) -> list[bytes]:
         """Sign the end of a log. Returns the signature, or an earlier one that contradicts this end."""
@@ -269,23 +274,23 @@ class Witness:
                 f"entry {checkpoint.number} of log {checkpoint.log[:8]}, which this node has countersigned: it "
                 "was cut off, changed or replaced. Find out why, and then run 'zmesh audit accept'"
             )
-            if signed.note_contradiction(node_id, key, end.log):
-                self._note(AuditEvent.REWOUND, node_id, f"entry {end.number}", outcome="failed", detail=reason)
+            if signed.record_contradiction(node_id, key, end.log):
+                self._write_entry(AuditEvent.REWOUND, node_id, f"entry {end.number}", outcome="failed", detail=reason)
                 self._runtime.incidents.begin(IncidentKind.AUDIT_REWOUND, source=node_id, reason=reason)
             if checkpoint.log == end.log:
                 return [proof]
         now = self._runtime.clock()
-        if now < self._signed_at.get(node_id, -LEAST_INTERVAL_S) + LEAST_INTERVAL_S:
+        if now < self._signed_at.get(node_id, -MIN_INTERVAL_S) + MIN_INTERVAL_S:
             return []
         self._signed_at[node_id] = now
-        identity = self._credentials.identity
+        identity = self._home.identity
         proof = countersign(identity, node_id, end, self._runtime.wall_ms())
         signed.add(key, read_checkpoint(proof, identity.mesh_id, identity.authority_public), proof)
-        self._note(AuditEvent.WITNESSED, node_id, f"entry {end.number}", key=key, proof=proof)
+        self._write_entry(AuditEvent.WITNESSED, node_id, f"entry {end.number}", key=key, proof=proof)
         return [proof]
 
     async def _load(self, files: AuditFiles) -> SignedLogs:
-        identity = self._credentials.identity
+        identity = self._home.identity
         async with self._loading:
             if self._signed is None:
                 self._signed = await in_thread(_read_signed, files, identity.mesh_id, identity.authority_public)
@@ -296,13 +301,13 @@ class SignedLogs:
     """This node's signatures of other nodes' logs: the newest one for each log, and some older ones.
 
     The older ones are needed because a log that was cut off may have grown beyond the newest signature since. A node
-    with another key was set up anew, and its old log does not matter any more.
+    with another key was reinstalled, and its old log does not matter any more.
     """
 
     def __init__(self) -> None:
         self._logs: dict[tuple[str, str, str], list[tuple[Checkpoint, bytes]]] = {}  # by node, its key, and the log
         self._contradicted: dict[tuple[str, str, str], None] = {}
-        self.begun: dict[str, None] = {}  # logs whose beginning was accepted
+        self.begun: dict[str, None] = {}  # logs that were started by an accepted reset
 
     def end(self, beginning: LogReset) -> list[str]:
         """Forget the logs that have ended. Returns the nodes that they were signed for."""
@@ -355,7 +360,7 @@ class SignedLogs:
         others = (signed[-1] for name, signed in self._logs.items() if name[:2] == (node_id, key))
         return next(others, None)
 
-    def note_contradiction(self, node_id: str, key: str, log: str) -> bool:
+    def record_contradiction(self, node_id: str, key: str, log: str) -> bool:
         """Remember a contradiction. Returns whether it is new."""
         is_new = (node_id, key, log) not in self._contradicted and len(self._contradicted) < MAX_LOGS
         if is_new:

@@ -17,17 +17,17 @@ from zmesh.functions.remote import CallOptions
 from zmesh.functions.service import is_serving_here
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.functions.thread_pool import SERVED, check_cancelled
-from zmesh.node.blocking.bridge import Bridge, Waiter
 from zmesh.node.blocking.node_thread import CLOSE_S, NodeThread, is_exiting, leave
+from zmesh.node.blocking.portal import LoopPortal, ThreadWaiter
 from zmesh.node.blocking.remotes import (
     BlockingNamedRemote,
     BlockingRemote,
     BlockingRemoteStream,
-    among_others,
     blocking_remote_for,
-    nobody_there,
+    no_node_found,
     outcome_of,
     shorten,
+    with_peers,
 )
 from zmesh.node.network import AgentNetwork, Context, _TakesAnything
 
@@ -135,8 +135,8 @@ class BlockingClient:
     def functions(self, name: str | None = None) -> list[FunctionInfo]:
         """``AgentNetwork.functions``. Raises ``UnknownFunction`` if no other node is found."""
         try:
-            bridge = self._bridge()
-            found: list[FunctionInfo] = outcome_of(Waiter(bridge), partial(_functions, bridge.network, name))
+            portal = self._portal()
+            found: list[FunctionInfo] = outcome_of(ThreadWaiter(portal), partial(_functions, portal.network, name))
         except BaseException as error:
             shorten(error)
             raise
@@ -159,8 +159,8 @@ class BlockingClient:
                 if inspect.iscoroutine(work):  # type: ignore[unreachable]  # a usual mistake
                     work.close()
                 raise UsageError(f"run takes a function of the network, not {work!r:.100}: write mesh.run(main)")
-            bridge = self._bridge()
-            return outcome_of(Waiter(bridge), partial(_run, bridge, work, args, kwargs))
+            portal = self._portal()
+            return outcome_of(ThreadWaiter(portal), partial(_run, portal, work, args, kwargs))
         except BaseException as error:
             shorten(error, Exception)
             raise
@@ -191,10 +191,12 @@ class BlockingClient:
     def __repr__(self) -> str:
         node = self._node
         is_joined = node is not None and node.loop is not None and not node.is_ended
-        return f"<BlockingClient, {'closed' if self._is_closed else 'joined' if is_joined else 'not joined yet'}>"
+        if self._is_closed:
+            return "<BlockingClient, closed>"
+        return "<BlockingClient, joined>" if is_joined else "<BlockingClient, not joined yet>"
 
-    def _bridge(self) -> Bridge:
-        """The way to the node for a call of this thread."""
+    def _portal(self) -> LoopPortal:
+        """The portal to the node that makes the calls of this thread."""
         node = self._node
         if asyncio._get_running_loop() is not None and (
             is_serving_here() or (node is not None and node.thread is threading.current_thread())
@@ -204,7 +206,7 @@ class BlockingClient:
             check_cancelled()
             network, awaited = served
             if self._config is None and isinstance(network, AgentNetwork) and not self._is_closed:
-                return Bridge(network, awaited.get_loop())
+                return LoopPortal(network, awaited.get_loop())
         return self._start() if node is None or node.is_ended else node
 
     def _start(self) -> NodeThread:
@@ -223,7 +225,7 @@ class BlockingClient:
 
 
 class ClientNetwork(AgentNetwork):
-    """Calls of functions need no shared state, and programs get at the network only by ``run``, which begins it."""
+    """Starts shared state lazily: function calls need none, and ``BlockingClient.run`` starts it for the rest."""
 
     _delays_state = True
 
@@ -235,20 +237,20 @@ def _of_client(config: NetworkConfig) -> NetworkConfig:
 
 
 async def _functions(network: AgentNetwork, name: str | None) -> list[FunctionInfo]:
-    found = await among_others(network, network.functions, name)
+    found = await with_peers(network, network.functions, name)
     if not found and network.is_alone:
-        raise nobody_there(network, "no functions are known")
+        raise no_node_found(network, "no functions are known")
     return found
 
 
-async def _run(bridge: Bridge, work: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+async def _run(portal: LoopPortal, work: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     try:
-        bridge.network._own.begin_state()
-        result = work(bridge.network, *args, **kwargs)
+        portal.network._node_on_loop.begin_state()
+        result = work(portal.network, *args, **kwargs)
         return await result if inspect.isawaitable(result) else result
     finally:
-        if isinstance(bridge, NodeThread) and not bridge.is_ended and not bridge.network.is_joined:
-            bridge.stop()  # ``work`` has left the mesh: the next call joins again
+        if isinstance(portal, NodeThread) and not portal.is_ended and not portal.network.is_joined:
+            portal.stop()  # ``work`` has left the mesh: the next call joins again
 
 
 @lru_cache(MAX_RECEIVED)

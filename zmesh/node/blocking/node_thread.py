@@ -17,28 +17,32 @@ from zmesh.base.lazy import load
 from zmesh.base.process.loop import loop_factory
 from zmesh.base.process.threads import new_runner, use_daemon_threads
 from zmesh.errors import NotJoined, UsageError
-from zmesh.node.blocking.bridge import LEFT, Bridge
+from zmesh.node.blocking.portal import LEFT, LoopPortal
 from zmesh.node.network import AgentNetwork
 
-CLOSE_S: Final = 10.0  # for leaving in order at ``close``: twice what a node waits for acknowledgements
+CLOSE_S: Final = 10.0  # for a graceful shutdown at ``close``: twice what a node waits for acknowledgements
 EXIT_S: Final = 2.0  # the same when the program ends
-HURRY_S: Final = 2.0  # after either, for the goodbye alone
-CANCELLED_S: Final = 1.0  # for cancelled errands to end, before the node leaves without them
-FORKED: Final = "this call was begun in the parent process, and cannot go on after a fork: make the call again here"
+HURRY_S: Final = 2.0  # after either, for announcing the departure alone
+CANCELLED_S: Final = 1.0  # for cancelled calls to end, before the node leaves without them
+FORKED: Final = "this call was begun in the parent process, and cannot continue after a fork: make the call again here"
 GREEN: Final = (
     "zmesh needs real threads and sockets, and {} has replaced them: run gunicorn with '--worker-class gthread "
     "--threads N', or call functions by HTTP at a gateway ('zmesh-node --http')"
 )
 
 
-class NodeThread(Bridge):
-    """Joins the mesh, runs errands, and leaves. Its ``loop`` is None until it has joined."""
+class NodeThread(LoopPortal):
+    """A daemon thread that joins the mesh, runs the calls of other threads, and leaves.
+
+    Calls can be queued at once, but ``loop`` is None until the node has joined. If joining fails, every waiting thread
+    gets a copy of the error. A ``NodeThread`` is used only once: ``BlockingClient`` replaces one that has ended.
+    """
 
     def __init__(self, network: AgentNetwork) -> None:
         super().__init__(network, None)
-        self.is_ended = False  # it takes no more errands
+        self.is_ended = False  # it takes no more calls
         self._cause: BaseException = NotJoined(LEFT)
-        self._stay: tuple[asyncio.AbstractEventLoop, asyncio.Task[None]] | None = None
+        self._main: tuple[asyncio.AbstractEventLoop, asyncio.Task[None]] | None = None
         self._make_loop = loop_factory()
         # The first caller's deadline and trace must not become those of the node.
         self.thread = threading.Thread(target=contextvars.Context().run, args=(self._run,), name="zmesh", daemon=True)
@@ -46,9 +50,8 @@ class NodeThread(Bridge):
     def start(self) -> None:
         """Raises ``UsageError`` where there can be no thread."""
         _check_threads()
-        load(
-            "zmesh.node.real_environment"
-        )  # here, because Ctrl-C and the program's end cannot interrupt another thread
+        # Imported here, because Ctrl-C and the program's end cannot interrupt an import in another thread.
+        load("zmesh.node.real_environment")
         _program.add(self)
         try:
             self.thread.start()
@@ -72,13 +75,18 @@ class NodeThread(Bridge):
     def stop(self) -> None:
         """Begin to leave, or stop joining. If it is leaving, stop waiting for other nodes. This takes no lock."""
         self.is_ended = True
-        if (stay := self._stay) is not None:
+        main = self._main  # read once: another thread may change it
+        if main is not None:
+            loop, task = main
             with contextlib.suppress(RuntimeError):  # the loop is closed
-                stay[0].call_soon_threadsafe(stay[1].cancel)
+                loop.call_soon_threadsafe(task.cancel)
 
     def disown(self) -> None:
         """In a forked child: never touch the parent's loop."""
-        self.is_ended, self._cause, self.loop, self._stay = True, UsageError(FORKED), None, None
+        self.is_ended = True
+        self._cause = UsageError(FORKED)
+        self.loop = None
+        self._main = None
 
     def _run(self) -> None:
         try:
@@ -95,7 +103,7 @@ class NodeThread(Bridge):
         loop = asyncio.get_running_loop()
         task = asyncio.current_task()
         use_daemon_threads(loop)
-        self._stay = None if task is None else (loop, task)
+        self._main = None if task is None else (loop, task)
         try:
             if not self.is_ended:
                 await self.network.join_network()
@@ -108,16 +116,18 @@ class NodeThread(Bridge):
             self.is_ended = True
             self._take_queued()
             try:
-                if tasks := [task for errand in list(self.errands) if (task := errand.stop()) is not None]:
+                stopped = [call.stop() for call in list(self.calls)]
+                tasks = [task for task in stopped if task is not None]
+                if tasks:
                     await asyncio.wait(tasks, timeout=CANCELLED_S)
             finally:
                 await self.network.leave_network()
 
 
-def leave(nodes: Iterable[NodeThread], patience_s: float) -> None:
-    """Have the nodes leave, and wait for that for no more than ``patience_s`` and ``HURRY_S``."""
+def leave(nodes: Iterable[NodeThread], timeout_s: float) -> None:
+    """Have the nodes leave, and wait for that for no more than ``timeout_s`` and ``HURRY_S``."""
     nodes = [node for node in nodes if node.thread.is_alive()]
-    for limit_s, hurries in ((patience_s, False), (HURRY_S, True)):
+    for limit_s, hurries in ((timeout_s, False), (HURRY_S, True)):
         until = time.monotonic() + limit_s
         for node in nodes:
             if hurries or not node.is_ended:

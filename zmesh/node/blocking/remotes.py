@@ -16,7 +16,7 @@ from zmesh.functions.remote import BaseRemote, CallOptions, NamedRemote, RemoteS
 from zmesh.functions.service import FunctionService
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.messaging.rpc.slot_requests import RESTARTS_TIMEOUT
-from zmesh.node.blocking.bridge import MAX_ITEMS, Bridge, Errand, StreamErrand, Waiter
+from zmesh.node.blocking.portal import MAX_ITEMS, LoopCall, LoopPortal, LoopStream, ThreadWaiter
 from zmesh.node.network import AgentNetwork
 
 if TYPE_CHECKING:  # they need shared state: see ``zmesh/state/lazy_start.py``
@@ -36,10 +36,10 @@ EXPLANATIONS: Final = (
 )
 
 
-class BridgeOwner(Protocol):
+class PortalOwner(Protocol):
     """A ``BlockingClient``."""
 
-    def _bridge(self) -> Bridge: ...
+    def _portal(self) -> LoopPortal: ...
 
 
 def _not_joined(*_: object) -> NoReturn:
@@ -53,7 +53,7 @@ class BaseBlockingRemote:
     """What all blocking remotes do. Any thread may use one, and it can be pickled if its function and options can."""
 
     def __init__(
-        self, client: BridgeOwner, target: Callable[..., Any] | str, options: CallOptions, model: BaseRemote
+        self, client: PortalOwner, target: Callable[..., Any] | str, options: CallOptions, model: BaseRemote
     ) -> None:
         """``model`` is the remote without a node, which packs arguments."""
         self.name = model.name  # of the function
@@ -65,17 +65,17 @@ class BaseBlockingRemote:
         self._last: tuple[AgentNetwork | None, BaseRemote] = None, model
         self._info: FunctionInfo | None = None  # of a function that is known by its name alone
 
-    def _begin(self) -> tuple[Waiter, BaseRemote]:
+    def _begin(self) -> tuple[ThreadWaiter, BaseRemote]:
         """A waiter for this thread, and the remote on its node."""
-        bridge = self._client._bridge()
-        waiter = Waiter(bridge, self._on_progress)
+        portal = self._client._portal()
+        waiter = ThreadWaiter(portal, self._on_progress)
         if self._on_progress is not None:
             options: CallOptions = {**self._options, "on_progress": waiter.report}
-            return waiter, bridge.network.remote(self._target, **options)
+            return waiter, portal.network.remote(self._target, **options)
         network, remote = self._last
-        if network is not bridge.network:
-            remote = bridge.network.remote(self._target, **self._options)
-            self._last = bridge.network, remote
+        if network is not portal.network:
+            remote = portal.network.remote(self._target, **self._options)
+            self._last = portal.network, remote
         return waiter, remote
 
     def _pack(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
@@ -84,39 +84,39 @@ class BaseBlockingRemote:
         if (info := self._described()) is not None:
             return self._model._pack_known(args, kwargs, list(info.arguments.get("properties", ())))
         waiter, remote = self._begin()
-        packing = partial(among_others, waiter.bridge.network, remote._pack, args, kwargs)
+        packing = partial(with_peers, waiter.portal.network, remote._pack, args, kwargs)
         payload: bytes = outcome_of(waiter, packing)
         return payload
 
     def _described(self) -> FunctionInfo | None:
         if self._info is None:
-            bridge = self._client._bridge()
-            describe = partial(among_others, bridge.network, bridge.network.functions, self.name)
-            self._info = next(iter(outcome_of(Waiter(bridge), describe)), None)
+            portal = self._client._portal()
+            describe = partial(with_peers, portal.network, portal.network.functions, self.name)
+            self._info = next(iter(outcome_of(ThreadWaiter(portal), describe)), None)
         return self._info
 
     def _answer(self, payload: bytes) -> Any:
         waiter, remote = self._begin()
-        return outcome_of(waiter, partial(among_others, waiter.bridge.network, remote._answer, remote._to, payload, {}))
+        return outcome_of(waiter, partial(with_peers, waiter.portal.network, remote._answer, remote._to, payload, {}))
 
     def _items(self, payload: bytes) -> Generator[Any]:
         ahead = self._options.get("ahead") or MAX_ITEMS
         return self._read_all(lambda remote: remote._items(remote._to, payload, {}), ahead)
 
     def _read_all(self, source: Callable[[BaseRemote], AsyncGenerator[Any]], ahead: int) -> Generator[Any]:
-        errand = None
+        call = None
         try:
             waiter, remote = self._begin()
-            errand = StreamErrand(waiter, source(remote), partial(among_others, waiter.bridge.network), ahead)
-            errand.start()
-            while errand.has_item():
-                yield errand.items.popleft()
+            call = LoopStream(waiter, source(remote), partial(with_peers, waiter.portal.network), ahead)
+            call.start()
+            while call.has_item():
+                yield call.items.popleft()
         except BaseException as error:
             self._failed(error)
             raise
         finally:
-            if errand is not None:
-                errand.cancel()
+            if call is not None:
+                call.cancel()
 
     def _map(self, columns: tuple[Iterable[Any], ...], fixed: dict[str, Any]) -> Generator[Any]:
         if not columns or not all(isinstance(column, Iterable) for column in columns):
@@ -124,8 +124,8 @@ class BaseBlockingRemote:
         return self._results(zip(*columns, strict=False), fixed)
 
     def _results(self, rows: Iterator[tuple[Any, ...]], fixed: dict[str, Any]) -> Generator[Any]:
-        calls: deque[Errand] = deque()
-        begun: tuple[Waiter, BaseRemote] | None = None
+        calls: deque[LoopCall] = deque()
+        begun: tuple[ThreadWaiter, BaseRemote] | None = None
         failure: Exception | None = None  # of an iterable or an argument: it is raised after the results before it
         try:
             while True:
@@ -138,8 +138,9 @@ class BaseBlockingRemote:
                     failure = error
                     break
                 is_slow = time.monotonic() - asked_at > SLOW_ROW_S
-                waiter, remote = begun = begun or self._begin()
-                calls.append(Errand(waiter, partial(_in_line, waiter.bridge.network, remote, payload)))
+                begun = begun or self._begin()
+                waiter, remote = begun
+                calls.append(LoopCall(waiter, partial(_queued_call, waiter.portal.network, remote, payload)))
                 calls[-1].start()
                 while calls and (calls[0].is_done or len(calls) >= remote._ahead):
                     yield _take_first(calls)
@@ -153,18 +154,18 @@ class BaseBlockingRemote:
             self._failed(error)
             raise
         finally:
-            for errand in calls:
-                errand.cancel()
+            for call in calls:
+                call.cancel()
 
     def _all(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         payload = self._pack(args, kwargs)
         waiter, remote = self._begin()
-        return outcome_of(waiter, partial(among_others, waiter.bridge.network, remote._all, payload, {}))
+        return outcome_of(waiter, partial(with_peers, waiter.portal.network, remote._all, payload, {}))
 
     def _await(self, work: Callable[[BaseRemote], Awaitable[Any]]) -> Any:
         try:
             waiter, remote = self._begin()
-            return outcome_of(waiter, partial(among_others, waiter.bridge.network, work, remote))
+            return outcome_of(waiter, partial(with_peers, waiter.portal.network, work, remote))
         except BaseException as error:
             self._failed(error)
             raise
@@ -307,7 +308,8 @@ class BlockingNamedRemote(BlockingRemote[..., Any]):
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         try:
-            info, payload = self._described(), self._pack(args, kwargs)
+            info = self._described()
+            payload = self._pack(args, kwargs)
             return self._items(payload) if info is not None and info.stream else self._answer(payload)
         except BaseException as error:
             self._failed(error)
@@ -315,26 +317,28 @@ class BlockingNamedRemote(BlockingRemote[..., Any]):
 
 
 def blocking_remote_for(
-    client: BridgeOwner, target: Callable[..., Any] | str, options: CallOptions
+    client: PortalOwner, target: Callable[..., Any] | str, options: CallOptions
 ) -> BaseBlockingRemote:
     """See ``BlockingClient.remote``."""
     model = remote_for(_NO_NODE, target, options)
     if isinstance(model, NamedRemote):
         return BlockingNamedRemote(client, target, options, model)
-    return (BlockingRemoteStream if isinstance(model, RemoteStream) else BlockingRemote)(client, target, options, model)
+    if isinstance(model, RemoteStream):
+        return BlockingRemoteStream(client, target, options, model)
+    return BlockingRemote(client, target, options, model)
 
 
-def outcome_of(waiter: Waiter, work: Callable[[], Awaitable[Any]]) -> Any:
+def outcome_of(waiter: ThreadWaiter, work: Callable[[], Awaitable[Any]]) -> Any:
     """Await ``work()`` in the node's loop. Whatever ends the waiting cancels it."""
-    errand = Errand(waiter, work)
+    call = LoopCall(waiter, work)
     try:
-        errand.start()
-        return errand.result()
+        call.start()
+        return call.result()
     finally:
-        errand.cancel()
+        call.cancel()
 
 
-def _take_first(calls: deque[Errand]) -> Any:
+def _take_first(calls: deque[LoopCall]) -> Any:
     result = calls[0].result()  # it stays listed meanwhile, so that Ctrl-C cancels it too
     calls.popleft()
     return result
@@ -349,26 +353,27 @@ def shorten(error: BaseException, *expected: type[BaseException]) -> None:
 # -- in the node's loop ------------------------------------------------------------------------------------------------
 
 
-async def among_others(network: AgentNetwork, work: Callable[..., Awaitable[R]], *args: Any) -> R:
-    """Await ``work(*args)``. A client that is alone looks for a node that has just started, and tells what to do."""
+async def with_peers(network: AgentNetwork, work: Callable[..., Awaitable[R]], *args: Any) -> R:
+    """Await ``work(*args)``. A client that is alone first dials local nodes, and explains a failure."""
     if network.config.client and network.is_alone:
-        await network._own.meet_neighbours()
+        await network._node_on_loop.peer_finder.meet_local_nodes()
     try:
         return await work(*args)
     except UnknownFunction as error:
         if network.config.client and network.is_alone:
-            raise nobody_there(network, str(error).partition(", nor any")[0]) from None
+            raise no_node_found(network, str(error).partition(", nor any")[0]) from None
         raise
 
 
-async def _in_line(network: AgentNetwork, remote: BaseRemote, payload: bytes) -> Any:
+async def _queued_call(network: AgentNetwork, remote: BaseRemote, payload: bytes) -> Any:
     """One call of a ``map``."""
     RESTARTS_TIMEOUT.set(True)
-    return await among_others(network, remote._collect, remote._to, payload, {})
+    return await with_peers(network, remote._collect, remote._to, payload, {})
 
 
-def nobody_there(network: AgentNetwork, what: str) -> UnknownFunction:
-    if why := network._joined.missing_ways.reason():
+def no_node_found(network: AgentNetwork, what: str) -> UnknownFunction:
+    """The error for a client that has found no other node, with the likely cause."""
+    if why := network._joined.one_way_diagnosis.reason():
         return UnknownFunction(f"{what}: {why}")
     reasons = [incident.reason for incident in network.past_incidents() if incident.kind in EXPLANATIONS]
     return UnknownFunction(

@@ -48,6 +48,8 @@ GREETING_S: Final = 3.0  # a node that is silent for so long hardly writes, and 
 
 
 class MadeBackup(Struct, frozen=True):
+    """The result of ``back_up_machine``."""
+
     nodes: list[str]
     running: list[str]
     files: int
@@ -61,7 +63,7 @@ class _Disturbed(Exception):
 
 
 def back_up_machine(home: Path, mesh: str, target: Path, timeout_s: float) -> MadeBackup:
-    """Write a new file, and read it again. It is whole, or it is not there. Blocks.
+    """Write a new file, and read it again. It is complete, or does not exist. Blocks.
 
     Raises ``JournalError``, ``KeystoreError``, ``UsageError``.
     """
@@ -71,9 +73,9 @@ def back_up_machine(home: Path, mesh: str, target: Path, timeout_s: float) -> Ma
     key = find_key(directory / AUDIT)
     _check_target(target, directory)
     try:
-        with _alone(directory), tempfile.TemporaryDirectory(prefix=COPY_PREFIX, dir=target.parent) as name:
+        with _backup_lock(directory), tempfile.TemporaryDirectory(prefix=COPY_PREFIX, dir=target.parent) as name:
             new = Path(name, "backup")
-            count = _write_patiently(keystore, directory, new, key, timeout_s)
+            count = _write_with_retries(keystore, directory, new, key, timeout_s)
             _verify(new, target, key)
             _publish(new, target)
             status = target.stat()
@@ -96,7 +98,7 @@ def _check_target(target: Path, directory: Path) -> None:
 
 
 @contextmanager
-def _alone(directory: Path) -> Iterator[None]:
+def _backup_lock(directory: Path) -> Iterator[None]:
     """Exclude other backups, whose copies would wait for ours, and remove what killed ones have left."""
     lock = FileLock(directory / "backup.lock")
     if not lock.try_acquire():
@@ -125,7 +127,9 @@ def _stored_files(directory: Path) -> list[Path]:
     return [path for path in below(directory, 1) if path.resolve() != key]
 
 
-def _write_patiently(keystore: Keystore, directory: Path, new: Path, key: StorageKey | None, timeout_s: float) -> int:
+def _write_with_retries(
+    keystore: Keystore, directory: Path, new: Path, key: StorageKey | None, timeout_s: float
+) -> int:
     for _ in range(ATTEMPTS - 1):
         with suppress(_Disturbed, NoFileService):
             return _write(keystore, directory, new, key, timeout_s)
@@ -136,7 +140,7 @@ def _write_patiently(keystore: Keystore, directory: Path, new: Path, key: Storag
 
 
 def _write(keystore: Keystore, directory: Path, new: Path, key: StorageKey | None, timeout_s: float) -> int:
-    """Returns the number of files."""
+    """Write the backup to ``new``. Returns the number of files."""
     restored_on = directory / "authority" / RESTORED_ON
     header = BackupHeader(
         mesh=directory.name,
@@ -176,7 +180,7 @@ def _add(writer: BackupWriter, directory: Path, path: Path, source: BinaryIO) ->
 
 
 def _other_files(keystore: Keystore, directory: Path) -> Iterator[tuple[Path, BinaryIO]]:
-    """Each is replaced as a whole, except for the audit log, which is read while nobody appends to it."""
+    """All files but the journals. They are replaced atomically, except for the audit log, which is locked."""
     audit = keystore.audit()
     logged = {}
     if audit.directory.is_dir():
@@ -200,7 +204,8 @@ def _copy_journals(
     for number, path in enumerate(journals):
         request = BeginCopy(path.name, os.fsencode(work.absolute()))
         asked = clients.get(path.parent)
-        if name := asked.ask(request, str, is_patient=True) if asked is not None else "":
+        name = asked.ask(request, str, waits_forever=True) if asked is not None else ""
+        if name:
             copies[path] = work / name if (work / name).exists() else path.with_name(name)
             continue
         unchanged[path] = _stamp(path)
@@ -250,7 +255,7 @@ def _stamp(path: Path) -> object:
 
 
 def _is_same(path: Path, copy: Path) -> bool:
-    """Times of files are too coarse to show each write."""
+    """Compare the contents, because modification times are too coarse to show each write."""
     try:
         return all(filecmp.cmp(*pair, shallow=False) for pair in _with_logs(path, copy) if pair[1].exists())
     except FileNotFoundError:
@@ -264,14 +269,14 @@ def _settle(copy: Path, path: Path) -> None:
             connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # no shared memory, which network disks lack
             (fault,) = connection.execute("PRAGMA quick_check(1)").fetchone()
             connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
-        trouble = "" if fault == b"ok" else fault.decode(errors="replace")
+        damage = "" if fault == b"ok" else fault.decode(errors="replace")
     except (sqlite3.Error, UnicodeDecodeError) as error:
         if not is_of_contents(error):
             raise JournalError(f"no backup was made ({error}): check that there is room for {copy}") from error
-        trouble = str(error)
-    if trouble or not copy.stat().st_size:
+        damage = str(error)
+    if damage or not copy.stat().st_size:
         raise JournalError(
-            f"no backup was made, because {path} is damaged ({trouble or 'it is empty'}): start or restart its node, "
+            f"no backup was made, because {path} is damaged ({damage or 'it is empty'}): start or restart its node, "
             "which sets the file aside, and try again"
         )
 

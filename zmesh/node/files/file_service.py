@@ -91,6 +91,8 @@ FileRequest = BeginCopy | FinishCopies | ReleaseCopies | ListLetters | ReplayLet
 
 
 class FileAnswer(Struct):
+    """The reply to any request."""
+
     value: Raw
     error: str = ""  # the name of a class of ``zmesh.errors``; then ``value`` is its text
 
@@ -117,7 +119,12 @@ def _framed(message: Struct) -> bytes:
 
 
 class FileService:
-    """Used on the event loop's thread. It does nothing on a node without a directory."""
+    """The server: answers the commands of this machine about the node's files. Used on the event loop's thread.
+
+    Each connection has a task, which handles one request at a time. The copies that a caller has begun belong to its
+    connection, so a caller that dies cannot leave the journals blocked. The service does nothing on a node without a
+    directory.
+    """
 
     def __init__(
         self,
@@ -198,8 +205,12 @@ class FileService:
             reader, writer = await asyncio.open_unix_connection(sock=connection)
             with closing(writer), suppress(OSError, EOFError):
                 writer.write(GREETING)
-                while (size := _LENGTH.unpack(await reader.readexactly(_LENGTH.size))[0]) <= MAX_REQUEST_BYTES:
-                    writer.write(_framed(await self._answer(await reader.readexactly(size), copies)))
+                while True:
+                    (size,) = _LENGTH.unpack(await reader.readexactly(_LENGTH.size))
+                    if size > MAX_REQUEST_BYTES:
+                        break
+                    answer = await self._answer(await reader.readexactly(size), copies)
+                    writer.write(_framed(answer))
                     await writer.drain()
         finally:
             del self._callers[connection]
@@ -239,16 +250,16 @@ class FileService:
                 return await self._durable.dead_letters()
             case ReplayLetters(letters, to):
                 count = await self._durable.replay(letters, to)
-                self._note(AuditEvent.DEAD_LETTERS_REPLAYED, count)
+                self._audit(AuditEvent.DEAD_LETTERS_REPLAYED, count)
                 return count, not isinstance(to, int) or self._registry.home_of(to) is not None
             case PurgeLetters():
                 count = await self._durable.purge(request.letters)
-                self._note(AuditEvent.DEAD_LETTERS_PURGED, count)
+                self._audit(AuditEvent.DEAD_LETTERS_PURGED, count)
                 return count
 
-    def _note(self, event: AuditEvent, count: int) -> None:
+    def _audit(self, event: AuditEvent, count: int) -> None:
         if count:
-            self._auditor.note(event, acting_user(), count=count, outcome="done", rule="the user of the node")
+            self._auditor.record(event, acting_user(), count=count, outcome="done", rule="the user of the node")
 
     async def _begin_copy(self, request: BeginCopy, copies: list[_OpenCopy]) -> str:
         journal = Journal.open_at(self._directory / request.name) if self._directory is not None else None
@@ -280,7 +291,7 @@ class _OpenCopy:
 
     def close(self) -> None:
         """Blocks until the journal's thread has let go of the copy, which must have been released."""
-        with suppress(JournalError):  # the caller was told, or is gone
+        with suppress(JournalError):  # the caller got the error, or is gone
             self.copy.wait_until_whole()
         self._target.close()
 
@@ -320,10 +331,10 @@ class FileClient:
         self.close()
         raise NoFileService(reason)
 
-    def ask(self, request: FileRequest, kind: type[T] | Any, *, is_patient: bool = False) -> T:
-        """The answer, as a ``kind``. With ``is_patient`` it may take any time."""
+    def ask(self, request: FileRequest, kind: type[T] | Any, *, waits_forever: bool = False) -> T:
+        """The answer, as a ``kind``. With ``waits_forever`` there is no timeout."""
         try:
-            self._connection.settimeout(None if is_patient else self._timeout_s)
+            self._connection.settimeout(None if waits_forever else self._timeout_s)
             self._connection.sendall(_framed(request))
             data = self._file.read(_LENGTH.unpack(self._file.read(_LENGTH.size))[0])
             answer = msgspec.msgpack.decode(data, type=FileAnswer)

@@ -34,9 +34,9 @@ from zmesh.state.strong.disk import ReplicaFileStorage
 from zmesh.state.strong.service import StrongService
 from zmesh.state.weak.tables import SHARDS_FILE, ShardChange, Shards
 
-LOOK_S: Final = 5.0  # between two looks for nodes that have ended, while a policy is in force
+SCAN_INTERVAL_S: Final = 5.0  # between two scans for nodes that have ended, while a policy is in force
 ANSWER_S: Final = 0.5  # between two checks whether other nodes have what is to be removed
-ANSWER_ROUNDS: Final = 5  # so many outlast the time between two digests of a copy
+ANSWER_ROUNDS: Final = 5  # so many take longer than the time between two digests of a replica
 STATUS_S: Final = 3.0  # for the leader of the strong store to answer
 # Programs that start wait while smaller files are cleaned. Larger ones could take longer than they wait.
 BRIEF_BYTES: Final = 32 * 1024 * 1024
@@ -139,17 +139,17 @@ def _clean_shard(shards: Shards, number: int, may_read: MayRead, elsewhere: Caus
     rows: dict[str, bytes | None] = {}
     removed: list[Dot] = []
     keys = set()
-    for place, blob in stored.items.items():
-        if may_read(key_of_row(place)):
+    for row_key, blob in stored.items.items():
+        if may_read(key_of_row(row_key)):
             continue
         items = decode_items(blob)
         staying = tuple(item for item in items if not elsewhere.covers(item.dot))
         if staying:
-            keys.add(key_of_row(place))
+            keys.add(key_of_row(row_key))
             left.dots.setdefault(number, []).extend(item.dot for item in staying)
         if len(staying) < len(items):
             removed += (item.dot for item in items if elsewhere.covers(item.dot))
-            rows[place] = encode_items(staying) if staying else None
+            rows[row_key] = encode_items(staying) if staying else None
     left.keys += len(keys)
     if rows:
         context, last_counter = decode_context(stored.context)
@@ -170,20 +170,25 @@ def _right_to_read(policy: Policy, machine: str, roles: tuple[str, ...]) -> MayR
 
 
 class StoppedNodeCleaner:
-    """Cleans the files of the stopped nodes beside this one. Used on the event loop's thread."""
+    """Cleans the files of the stopped nodes of this machine. Used on the event loop's thread.
+
+    When a policy takes away a machine's right to read some keys, their values must leave its disk, including the files
+    of nodes that may never start again. But such a file may have the only copy of a write. So a value is removed only
+    after a full replica has confirmed that it has the value. ``StoppedFiles`` does the work on a thread.
+    """
 
     def __init__(
         self,
         own: str,
         directory: Path,
-        shared: StateHost,
+        state_host: StateHost,
         access: AccessControl,
         roles_of: Callable[[str, bytes], tuple[str, ...]],
         incidents: IncidentLog,
     ) -> None:
         """``directory`` is this node's own."""
         self._own = own
-        self._shared = shared
+        self._state_host = state_host
         self._access = access
         self._roles_of = roles_of
         self._incidents = incidents
@@ -197,10 +202,10 @@ class StoppedNodeCleaner:
         self._elsewhere: dict[int, CausalContext] = {}  # by shard in question: the writes that other nodes have stored
         self._reported: dict[str, str] = {}
         access.on_policy.append(self._rights_changed.set)
-        shared.weak.on_full_replica_digest.append(self._note_digest)
+        state_host.weak.on_full_replica_digest.append(self._merge_digest)
 
-    async def keep(self) -> None:
-        """Look at the start, when the policy or a role changes, and every ``LOOK_S`` under a policy."""
+    async def run(self) -> None:
+        """Scan at the start, when the policy or a role changes, and every ``SCAN_INTERVAL_S`` under a policy."""
         while True:
             self._rights_changed.clear()
             self._rights = {}
@@ -209,16 +214,16 @@ class StoppedNodeCleaner:
             while not self._rights_changed.is_set():
                 policy = self._access.enforced
                 try:
-                    reasons = {} if policy is None else await self._review(policy)
+                    reasons = {} if policy is None else await self._scan(policy)
                 except KeystoreError as error:
                     reasons = {str(self._directory): f"the files of stopped nodes cannot be checked: {error}"}
                 if not self._rights_changed.is_set():
                     self._report(reasons)
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(None if policy is None else LOOK_S):
+                    async with asyncio.timeout(None if policy is None else SCAN_INTERVAL_S):
                         await self._rights_changed.wait()
 
-    async def _review(self, policy: Policy) -> dict[str, str]:
+    async def _scan(self, policy: Policy) -> dict[str, str]:
         """Returns the reasons of the problems, by source."""
         stopped = await in_thread(self._files.stopped, self._own)
         self._found = {node: found for node, found in self._found.items() if node in stopped}
@@ -250,7 +255,7 @@ class StoppedNodeCleaner:
         left = self._found.get(node) or await in_thread(self._files.clean, node, may_read, {})
         if left is None:
             return None
-        elsewhere = await self._ask_keepers(left.dots) if left.dots else {}
+        elsewhere = await self._query_full_replicas(left.dots) if left.dots else {}
         is_removed = left.has_strong and await self._is_out_of_group(node.name)
         is_stored = any(elsewhere[number].covers(dot) for number, dots in left.dots.items() for dot in dots)
         if (is_stored or is_removed) and not self._rights_changed.is_set():
@@ -259,24 +264,24 @@ class StoppedNodeCleaner:
             self._found[node] = left
         return left
 
-    async def _ask_keepers(self, dots: Mapping[int, list[Dot]]) -> dict[int, CausalContext]:
+    async def _query_full_replicas(self, dots: Mapping[int, list[Dot]]) -> dict[int, CausalContext]:
         """What nodes that may store everything have of these shards."""
         known = {number: self._elsewhere.setdefault(number, CausalContext()) for number in dots}
-        await self._shared.weak.query_full_replicas(dots)
+        await self._state_host.weak.query_full_replicas(dots)
         for _ in range(ANSWER_ROUNDS):
             if all(known[number].covers(dot) for number in dots for dot in dots[number]):
                 break
             await asyncio.sleep(ANSWER_S)
         return {number: context.copy() for number, context in known.items()}
 
-    def _note_digest(self, digest: Digest) -> None:
-        for told in digest.shards:
-            if told.shard in self._elsewhere:
-                self._elsewhere[told.shard].join(told.context)
+    def _merge_digest(self, digest: Digest) -> None:
+        for reported in digest.shards:
+            if reported.shard in self._elsewhere:
+                self._elsewhere[reported.shard].join(reported.context)
 
     async def _is_out_of_group(self, name: str) -> bool:
         """Whether a leader has committed a group without the node. Until then, its vote or its log may be needed."""
-        strong = self._shared.strong
+        strong = self._state_host.strong
         removed_at = None
         if not isinstance(strong, StrongService):
             return False  # an etcd does not have what the file has

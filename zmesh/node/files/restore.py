@@ -1,7 +1,8 @@
 """Restores a backup of a machine into a home directory that does not have its mesh.
 
-The result is an older disk. Journals of durable messages and of the strong store stay as they were, so that other nodes
-find the set-back by their epochs and histories. What no other machine knows is mended here, or told to the operator.
+The result is stale data. Journals of durable messages and of the strong store stay as they were, so that other nodes
+detect the rollback from what they remember of this one. What no other machine knows is repaired here, or reported to
+the operator.
 """
 
 from __future__ import annotations
@@ -42,10 +43,12 @@ from zmesh.state.backup import leap_if_alone, mark_restored
 from zmesh.state.weak.tables import SHARDS_FILE
 
 # Restored files are at least so old. By their age a node knows that it may have missed revocations, and asks first.
-LEAST_AGE_MS: Final = 3_600_000
+MIN_AGE_MS: Final = 3_600_000
 
 
 class RestoredMachine(Struct, frozen=True):
+    """The result of ``restore_machine``."""
+
     directory: str
     made_ms: int
     nodes: list[str]
@@ -58,7 +61,7 @@ class RestoredMachine(Struct, frozen=True):
 
 
 def restore_machine(source: Path, home: Path, mesh: str | None, key_path: Path | None) -> RestoredMachine:
-    """``mesh`` is the directory's name, if it is not to be the old one. Blocks.
+    """Unpack a backup into ``home``. ``mesh`` replaces the name of its directory. Blocks.
 
     Raises ``JournalError``, ``KeystoreError``, ``UsageError``, and then nothing has changed.
     """
@@ -136,14 +139,14 @@ def _restore(reader: BackupReader, source: Path, directory: Path, key: StorageKe
             with open(_create(new, entry), "wb") as file:
                 file.writelines(pieces)
                 file.flush()
-                changed_s = max(0, min(entry.changed_ms, now_ms() - LEAST_AGE_MS)) / 1000
+                changed_s = max(0, min(entry.changed_ms, now_ms() - MIN_AGE_MS)) / 1000
                 os.utime(file.fileno(), (changed_s, changed_s))
                 full_sync(file.fileno())
         if key is not None and _key_of_variable() is None:
             write_private(new / KEY, f"{key.secret.hex()}\n".encode())
         if not (new / "mesh.msgpack").is_file() or find_key(new / AUDIT) != key:
             raise reader.damaged("its files do not fit its header")
-        restored = _mend(new, directory, reader.header, source)
+        restored = _repair(new, directory, reader.header, source)
         for folder, _, _ in os.walk(new):
             sync_directory(Path(folder))
         write_private(directory.parent / JOINED_LAST, directory.name.encode())  # it counts once the mesh is there
@@ -162,7 +165,7 @@ def _create(directory: Path, entry: BackupEntry) -> int:
     return os.open(directory / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE)
 
 
-def _mend(new: Path, directory: Path, header: BackupHeader, source: Path) -> RestoredMachine:
+def _repair(new: Path, directory: Path, header: BackupHeader, source: Path) -> RestoredMachine:
     keystore = Keystore(new.parent, new.name)
     now = now_ms()
     is_shared = False
@@ -172,10 +175,11 @@ def _mend(new: Path, directory: Path, header: BackupHeader, source: Path) -> Res
                 connection.execute("BEGIN IMMEDIATE")
                 mark_restored(connection, SHARDS_FILE)
                 connection.execute("COMMIT")
-        is_shared |= files.strong.exists() and not leap_if_alone(files.strong, name)
+        if files.strong.exists() and not leap_if_alone(files.strong, name):
+            is_shared = True
     if keystore.has_authority():  # or its first node would be named after the new host, and not find its files
         write_private(new / "authority" / RESTORED_ON, header.machine.encode())
-    withdrawn = _close_ledger(new / "authority", now) if (new / "authority").is_dir() else 0
+    withdrawn = _expire_invitations(new / "authority", now) if (new / "authority").is_dir() else 0
     detail = f"entries after the backup are lost; {withdrawn} open invitations were withdrawn"
     event = AuditEvent.BACKUP_RESTORED
     note_at_once(new, [AuditEntry(at_ms=now, event=event, who=acting_user(), target=str(source), detail=detail)])
@@ -192,12 +196,13 @@ def _mend(new: Path, directory: Path, header: BackupHeader, source: Path) -> Res
     )
 
 
-def _close_ledger(directory: Path, now: int) -> int:
+def _expire_invitations(directory: Path, now: int) -> int:
     """End the open invitations, which may have been used or withdrawn since. Returns their number."""
     with AuthorityStore(directory).transaction(now) as records:
         records.next_serial = max(records.next_serial, now)  # above all serials that were used after the backup
         found = [each for each in records.invitations.values() if each.expires_ms >= now]
-        count = sum(not each.used_by or each.further > 0 for each in found)
+        count = len([each for each in found if not each.used_by or each.further > 0])
         for each in found:
-            each.expires_ms, each.secret = now - 1, os.urandom(len(each.secret))  # a clock that is set back opens none
+            each.expires_ms = now - 1
+            each.secret = os.urandom(len(each.secret))  # so that a clock that is set back does not reopen it
     return count

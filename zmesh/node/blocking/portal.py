@@ -1,7 +1,8 @@
-"""The way from any thread into a node's event loop, and back.
+"""Runs coroutines in a node's event loop on behalf of other threads.
 
-A thread queues an ``Errand``, and sleeps on the lock of its ``Waiter``. The loop is woken once for all errands that are
-queued by then. No code of the user's runs in the loop, except the coroutines of ``BlockingClient.run``.
+A thread queues a ``LoopCall`` at the ``LoopPortal``, and sleeps on the lock of its ``ThreadWaiter``. The loop is woken
+once for all calls that are queued by then. No user code runs in the loop, except the coroutines of
+``BlockingClient.run``.
 """
 
 from __future__ import annotations
@@ -22,20 +23,24 @@ from zmesh.messaging.protocol.frames import Progress
 from zmesh.node.network import AgentNetwork
 
 logger = logging.getLogger("zmesh.requests")
-LOOK_S: Final = 0.1  # between two looks of a waiting thread at what rings no bell, such as its own cancellation
+POLL_S: Final = 0.1  # between two checks for what does not wake a waiting thread, such as its own cancellation
 MAX_REPORTS: Final = 64  # that wait for ``on_progress``; beyond them, the oldest are dropped
 MAX_ITEMS: Final = 16  # of a stream, that wait for the reader's thread
 LEFT: Final = "the node has left the mesh before this call had its answer"
 
 
-class Bridge:
-    """Runs errands in the event loop of a network. Any thread may use it."""
+class LoopPortal:
+    """The entrance to the event loop of a network. Any thread may use it.
+
+    It is a queue of callbacks in front of ``call_soon_threadsafe``, which costs a system call each time. Many threads
+    that call at once share one wake-up.
+    """
 
     def __init__(self, network: AgentNetwork, loop: asyncio.AbstractEventLoop | None) -> None:
-        """Without ``loop``, errands wait in the queue."""
+        """Without ``loop``, calls wait in the queue."""
         self.network = network
         self.loop = loop
-        self.errands: dict[Errand, None] = {}  # those that run; used in the loop
+        self.calls: dict[LoopCall, None] = {}  # those that run; used in the loop
         self._queue: deque[Callable[[], object]] = deque()
         self._is_woken = False
         self._context = contextvars.Context()
@@ -43,18 +48,21 @@ class Bridge:
     def post(self, callback: Callable[[], object]) -> None:
         """Have the loop call this. It takes no lock, so a finalizer may use it."""
         self._queue.append(callback)
-        if not self._is_woken and (loop := self.loop) is not None:
+        if self._is_woken:
+            return
+        loop = self.loop
+        if loop is not None:
             try:
                 self._is_woken = True
                 loop.call_soon_threadsafe(self._take_queued, context=self._context)
-            except RuntimeError:  # the loop is closed, which ``failure`` tells
+            except RuntimeError:  # the loop is closed, which ``failure`` reports
                 self._queue.clear()
             except BaseException:  # Ctrl-C
                 self._is_woken = False
                 raise
 
     def failure(self) -> BaseException | None:
-        """The error for errands that will never end; None while they can."""
+        """The error for calls that will never end; None while they can."""
         return NotJoined(LEFT) if self.loop is not None and self.loop.is_closed() else None
 
     def _take_queued(self) -> None:
@@ -63,42 +71,43 @@ class Bridge:
             self._queue.popleft()()
 
 
-class Waiter:
-    """Where one thread waits for its errands, and hears of their progress meanwhile."""
+class ThreadWaiter:
+    """Where one thread waits for its calls, and receives their progress meanwhile."""
 
-    __slots__ = ("_bell", "_on_progress", "_reports", "bridge")
+    __slots__ = ("_on_progress", "_reports", "_wakeup", "portal")
 
-    def __init__(self, bridge: Bridge, on_progress: OnProgress | None = None) -> None:
-        self.bridge = bridge
+    def __init__(self, portal: LoopPortal, on_progress: OnProgress | None = None) -> None:
+        self.portal = portal
         self._on_progress = on_progress
         self._reports: deque[Progress] | None = None if on_progress is None else deque(maxlen=MAX_REPORTS)
-        self._bell = threading.Lock()
-        self._bell.acquire()
+        self._wakeup = threading.Lock()
+        self._wakeup.acquire()
 
-    def ring(self) -> None:
-        if self._bell.locked():  # only the loop releases it
-            self._bell.release()
+    def wake(self) -> None:
+        if self._wakeup.locked():  # only the loop releases it
+            self._wakeup.release()
 
     def report(self, progress: Progress) -> None:
         """The ``on_progress`` that the loop calls."""
         if self._reports is not None:
             self._reports.append(progress)
-            self.ring()
+            self.wake()
 
-    def wait(self, errand: Errand) -> None:
-        """Wait until the errand has an item, or has ended."""
-        while not (errand.is_done or errand.items):
-            if (failure := self.bridge.failure()) is not None and not errand.is_done:
+    def wait(self, call: LoopCall) -> None:
+        """Wait until the call has an item, or has ended."""
+        while not (call.is_done or call.items):
+            failure = self.portal.failure()
+            if failure is not None and not call.is_done:
                 raise failure
             if SERVED.get() is not None:
                 check_cancelled()
-            self._bell.acquire(timeout=LOOK_S)
+            self._wakeup.acquire(timeout=POLL_S)
             if self._reports:
-                self._tell(self._reports)
+                self._deliver_progress(self._reports)
         if self._reports:
-            self._tell(self._reports)
+            self._deliver_progress(self._reports)
 
-    def _tell(self, reports: deque[Progress]) -> None:
+    def _deliver_progress(self, reports: deque[Progress]) -> None:
         for _ in range(len(reports)):
             try:
                 self._on_progress(reports.popleft())  # type: ignore[misc]  # there are no reports without it
@@ -106,10 +115,10 @@ class Waiter:
                 logger.exception("on_progress raised; the request continues")
 
 
-class Errand:
+class LoopCall:
     """One coroutine that the loop runs for a thread, with that thread's context variables."""
 
-    def __init__(self, waiter: Waiter, work: Callable[[], Awaitable[Any]]) -> None:
+    def __init__(self, waiter: ThreadWaiter, work: Callable[[], Awaitable[Any]]) -> None:
         self._waiter = waiter
         self._work = work
         self._context = contextvars.copy_context()
@@ -120,13 +129,13 @@ class Errand:
         self.items: deque[Any] | tuple[()] = ()
 
     def start(self) -> None:
-        self._waiter.bridge.post(self._begin)
+        self._waiter.portal.post(self._begin)
 
     def result(self) -> Any:
         """Wait for the end. Raises the coroutine's error."""
         self._waiter.wait(self)
         if self._is_abandoned:
-            raise self._waiter.bridge.failure() or NotJoined(LEFT)
+            raise self._waiter.portal.failure() or NotJoined(LEFT)
         error = self._error
         self._error = None
         if error is None:
@@ -140,28 +149,28 @@ class Errand:
         """Cancel the coroutine, unless it has ended. This does not wait."""
         if not self.is_done:
             self._is_cancelled = True
-            self._waiter.bridge.post(self.stop)
+            self._waiter.portal.post(self.stop)
 
     def stop(self) -> asyncio.Task[None] | None:
         """``cancel``, in the loop. Returns the task."""
         self._is_cancelled = True
         if self._task is not None and not self._task.cancelling():
             self._task.cancel()
-            self._task.add_done_callback(lambda _: self.abandon())  # a task that has not begun ends without a word
+            self._task.add_done_callback(lambda _: self.abandon())  # a task that has not begun ends silently
         return self._task
 
     def abandon(self) -> None:
-        """End this errand because its node has, or its caller has gone."""
+        """End this call because its node has, or its caller has gone."""
         if not self.is_done:
             self._is_abandoned = True
             self._end()
 
     def _begin(self) -> None:
-        bridge = self._waiter.bridge
-        if self._is_cancelled or bridge.failure() is not None:
+        portal = self._waiter.portal
+        if self._is_cancelled or portal.failure() is not None:
             self.abandon()
         else:
-            bridge.errands[self] = None
+            portal.calls[self] = None
             self._task = asyncio.get_running_loop().create_task(self._run(), context=self._context)
 
     async def _run(self) -> None:
@@ -174,19 +183,19 @@ class Errand:
         self._end()
 
     def _end(self) -> None:
-        self._waiter.bridge.errands.pop(self, None)
+        self._waiter.portal.calls.pop(self, None)
         self._task = None
         self.is_done = True
-        self._waiter.ring()
+        self._waiter.wake()
 
 
-class StreamErrand(Errand):
-    """An errand that hands over the items of an async generator, a few ahead of the thread that reads them."""
+class LoopStream(LoopCall):
+    """A call that delivers the items of an async generator, a few ahead of the thread that reads them."""
 
     items: deque[Any]
 
     def __init__(
-        self, waiter: Waiter, source: AsyncGenerator[Any], around: Callable[..., Awaitable[None]], ahead: int
+        self, waiter: ThreadWaiter, source: AsyncGenerator[Any], around: Callable[..., Awaitable[None]], ahead: int
     ) -> None:
         """``around(read)`` awaits ``read()``, which reads the whole source."""
         super().__init__(waiter, lambda: around(self._pump))
@@ -198,7 +207,7 @@ class StreamErrand(Errand):
     def has_item(self) -> bool:
         """Wait for an item in ``items``. Returns False at the end of the stream, and raises its error."""
         if not self.items and self._room is not None:
-            self._waiter.bridge.post(self._resume)
+            self._waiter.portal.post(self._resume)
         self._waiter.wait(self)
         if not self.items:
             self.result()
@@ -213,9 +222,9 @@ class StreamErrand(Errand):
         async with contextlib.aclosing(self._source) as source:
             async for item in source:
                 items.append(item)
-                self._waiter.ring()
+                self._waiter.wake()
                 if len(items) >= self._limit:
                     self._room = asyncio.get_running_loop().create_future()
-                    if items:  # otherwise the reader has looked for ``_room`` already
+                    if items:  # otherwise the reader has checked ``_room`` already
                         await self._room
                     self._room = None

@@ -1,0 +1,86 @@
+"""``RefusalCounter``: counts the requests that a node's frontends refuse, and rate-limits their audit entries."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final, NamedTuple
+
+from zmesh.security.auditing.log import MAX_TEXT
+
+BURST_ENTRIES: Final = 20  # entries that may be written at once
+ENTRY_INTERVAL_S: Final = 60.0  # after which one more may be written: some 1,400 a day, of the log's 200,000
+MAX_WAITING: Final = 20  # different refusals that wait for the rate limit; further ones are counted together
+MAX_NAMED: Final = 1000  # tokens with a rate limit of their own; further ones share the strangers'
+MAX_KINDS: Final = 100  # pairs of a frontend and a cause
+OTHERS: Final = "others"
+TOO_MANY: Final = "too many different refusals to name"
+
+
+class FrontendRefusal(NamedTuple):
+    """Equal refusals, which become one entry."""
+
+    who: str
+    what: str
+    rule: str
+    frontend: str
+
+
+class _EntryBucket:
+    """A token bucket of audit entries, and the refusals that wait for one."""
+
+    def __init__(self, who: str, now: float) -> None:
+        self._overflow = FrontendRefusal(who, "", TOO_MANY, "")
+        self._waiting: Counter[FrontendRefusal] = Counter()
+        self._left = float(BURST_ENTRIES)
+        self._at = now
+
+    def add(self, refusal: FrontendRefusal) -> None:
+        has_room = refusal in self._waiting or len(self._waiting) < MAX_WAITING
+        self._waiting[refusal if has_room else self._overflow] += 1
+
+    def take(self, now: float, *, is_last: bool) -> list[tuple[FrontendRefusal, int]]:
+        self._left = min(BURST_ENTRIES, self._left + (now - self._at) / ENTRY_INTERVAL_S)
+        self._at = now
+        oldest = list(self._waiting)
+        if not is_last:
+            oldest = oldest[: max(0, int(self._left))]
+        self._left -= len(oldest)
+        return [(refusal, self._waiting.pop(refusal)) for refusal in oldest]
+
+    @property
+    def is_unused(self) -> bool:
+        return not self._waiting and self._left >= BURST_ENTRIES
+
+
+class RefusalCounter:
+    """Counts refusals, and releases them for the audit log at a limited rate.
+
+    Anyone can cause refusals, so unlimited entries would let a stranger flush the log. Each authenticated client has
+    its own rate limit, and all strangers share one. Refusals beyond the limit are not dropped: equal ones are merged,
+    and written later with their count.
+    """
+
+    def __init__(self) -> None:
+        self.counts: Counter[tuple[str, str]] = Counter()  # by frontend and cause
+        self._buckets: dict[str, _EntryBucket] = {}
+
+    def add(self, refusal: FrontendRefusal, cause: str, now: float) -> None:
+        """Count a refusal. It is logged only if it has a ``who``."""
+        kind = refusal.frontend, cause
+        if kind not in self.counts and len(self.counts) >= MAX_KINDS:
+            kind = OTHERS, OTHERS
+        self.counts[kind] += 1
+        who = refusal.who
+        if not who:
+            return
+        if who not in self._buckets and not (who.startswith("token ") and len(self._buckets) < MAX_NAMED):
+            who = OTHERS
+        if who not in self._buckets:
+            self._buckets[who] = _EntryBucket(who, now)
+        self._buckets[who].add(refusal._replace(what=refusal.what[: MAX_TEXT + 1]))
+
+    def take(self, now: float, *, is_last: bool = False) -> list[tuple[FrontendRefusal, int]]:
+        """The refusals that may be written now, with their numbers. With ``is_last``, all of them."""
+        found = [each for bucket in self._buckets.values() for each in bucket.take(now, is_last=is_last)]
+        self._buckets = {who: bucket for who, bucket in self._buckets.items() if not bucket.is_unused}
+        return found

@@ -1,0 +1,175 @@
+"""``Administrator``: a node's use of the mesh's certificate authority, to invite, revoke and apply policies."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from zmesh.base.process.tasks import Tasks
+from zmesh.base.process.threads import in_thread
+from zmesh.base.public import exported_from
+from zmesh.base.records import AuthorityPart
+from zmesh.errors import KeystoreError
+from zmesh.messaging.context import NodeContext
+from zmesh.messaging.validation import check_seconds
+from zmesh.node.admin.inventory import MeshInventory
+from zmesh.node.admin.policy import MeshPolicy
+from zmesh.node.admin.propagation import PropagationCheck
+from zmesh.node.environment import CertificateIssuer, ControlPlaneApi, NodeHome
+from zmesh.node.own_record import OwnRecord
+from zmesh.registry.initial_sync import InitialSync
+from zmesh.registry.registry import Registry
+from zmesh.security import PolicyStatus
+from zmesh.security.ca.administration import Administration, Outcome, UnknownNode, holders
+from zmesh.security.ca.inventory import named_roles, role_warnings
+from zmesh.security.policy.signed import PolicyOrder
+
+logger = logging.getLogger("zmesh")
+
+MAX_INVITATION_ADDRESSES: Final = 16
+
+# Signs and stores one decision. It gets the certificates of the members that are up, by name, and the Unix time in ms.
+Decide = Callable[[Administration, Mapping[str, bytes], int], Outcome]
+
+
+@exported_from("zmesh")
+class AuthorityMember(msgspec.Struct, frozen=True, kw_only=True):
+    """A node that can admit machines, renew their certificates, and remove them from the mesh."""
+
+    node_id: str  # its name
+    is_founding: bool  # it has the founding key, which grants and withdraws the shares of the others
+    is_there: bool  # it is running, and this node receives its heartbeats
+
+
+class Administrator:
+    """Carries out the administrative methods of ``AgentNetwork``. Used on the event loop's thread.
+
+    A decision, such as a revocation or a new policy, takes three steps. This machine signs it with its part of the
+    authority, and stores it, on a thread. The control plane then gossips it to the mesh. Finally the call waits until
+    the other nodes confirm that they have it, so that the result can name those that do not.
+    """
+
+    def __init__(
+        self,
+        *,
+        home: NodeHome,
+        control: ControlPlaneApi,
+        runtime: NodeContext,
+        registry: Registry,
+        initial_sync: InitialSync,
+        own_record: OwnRecord,
+        inventory: MeshInventory,
+        policy: MeshPolicy,
+        propagation: PropagationCheck,
+        tasks: Tasks,
+    ) -> None:
+        self._home = home
+        self._control = control
+        self._runtime = runtime
+        self._registry = registry
+        self._initial_sync = initial_sync
+        self._own_record = own_record
+        self._inventory = inventory
+        self._policy = policy
+        self._propagation = propagation
+        self._tasks = tasks
+
+    def invite(
+        self, valid_s: float = 3600.0, free_name: str | None = None, roles: Sequence[str] = (), machines: int = 1
+    ) -> str:
+        """See ``AgentNetwork.invite``."""
+        check_seconds(valid_s=valid_s or 0.0)
+        addresses = self._own_record.addresses()[:MAX_INVITATION_ADDRESSES]
+        join_string = self._home.authority().create_invitation(
+            self._runtime.wall_ms(),
+            int(valid_s * 1000),
+            addresses,
+            free_name=free_name,
+            roles=roles,
+            machines=machines,
+        )
+        if roles:
+            self._tasks.spawn(self._warn_of_roles(tuple(roles)))
+        return join_string
+
+    async def _warn_of_roles(self, roles: Sequence[str]) -> None:
+        with suppress(KeystoreError):
+            for warning in await in_thread(lambda: role_warnings(roles, named_roles(self._home.open_rulings()))):
+                logger.warning("%s", warning)
+
+    # -- decisions -----------------------------------------------------------------------------------------------------
+
+    async def administer(self, decide: Decide, timeout_s: float) -> Outcome:
+        """Sign a decision, announce it to the mesh, and find out which machines have it."""
+        check_seconds(timeout_s=timeout_s)
+        try:
+            outcome = await self._sign(decide)
+        except UnknownNode:  # another machine with a part of the authority may know the node
+            await self._initial_sync.wait_until_complete()
+            await self._inventory.listing(timeout_s)
+            outcome = await self._sign(decide)
+        self._control.refresh_rulings()
+        await self._initial_sync.wait_until_complete()
+        reach = await self._propagation.wait(timeout_s, concerns=outcome.concerns, ignored=outcome.ignored())
+        return replace(outcome, reach=reach)
+
+    async def _sign(self, decide: Decide) -> Outcome:
+        certificates = {record.node_id: record.certificate for record in self._registry.records_up()}
+
+        def sign() -> Outcome:
+            return decide(self._home.administration(), certificates, self._runtime.wall_ms())
+
+        return await in_thread(sign)
+
+    async def apply_policy(self, text: bytes, *, is_observed: bool, timeout_s: float) -> PolicyStatus:
+        """See ``AgentNetwork.apply_policy``."""
+        present = self._registry.names()
+
+        def sign() -> PolicyOrder:
+            now_ms = self._runtime.wall_ms()
+            return self._home.administration().put_policy(text, present, now_ms, is_observed=is_observed)
+
+        order = await in_thread(sign)
+        self._control.refresh_rulings()
+        status, reach = await asyncio.gather(
+            self._policy.wait_until_everywhere(order.number, timeout_s), self._propagation.wait(timeout_s)
+        )
+        # A node can have a policy, and fail to read it.
+        reach = reach.without(status.missing, "refused", "has not put it in force: 'zmesh doctor' says why")
+        warnings = await self._inventory.warnings() if text else ()
+        return replace(status, reach=reach, warnings=warnings)
+
+    # -- who has a part of the authority -------------------------------------------------------------------------------
+
+    def authority_members(self) -> list[AuthorityMember]:
+        """See ``AgentNetwork.authority``."""
+        up = {record.node_id: record.authority for record in self._registry.records_up()}
+        announced = {name: part for name, part in up.items() if part}
+        members = [
+            AuthorityMember(node_id=name, is_founding=part is AuthorityPart.FOUNDING, is_there=True)
+            for name, part in sorted(announced.items())
+        ]
+        for ruling in holders(self._home.open_rulings()):
+            if ruling.name not in announced:
+                is_up = ruling.name in up  # a running node takes some seconds to announce its new share
+                members.append(AuthorityMember(node_id=ruling.name, is_founding=not ruling.certificate, is_there=is_up))
+        return members
+
+    def issuers(self) -> list[CertificateIssuer]:
+        """The other nodes that can certify this machine and whose addresses are known."""
+        issuers = []
+        for record in self._registry.records_up():
+            address = self._registry.address_of(record.node_id) if record.authority else None
+            if not address:
+                continue
+            is_direct = self._registry.table.direct_address_of(record.node_id)
+            port_forwards = None if is_direct else partial(self._control.port_forwards, record)
+            issuers.append(CertificateIssuer(address, record.authority is AuthorityPart.FOUNDING, port_forwards))
+        return issuers

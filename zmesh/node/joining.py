@@ -1,0 +1,134 @@
+"""``Joiner``: the wait in ``join_network`` for the first other node, and the diagnosis if none is found."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from zmesh.base.config import NetworkConfig, parse_peer_address
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.model import NodeStatus
+from zmesh.errors import InvitationError, RequestTimeout
+from zmesh.messaging.context import NodeContext
+from zmesh.node.admin.pairing import NearbyMesh, Pairing, how_to_join
+from zmesh.node.environment import ControlPlaneApi, NodeHome
+from zmesh.node.peer_finder import PeerFinder
+from zmesh.registry.registry import Registry
+
+JOIN_TIMEOUT_S: Final = 3.0  # how long join_network waits for a seed address; discovery continues after it
+PROOFS_OF_ANSWER: Final = (  # incidents that prove that a node answered
+    IncidentKind.NOT_DIALLED,
+    IncidentKind.REFUSED_BY_PEER,
+    IncidentKind.REFUSED_CERTIFICATE,
+    IncidentKind.FOREIGN_MESH,
+    IncidentKind.MALFORMED_FRAME,
+    IncidentKind.DUPLICATE_NAME,
+    IncidentKind.SUPERSEDED,
+)
+
+
+class Joiner:
+    """Decides when ``join_network`` returns. Used on the event loop's thread.
+
+    A node that has started is fully working, even alone, and ``PeerFinder`` keeps searching in the background. But a
+    user who has given an address expects to be connected when the call returns. So the call waits a few seconds, with
+    three possible outcomes: a member answers; a node of another mesh answers, which is an error that explains how to
+    join that mesh; or nobody answers, which is only reported, since the other node may start later.
+    """
+
+    def __init__(
+        self,
+        config: NetworkConfig,
+        home: NodeHome,
+        control: ControlPlaneApi,
+        runtime: NodeContext,
+        registry: Registry,
+        peer_finder: PeerFinder,
+        pairing: Pairing,
+    ) -> None:
+        self._config = config
+        self._home = home
+        self._control = control
+        self._incidents = runtime.incidents
+        self._registry = registry
+        self._peer_finder = peer_finder
+        self._pairing = pairing
+        self._timeout_s = runtime.with_min_wait(JOIN_TIMEOUT_S)
+
+    async def wait_until_found(self, addresses: Sequence[str], *, allow_other_mesh: bool) -> None:
+        """Wait up to ``JOIN_TIMEOUT_S`` until a node answers at a seed address, and then until it is listed.
+
+        Raises ``InvitationError`` if another mesh answers there and no node of this mesh has been found. With
+        ``allow_other_mesh``, that is only reported.
+        """
+        seeds = tuple(dict.fromkeys((*addresses, *self._peer_finder.seed_addresses())))
+        if not seeds:
+            await self._wait_for_discovered_node()
+            return
+        found = asyncio.create_task(self._wait_for_seed())
+        refused = asyncio.create_task(self._pairing.refused_everywhere(seeds))
+        try:
+            await asyncio.wait((found, refused), return_when=asyncio.FIRST_COMPLETED)
+            # A member of a mesh of several machines may have an outdated address in its settings: it waits for the
+            # others.
+            if (refused.done() or self._home.is_alone()) and self._registry.is_alone:
+                await self._check_other_mesh(seeds, allow_other_mesh=allow_other_mesh)
+            if not (refused.done() and allow_other_mesh):
+                await found
+        except RequestTimeout:
+            self._report_no_answer(seeds)
+        finally:
+            refused.cancel()
+            found.cancel()
+            await asyncio.gather(found, refused, return_exceptions=True)
+
+    async def other_mesh_at(self, address: str) -> NearbyMesh | None:
+        """See ``AgentNetwork.other_mesh_at``."""
+        host_and_port = parse_peer_address(address)
+        if any(host_and_port == (node.address, node.port) for node in self._registry.nodes(NodeStatus.ACTIVE)):
+            return None
+        self._control.dial([host_and_port], persistent=False)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._timeout_s):
+                await self._pairing.refused_everywhere([address])
+        found = await self._pairing.other_mesh_at([address])
+        return None if found is None else found[1]
+
+    async def _wait_for_seed(self) -> None:
+        """Raises ``RequestTimeout``."""
+        try:
+            await self._registry.wait_for_nodes(2, self._timeout_s)
+        except RequestTimeout:
+            if not self._control.awaited():
+                raise
+            await self._peer_finder.initial_sync.wait()  # over a slow link, a handshake takes several seconds
+            await self._registry.wait_for_nodes(2, 0.0)
+
+    async def _wait_for_discovered_node(self) -> None:
+        """Give the nodes listed by a catalog or the DNS a moment to answer."""
+        if not self._config.discover:
+            return
+        with suppress(TimeoutError, RequestTimeout):
+            async with asyncio.timeout(self._timeout_s):
+                if await self._peer_finder.wait_for_listing():
+                    await self._registry.wait_for_nodes(2, self._timeout_s)
+
+    async def _check_other_mesh(self, seeds: Sequence[str], *, allow_other_mesh: bool) -> None:
+        found = await self._pairing.other_mesh_at(seeds)
+        if found is None:
+            return
+        address, mesh = found
+        if not allow_other_mesh:
+            raise InvitationError(how_to_join(address, mesh, by_program=True))
+        if not mesh.door:  # if its pairing port is open, this node asks there to be admitted, and shows a code
+            reason = how_to_join(address, mesh, by_program=False)
+            self._incidents.report(IncidentKind.OTHER_MESH, source=address, reason=reason, always=True)
+
+    def _report_no_answer(self, seeds: Sequence[str]) -> None:
+        if self._control.statistics().incidents.keys() & PROOFS_OF_ANSWER:
+            return  # a node answered, but refused or cannot dial back, and another incident says so
+        addresses = ", ".join(seeds)
+        reason = f"no node has answered at {addresses} within {self._timeout_s:g} s; this node keeps trying"
+        self._incidents.report(IncidentKind.NOBODY_ANSWERED, source=addresses, reason=reason, always=True)

@@ -1,0 +1,165 @@
+"""``OwnRecord``: what a node announces about itself, to the mesh and to the other programs of its machine."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Unpack
+
+from msgspec.structs import replace
+
+from zmesh.base.config import NetworkConfig
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.records import AgentRecord, NodeRecord, RecordChanges, StrongPart, VoterPreference
+from zmesh.errors import KeystoreError
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.node.admin.auditor import Auditor
+from zmesh.node.admin.one_way import OneWayDiagnosis
+from zmesh.node.environment import NodeHome, OpenEnvironment
+from zmesh.registry.control_events import RelaysNotice
+from zmesh.registry.discovery.addresses import is_loopback
+from zmesh.registry.registry import Registry
+from zmesh.transport.interfaces import endpoint_of
+
+
+class OwnRecord:
+    """Holds this node's ``NodeRecord``, and publishes every change of it. Used on the event loop's thread.
+
+    A node describes itself in one immutable record: its addresses, its agents, its certificate, whether it is in
+    maintenance. Each change creates a new version, which goes to the control plane for the other nodes, to this node's
+    own registry, and to the audit log. The addresses are also written to a file in the node's home, where the other
+    programs of the machine find them without discovery.
+    """
+
+    def __init__(
+        self,
+        record: NodeRecord,
+        *,
+        config: NetworkConfig,
+        home: NodeHome,
+        environment: OpenEnvironment,
+        plane: DataPlane,
+        registry: Registry,
+        auditor: Auditor,
+        one_way_diagnosis: OneWayDiagnosis,
+        agent_records: Callable[[], tuple[AgentRecord, ...]],
+    ) -> None:
+        """``agent_records`` returns the agents that are registered on this node now."""
+        self.current = record
+        self._config = config
+        self._home = home
+        self._environment = environment
+        self._plane = plane
+        self._registry = registry
+        self._auditor = auditor
+        self._one_way_diagnosis = one_way_diagnosis
+        self._agent_records = agent_records
+
+    def register(self, strong: StrongPart) -> None:
+        """Complete the first version of the record, and add this node to its own registry."""
+        record = self.current.changed(
+            strong=strong,
+            voter_preference=_voter_preference_of(
+                self._config, is_worker=self.current.voter_preference == VoterPreference.WORKER
+            ),
+            voter_count=self._config.voter_count or 0,
+        )
+        self.current = replace(record, supports_rulings=True, max_unicast_bytes=self._config.max_message_bytes)
+        host = self.current.hosts[0] if self.current.hosts else ""
+        self._registry.table.add_self(self.current, host, self._home.identity.fingerprint)
+
+    # -- changes -------------------------------------------------------------------------------------------------------
+
+    def change(self, **changes: Unpack[RecordChanges]) -> None:
+        """Change fields of the record, and announce the new version."""
+        changes.setdefault("agents", self._agent_records())  # a change of the agents may be waiting to be announced
+        self._environment.control.update_record(**changes)
+        self._plane.runtime.timers.wake()
+        before = self.current
+        self.current = before.changed(**changes)
+        self._auditor.own_record_changed(before, self.current)
+        self._registry.table.update_self(self.current)
+
+    def set_agents(self, agents: tuple[AgentRecord, ...]) -> None:
+        self.change(agents=agents)
+
+    def set_publishing(self) -> None:
+        self.change(publishes=True)
+
+    def set_maintenance(self, is_on: bool) -> None:
+        self.change(maintenance=is_on)
+
+    def set_hosts(self, hosts: tuple[str, ...], more: tuple[tuple[str, int], ...]) -> None:
+        self.change(hosts=hosts, more_addresses=more)
+        with suppress(KeystoreError):  # the disk is full, which is reported
+            self.write_address_file()
+
+    def apply_relays(self, notice: RelaysNotice) -> None:
+        """Adopt the relays that the control plane has chosen. It has announced them to the mesh already."""
+        self.current = self.current.changed(via=notice.via)
+        self._registry.table.update_self(self.current)
+        with suppress(KeystoreError):  # only ``zmesh invite`` reads them there, for a warning
+            self.write_address_file()
+
+    def bump_incarnation(self, above: int) -> bool:
+        """Take an incarnation above the one that the mesh remembers. Returns whether the incarnation has changed."""
+        if above < self.current.incarnation:
+            return False
+        self._store_incarnation(above)
+        if self._home.incarnation == self.current.incarnation:
+            return False
+        self._plane.set_incarnation(self._home.incarnation)
+        self.change(incarnation=self._home.incarnation)
+        return True
+
+    def _store_incarnation(self, above: int) -> None:
+        """If the new number cannot be stored, ``NodeHome.incarnation`` stays as it was."""
+        incidents = self._plane.runtime.incidents
+        before = self._home.incarnation
+        name = self._home.identity.node_id
+        try:
+            incarnation = self._home.bump_incarnation(above)
+        except KeystoreError as error:
+            reason = f"the mesh remembers a later start of {name}, and a later number could not be stored: {error}"
+            incidents.report(IncidentKind.RENUMBERING_FAILED, source=name, reason=reason, always=True)
+            return
+        reason = (
+            f"the mesh remembers a later start of {name} than this one: was the clock set back, or the key directory "
+            f"restored? It continues as start {incarnation} instead of {before}; look at the clock"
+        )
+        incidents.report(IncidentKind.RENUMBERED, source=name, reason=reason, always=True)
+
+    # -- addresses -----------------------------------------------------------------------------------------------------
+
+    def addresses(self) -> tuple[str, ...]:
+        """The addresses that other machines can connect to, as "tcp://HOST:PORT", best first."""
+        record = self.current
+        hosts = [host for host in record.hosts if not is_loopback(host)] or record.hosts
+        direct = [endpoint_of(host, record.introduction_port) for host in hosts]
+        mapped = [endpoint_of(host, port) for host, port in record.more_addresses if not is_loopback(host)]
+        return (*direct, *mapped)
+
+    def relays(self) -> tuple[str, ...]:
+        """The members that forward connections to this node."""
+        return tuple(via.relay for via in self.current.via)
+
+    def write_address_file(self) -> None:
+        """Store this node's addresses for the other programs of the machine. Raises ``KeystoreError``."""
+        addresses = list(self.addresses())
+        host, port = self._environment.local_address
+        # Local programs may not reach an advertised address, so the listening address is added. But a node that listens
+        # at one address and announces another may be meant to be reached only through a proxy.
+        if self.current.more_addresses or (self._config.advertise and host == "127.0.0.1"):
+            addresses.append(endpoint_of(host, port))
+        self._home.announce(tuple(dict.fromkeys(addresses)), self.relays(), self._one_way_diagnosis.own_reason())
+
+
+def _voter_preference_of(config: NetworkConfig, *, is_worker: bool) -> VoterPreference:
+    """How suitable the node is as a voter of the strong store."""
+    if config.client or config.voter is False:
+        return VoterPreference.NO_VOTE
+    if config.voter:
+        return VoterPreference.STAYS
+    if is_worker:
+        return VoterPreference.WORKER
+    return VoterPreference.UNNAMED if config.node_id is None else VoterPreference.NAMED

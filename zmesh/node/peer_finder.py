@@ -1,0 +1,147 @@
+"""``PeerFinder``: the sources from which a node gets the addresses of other nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Final
+
+from zmesh.base.config import NetworkConfig, parse_peer_address
+from zmesh.errors import KeystoreError, RequestTimeout
+from zmesh.messaging.context import NodeContext
+from zmesh.node.admin.one_way import OneWayDiagnosis
+from zmesh.node.environment import DiscoveryService, NodeHome, OpenEnvironment
+from zmesh.node.own_record import OwnRecord
+from zmesh.node.peer_cache import PeerCache
+from zmesh.registry.discovery.addresses import Announcement
+from zmesh.registry.initial_sync import InitialSync
+from zmesh.registry.registry import Registry
+
+MAX_LOCAL_NODES: Final = 8  # on this machine, dialled at the start. One is enough, but some may be shutting down
+LOCAL_NODE_TIMEOUT_S: Final = 1.0  # for a node of this machine to answer
+
+
+class PeerFinder:
+    """Finds other nodes, and has the control plane dial them. Used on the event loop's thread.
+
+    A node needs to reach only one member, which then names all others. There are four sources of addresses: the *seed
+    addresses* from the user or a join string; discovery by mDNS, DNS or a catalog; the *local nodes*, which run on this
+    machine and list themselves in the key directory; and the ``PeerCache`` with the members of the previous run.
+
+    These sources also determine how many nodes should answer soon after the start, which ``initial_sync`` waits for.
+    """
+
+    def __init__(
+        self,
+        config: NetworkConfig,
+        home: NodeHome,
+        environment: OpenEnvironment,
+        runtime: NodeContext,
+        registry: Registry,
+        own_record: OwnRecord,
+        one_way_diagnosis: OneWayDiagnosis,
+    ) -> None:
+        self.join_addresses: Sequence[str] = ()  # those that were passed to ``join_network``
+        self._config = config
+        self._home = home
+        self._environment = environment
+        self._control = environment.control
+        self._runtime = runtime
+        self._registry = registry
+        self._own_record = own_record
+        self._one_way_diagnosis = one_way_diagnosis
+        self._discovery: DiscoveryService | None = None
+        self._peer_cache: PeerCache | None = None
+        self.initial_sync = InitialSync(
+            registry, self._count_expected, self._control.awaited, runtime.clock, runtime.least_wait_s
+        )
+
+    async def start(self, on_other_mesh: Callable[[Announcement], None]) -> None:
+        """Start to use all sources. ``on_other_mesh`` is called for each discovered node of another mesh."""
+        self._discovery = self._environment.new_discovery(
+            self._own_record.current,
+            self.seed_addresses(),
+            self._own_record.set_hosts,
+            self._runtime.incidents,
+            on_other_mesh,
+        )
+        await self._discovery.start()
+        self._dial_local_nodes()
+        self._peer_cache = PeerCache(
+            self._home,
+            self._registry,
+            node_id=self._runtime.node_id,
+            dial=self._control.dial,
+            dial_local_nodes=self._dial_local_nodes,
+            incidents=self._runtime.incidents,
+            awaited=self._connecting_peers,
+            has_bootstrap=bool(self.seed_addresses()),
+            wakeup=self._runtime.timers.wake_event(),
+        )
+        self._peer_cache.start()
+
+    async def stop_peer_cache(self) -> None:
+        if self._peer_cache is not None:
+            await self._peer_cache.stop()
+
+    async def stop_discovery(self) -> None:
+        if self._discovery is not None:
+            await self._discovery.stop()
+
+    def seed_addresses(self) -> tuple[str, ...]:
+        """The addresses of other nodes that the user or a join string has given."""
+        return tuple(dict.fromkeys((*self.join_addresses, *self._config.bootstrap, *self._home.addresses)))
+
+    def _count_expected(self) -> tuple[int, bool]:
+        """How many nodes should answer soon, and whether they run on this machine.
+
+        These are the other nodes of this machine. If there are none, one node is expected if a remote address is known,
+        or if the mesh has other machines and discovery is on.
+        """
+        local_nodes = [node for node in self._home.local_nodes() if node.node_id != self._runtime.node_id]
+        if local_nodes:
+            return min(len(local_nodes), MAX_LOCAL_NODES), True
+        return (1 if self._expects_remote_node() else 0), False
+
+    def _expects_remote_node(self) -> bool:
+        if self.seed_addresses():
+            return True
+        try:
+            if self._home.is_alone():
+                return False
+            return bool(self._config.mdns or self._config.discover or self._home.remembered())
+        except KeystoreError:
+            return False  # no addresses are remembered; this was reported at the start
+
+    def _connecting_peers(self) -> set[str]:
+        """The peers that were found, but are not listed yet."""
+        return self._control.awaited() | self._one_way_diagnosis.peers()
+
+    # -- discovery -----------------------------------------------------------------------------------------------------
+
+    def discovery_states(self) -> dict[str, str]:
+        """The status of each discovery method, as text for users."""
+        return self._discovery.states() if self._discovery is not None else {}
+
+    async def wait_for_listing(self) -> bool:
+        """Wait for the first answers of the catalogs and the DNS. Returns whether they list other nodes."""
+        return self._discovery is not None and await self._discovery.wait_for_listing()
+
+    async def update_pairing_port(self, port: int) -> None:
+        """Announce the port at which machines can ask to join the mesh; 0 for none."""
+        if self._discovery is not None:
+            await self._discovery.update_pairing_port(port)
+
+    # -- nodes on this machine -----------------------------------------------------------------------------------------
+
+    async def meet_local_nodes(self) -> None:
+        """For a node that is alone: connect to a local node that has started since ``PeerCache`` last checked."""
+        if self.initial_sync.are_met() and self._home.local_nodes():
+            self._dial_local_nodes()
+            with suppress(RequestTimeout):
+                await self._registry.wait_for_others(self._runtime.with_min_wait(LOCAL_NODE_TIMEOUT_S))
+
+    def _dial_local_nodes(self) -> None:
+        others = [node for node in self._home.local_nodes() if node.node_id != self._runtime.node_id]
+        for node in others[:MAX_LOCAL_NODES]:
+            self._control.dial([parse_peer_address(address) for address in node.addresses], persistent=False)
