@@ -118,6 +118,7 @@ class Node:
         self._settling_s = SETTLING_HEARTBEATS * config.effective_timings.heartbeat_interval_s
         self._loop = asyncio.get_running_loop()
         self.thread = LoopThread(self._loop)
+        # The control plane sends no notice before ``start``, and by then ``_member_events`` exists.
         self._environment = environment.open(config, home, lambda notice: self._member_events.notify(notice))
         try:
             self._make_foundation()
@@ -187,7 +188,7 @@ class Node:
         """Create messaging, shared state and coordination."""
         self.durable = self._make_durable()
         self._files = FileService(self.home.directory, self.durable, self.registry, self.auditor, self._incidents)
-        self._late_start: LazyStart | None = None
+        self._lazy_start: LazyStart | None = None
         self._state_host = None if is_state_lazy else self._make_state_host()
         self.agent_manager = self._make_agent_manager()
         self._partitions = Partitions(self.plane.runtime, self.registry, self._has_majority)
@@ -333,7 +334,7 @@ class Node:
             self.plane,
             self.registry,
             self.agent_manager.local,
-            lambda: self.coordination,
+            lambda: self.coordination,  # a client creates it on first use
             lambda: 0 if self._coordination is None else self._coordination.unfinished,
             self.rpc,
             announce=self._own_record.set_maintenance,
@@ -377,7 +378,7 @@ class Node:
             self.agent_manager.groups.trees.act_as_client()
         await self.durable.start()
         if self._state_host is None:
-            self._late_start = LazyStart(self.plane, lambda: self.state_host.channel)
+            self._lazy_start = LazyStart(self.plane, lambda: self.state_host.channel)
         else:
             self._state_host.start()
         self._files.start()
@@ -484,7 +485,7 @@ class Node:
             lambda: (
                 None if self._state_host is None else self._state_host.close(error)
             ),  # a client may create it until then
-            None if self._late_start is None else self._late_start.close,
+            None if self._lazy_start is None else self._lazy_start.close,
             partial(self.plane.close, leaving),
             self.durable.close,
             self._environment.stop_control,

@@ -363,7 +363,7 @@ class ControlFrame(Struct, frozen=True):
     data: bytes
 
 
-class Introduction(Struct, frozen=True):
+class SimulatedHandshake(Struct, frozen=True):
     """A handshake message: a node says who it is. The node that has dialled wants an answer."""
 
     contact: Contact
@@ -373,7 +373,7 @@ class Introduction(Struct, frozen=True):
 
 def is_control(message: Any) -> bool:
     """Whether a message is for a node's control plane and not for its program."""
-    return isinstance(message, ControlFrame | Introduction)
+    return isinstance(message, ControlFrame | SimulatedHandshake)
 
 
 class StatedAddresses:
@@ -472,7 +472,7 @@ class ControlProcess(MachineProcess):
 
     def receive(self, now: float, sender: str, message: Any) -> None:
         """A control message, or a part of a handshake."""
-        if isinstance(message, Introduction):
+        if isinstance(message, SimulatedHandshake):
             self._meet(now, message)
         elif message.node_id == self.node_id:
             self.received += 1
@@ -486,9 +486,9 @@ class ControlProcess(MachineProcess):
         self.perform_all(self.machine.disconnected(now, peer))
 
     def dial(self, addresses: Iterable[str]) -> None:
-        """Introduce this node to the nodes at these addresses."""
+        """Start a handshake with the nodes at these addresses."""
         for address in addresses:
-            self.host.send(address, self._introduction(wants_answer=True))
+            self.host.send(address, self._handshake(wants_answer=True))
 
     def find(self, node_id: str) -> None:
         """Report the address of a member."""
@@ -521,20 +521,20 @@ class ControlProcess(MachineProcess):
         if new_rulings:
             self.perform_all(self.machine.ruled(self.host.now, new_rulings))
 
-    def _introduction(self, *, wants_answer: bool) -> Introduction:
-        return Introduction(self.machine.own.contact, wants_answer, self.rulings.data())
+    def _handshake(self, *, wants_answer: bool) -> SimulatedHandshake:
+        return SimulatedHandshake(self.machine.own.contact, wants_answer, self.rulings.data())
 
-    def _meet(self, now: float, introduction: Introduction) -> None:
-        contact = introduction.contact
+    def _meet(self, now: float, handshake: SimulatedHandshake) -> None:
+        contact = handshake.contact
         refusal = self.machine.refuses(contact)
         if refusal not in ("", "self"):
             reason = f"a second node that calls itself {contact.node_id}"
             self.incidents.report(IncidentKind(refusal), source=contact.node_id, reason=reason)
         if refusal:
             return
-        if introduction.wants_answer:
-            self.host.send(contact.hosts[0], self._introduction(wants_answer=False))
-        self._ruled(self.rulings.merge(introduction.rulings))  # before anything is taken from that node
+        if handshake.wants_answer:
+            self.host.send(contact.hosts[0], self._handshake(wants_answer=False))
+        self._ruled(self.rulings.merge(handshake.rulings))  # before anything is taken from that node
         self.perform_all(self.machine.meet(now, contact))
 
     # -- effects -------------------------------------------------------------------------------------------------------
@@ -614,7 +614,7 @@ class SimulatedControl:
         self._process.update_record(self._process.record.changed(**changes))
 
     def dial(self, addresses: Sequence[tuple[str, int]], persistent: bool) -> None:
-        """Introduce this node at these addresses. The search repeats it."""
+        """Start a handshake at these addresses. ``SimulatedDiscovery`` repeats it."""
         self._process.dial(address for address, _ in addresses)
 
     def find(self, node_id: str) -> None:

@@ -88,7 +88,7 @@ class Operation(Struct, frozen=True):
 
 
 class Recorded:
-    """A call that is under way. Set ``result`` if it has one."""
+    """A call that is in progress. Set ``result`` if it has one."""
 
     def __init__(self) -> None:
         self.result: Any = None
@@ -437,7 +437,7 @@ class _Return(Struct):
 
     operation: Operation
     bit: int
-    reads: list[tuple[int, Operation]]  # under way then, itself included, that change nothing
+    reads: list[tuple[int, Operation]]  # in progress then, itself included, that change nothing
     writes: list[tuple[int, Operation]]  # the others; itself first
     optional: int  # how many of those that need not take effect had started
 
@@ -450,7 +450,7 @@ class _Order(NamedTuple):
 
 
 class _SearchState(NamedTuple):
-    """How far an order has come. All before ``step`` have taken effect, and of those under way the ones in ``done``."""
+    """How far an order has come. All before ``step`` have taken effect, and of those in progress the ones in ``done``."""
 
     step: int
     done: int
@@ -535,9 +535,9 @@ class OrderSearch:
             if not is_end:
                 bits[number] = free.pop() if free else 1 << len(bits)
                 continue
-            under_way = [number, *(other for other in bits if other != number)]
-            reads = [(bits[n], must[n]) for n in under_way if is_read[n]]
-            writes = [(bits[n], must[n]) for n in under_way if not is_read[n]]
+            in_progress = [number, *(other for other in bits if other != number)]
+            reads = [(bits[n], must[n]) for n in in_progress if is_read[n]]
+            writes = [(bits[n], must[n]) for n in in_progress if not is_read[n]]
             yield _Return(must[number], bits[number], reads, writes, bisect_right(starts, at))
             free.append(bits.pop(number))
 

@@ -212,7 +212,7 @@ def _set_clocks(world: World, scenario: Scenario) -> None:
 
 # -- drawing a scenario ------------------------------------------------------------------------------------------------
 
-CHANCE_OF_A_KIND: Final = 0.5
+KIND_PROBABILITY: Final = 0.5
 QUIET_S: Final = 3.0  # at the start: everybody gets to know everybody
 
 
@@ -263,7 +263,7 @@ def draw_faults(
     rng: random.Random,
 ) -> tuple[Fault, ...]:
     """Draw the faults of the ``for_s`` seconds from ``start``: first which kinds, then how often, then each fault."""
-    chosen = [draw for draw in draws if rng.random() < CHANCE_OF_A_KIND]
+    chosen = [draw for draw in draws if rng.random() < KIND_PROBABILITY]
     if not chosen:
         return ()
     rate = faults_per_minute / 60.0 * rng.choice((0.3, 1.0, 2.0))

@@ -18,20 +18,20 @@ from zmesh.gateway.server import ServerSettings, serving
 from zmesh.security import Keystore
 
 STEPS = [
-    "control.connections:Reactor.__init__",
+    "node.control.connections:Reactor.__init__",
     *slow(
         "security.keystore:Keystore.claim",
-        "control.planes:KeystoreCredentials.open_rulings",
-        "transport.carrier:NodeTransports.__init__",
-        "control.planes:OpenZmqPlanes.make_record",
-        "coordinator.pairing:Pairing.__init__",
-        "control.thread:ControlLoop.watch_sockets",
+        "node.real_environment:KeystoreHome.open_rulings",
+        "transport.connections:NodeTransports.__init__",
+        "node.real_environment:OpenZmqEnvironment.make_record",
+        "node.admin.pairing:Pairing.__init__",
+        "node.control.thread:ControlLoop.watch_sockets",
         "transport.tls:TlsListener.start",
-        "messaging.durable.messages:DurableMessages.start",
+        "messaging.durable.service:DurableMessages.start",
         "state.state:StateHost.start",
-        "discovery.search:Discovery.start",
-        "control.planes:KeystoreCredentials.announce",
-        "node:Node.wait_until_found",
+        "registry.discovery.service:Discovery.start",
+        "node.real_environment:KeystoreHome.announce",
+        "node.joining:Joiner.wait_until_found",
     ),
 ]
 
@@ -79,7 +79,7 @@ async def test_a_start_without_files_for_a_socket_says_so(home: Path, monkeypatc
 async def test_a_part_that_fails_to_close_does_not_keep_the_rest_open(home: Path, monkeypatch) -> None:
     network = zmesh.AgentNetwork(config(home, "a"))
     await network.join_network()
-    fail_at("coordinator.pairing:Pairing.close", monkeypatch)
+    fail_at("node.admin.pairing:Pairing.close", monkeypatch)
     with pytest.raises(Injected):
         await network.leave_network()
 
@@ -87,7 +87,7 @@ async def test_a_part_that_fails_to_close_does_not_keep_the_rest_open(home: Path
 @pytest.mark.slow
 def test_the_blocking_client_gets_the_error(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Keystore(home, "default").ensure(now_ms())
-    fail_at("control.connections:Reactor.__init__", monkeypatch)
+    fail_at("node.control.connections:Reactor.__init__", monkeypatch)
     with pytest.raises(Injected), zmesh.connect(config(home, "a")) as client:
         client.functions()
 
@@ -119,7 +119,8 @@ async def main():
 zmesh.base.process.startup_watchdog.GRACE_S = 0.2
 """
 RUN, NODE = "zmesh.run(main())", "from zmesh.tools.node import main; sys.exit(main([]))"
-THREAD, LOOP = ("security.keystore", "Keystore", "ensure"), ("control.planes", "OpenZmqPlanes", "make_record")
+THREAD = ("security.keystore", "Keystore", "ensure")
+LOOP = ("node.real_environment", "OpenZmqEnvironment", "make_record")
 
 
 @pytest.mark.parametrize(

@@ -379,7 +379,7 @@ logging.basicConfig(level=logging.DEBUG)
 """
 REPLAYED = """
 import asyncio
-from tests.testing.test_planes import Hearer, run
+from tests.testing.test_environment import Hearer, run
 from zmesh import AgentMessage
 
 async def scenario(simulation, hearer, network):
