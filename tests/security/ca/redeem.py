@@ -14,8 +14,8 @@ from pathlib import Path
 from tests.security.makers import ADDRESSES, HOUR_MS, NOW
 from zmesh.errors import InvitationError
 from zmesh.security import Keystore, NodeKeys, make_request, open_answer, parse_join_string
+from zmesh.security.ca import authority as authority_module
 from zmesh.security.ca.authority import AuthorityStore
-from zmesh.security.crypto import certificates
 from zmesh.security.crypto.certificates import decode_chain
 
 PATIENCE_S = 50.0  # for the ledger's lock: it has no queue, so the others may do all their work first
@@ -47,7 +47,7 @@ def enrol(keystore: Keystore, count: str, name: str) -> None:
 
 if __name__ == "__main__":
     action, home, *arguments = sys.argv[1:]
-    certificates.AuthorityStore = partial(AuthorityStore, lock_timeout_s=PATIENCE_S)
+    authority_module.AuthorityStore = partial(AuthorityStore, lock_timeout_s=PATIENCE_S)
     print("ready", flush=True)
     sys.stdin.readline()
     actions: dict[str, Callable[..., None]] = {"redeem": redeem, "invite": invite, "enrol": enrol}

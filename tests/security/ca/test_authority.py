@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from tests.security.makers import ADDRESSES, DAY_MS, HOUR_MS, NOW, YEAR_MS, enrolled, founded, identity_of, verifier_of
 from zmesh.errors import InvitationError, KeystoreError, UsageError
 from zmesh.security import Authority, EnrolAnswer, Keystore, NodeKeys, make_request, open_answer, parse_join_string
+from zmesh.security.ca import authority as authority_module
 from zmesh.security.ca.authority import (
     AuthorityRecords,
     AuthorityStore,
@@ -25,7 +26,6 @@ from zmesh.security.ca.authority import (
     NameTaken,
     seal_answer,
 )
-from zmesh.security.crypto import certificates
 from zmesh.security.crypto.certificates import decode_chain
 from zmesh.security.crypto.keys import FileLock, new_curve_secret, z85_encode
 from zmesh.security.protocol.chains import MAX_ROLE_LENGTH
@@ -114,7 +114,7 @@ def test_an_invitation_that_is_too_long_is_refused(lab: Authority) -> None:
 
 
 def test_invitations_are_limited_in_number(lab: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(certificates, "MAX_INVITATIONS", 3)
+    monkeypatch.setattr(authority_module, "MAX_INVITATIONS", 3)
     for _ in range(3):
         invited(lab)
     with pytest.raises(UsageError, match="3 invitations already"):
@@ -272,7 +272,7 @@ def test_without_the_check_a_bad_request_is_accepted(
         request = replace(request, proof=bytes(32))
     with pytest.raises(InvitationError):
         lab.enrol(request, now_ms)
-    monkeypatch.setattr(certificates, check, lambda *_: None)
+    monkeypatch.setattr(authority_module, check, lambda *_: None)
     assert lab.enrol(request, now_ms).sealed
 
 

@@ -231,7 +231,7 @@ async def test_who_was_revoked_by_mistake_is_back_once_that_is_undone(tmp_path: 
 
 @pytest.mark.slow
 @in_loop
-async def test_while_the_founding_machine_is_away_another_one_lets_in_and_out(tmp_path: Path) -> None:
+async def test_while_the_founding_machine_is_away_another_one_admits_and_revokes(tmp_path: Path) -> None:
     async with machines(tmp_path, "desk", "vault", "laptop") as mesh:
         await mesh["desk"].give_authority("vault")
         await until(lambda: [each.node_id for each in mesh["laptop"].authority()] == ["desk", "vault"], "all know it")
