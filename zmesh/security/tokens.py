@@ -76,7 +76,11 @@ _remembered_limits: Final = lru_cache(maxsize=1000)(limits_of)  # each request o
 
 @exported_from("zmesh.security")
 class Tokens:
-    """The tokens of one mesh on this machine. Every method raises ``KeystoreError`` if the file cannot be used."""
+    """The tokens of one mesh on this machine. Every method raises ``KeystoreError`` if the file cannot be used.
+
+    A token is a random secret that a client presents to a gateway instead of a certificate. ``make`` returns its text
+    once, and stores only its hash, with its roles and its expiry.
+    """
 
     def __init__(self, directory: Path) -> None:
         """``directory`` is the mesh's directory."""

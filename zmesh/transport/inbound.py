@@ -179,7 +179,11 @@ class IncomingConnections:
 
 
 class IncomingConnection(ABC):
-    """A connection from a client that may turn out to be a node of the mesh."""
+    """A connection from a client that may turn out to be a node of the mesh.
+
+    Subclasses do the handshake and read the bytes. This base class passes frames on, closes the connection when the
+    node is no longer admitted, and pauses at a marker until the frames that the peer sent over ZeroMQ have been read.
+    """
 
     __slots__ = (
         "_address",

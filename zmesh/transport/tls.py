@@ -480,7 +480,11 @@ def machine_at(address: str) -> str:
 
 
 class TlsListener:
-    """Accepts connections from other machines, does the handshake, and passes on those of admitted nodes."""
+    """Accepts connections from other machines, does the handshake, and passes on those of admitted nodes.
+
+    Anybody can connect to this port, and a handshake costs time on the event loop. So handshakes are limited in rate,
+    number and size, and no frame is read before the client has proved its key and was admitted.
+    """
 
     def __init__(
         self, connections: IncomingConnections, keys: CurveKeys, listener: socket.socket, timeout_scale: float = 1.0
@@ -632,7 +636,11 @@ class TlsListener:
 
 
 class TlsConnection:
-    """A connection to a node on another machine. Frames of all sizes are sent in order."""
+    """A connection to a node on another machine. Frames of all sizes are sent in order.
+
+    It starts to connect when it is created, and is used once: if it fails or breaks, its ``PeerTransport`` falls back
+    to ZeroMQ, and creates a new one later.
+    """
 
     name: Final = "tls"
 

@@ -93,7 +93,11 @@ def _binding(dialler_pid: int, listener_pid: int) -> bytes:
 
 
 class PacketReader:
-    """Reads packets from a connection, and reassembles the frames."""
+    """Reads packets from a connection, and reassembles the frames.
+
+    It is the counterpart of ``PacketWriter``: a frame is one packet, a slot of the shared memory, or a series of
+    chunks.
+    """
 
     __slots__ = (
         "_attachment_bytes",
@@ -229,7 +233,11 @@ MANY_BYTES: Final = 1024  # a packet of this size is probably part of a stream
 
 
 class PacketWriter:
-    """Sends frames of any size over a connection, in order."""
+    """Sends frames of any size over a connection, in order.
+
+    A small frame is one packet. A large one is copied into shared memory, and a packet names its slot. If no slot is
+    free, the frame is split into chunks. Packets wait in a queue while the socket's buffer is full.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, connection: socket.socket, broken: Callable[[], None]) -> None:
         """``broken`` is called once, in a later iteration of the loop."""

@@ -34,6 +34,8 @@ _held = threading.local()
 
 
 class Sender(Protocol):
+    """An object with cached routes that a forked child must not use, such as an agent."""
+
     def forget_routes(self) -> None:
         """Treat the next message to each destination like the first one."""
 

@@ -185,7 +185,12 @@ class _Tail(Struct):
 
 @exported_from("zmesh.security")
 class AuditFiles:
-    """Appends to the files of a log, and reads them. Blocks on the disk. Several processes may append at once."""
+    """Appends to the files of a log, and reads them. Blocks on the disk. Several processes may append at once.
+
+    The log is a sequence of segment files, each named after the number of its first entry. A writer takes a file lock,
+    finds the end that the last writer has left, and appends with one fsync. When the log reaches its size limit, the
+    oldest segments are deleted, and an entry says so.
+    """
 
     def __init__(self, mesh_directory: Path, *, limit_bytes: int = LIMIT_BYTES) -> None:
         """Does not touch the disk."""
@@ -540,7 +545,11 @@ BURST_S: Final = 0.02  # entries that follow each other this closely wait so lon
 
 
 class AuditLog:
-    """Writes entries on a thread, many with one fsync. Any thread may call ``record``, which never blocks."""
+    """Writes entries on a thread, many with one fsync. Any thread may call ``record``, which never blocks.
+
+    While the disk fails, entries wait in memory and the thread retries. Beyond ``MAX_PENDING`` they are only counted,
+    and a later entry states how many were lost.
+    """
 
     def __init__(self, files: AuditFiles, on_error: Callable[[str], None]) -> None:
         """``on_error`` is called on that thread: with the reason if writing fails, and "" when it works again."""

@@ -162,6 +162,8 @@ def _missing(first: int, last: int) -> str:
 
 
 class _Check:
+    """The state of one pass over a log. Its methods raise ``_ProblemFound`` at the first problem."""
+
     def __init__(self, mesh_id: str, authority_public: bytes) -> None:
         self._mesh_id = mesh_id
         self._authority_public = authority_public

@@ -94,7 +94,12 @@ class _SignedPage(Struct, frozen=True, array_like=True):
 
 @exported_from("zmesh.security")
 class Inventory:
-    """The inventory on one machine. Its methods block on the disk, and raise ``KeystoreError``."""
+    """The inventory on one machine. Its methods block on the disk, and raise ``KeystoreError``.
+
+    Membership only shows the nodes that are running. The inventory also lists machines that are off, expired or
+    revoked. Each holder of the authority knows those that it has admitted, and fetches the entries of the other holders
+    in signed pages.
+    """
 
     def __init__(
         self, directory: Path, rulings: Rulings, own: Callable[[], Mapping[str, bytes]], *, is_founding: bool

@@ -71,7 +71,11 @@ def sealed_purpose(data: bytes) -> str:
 
 
 class Sealer:
-    """Seals data in the name of a node, and decrypts data that was sealed for this node."""
+    """Seals data in the name of a node, and decrypts data that was sealed for this node.
+
+    Connections are only encrypted between two nodes, so a node that stores or passes on data can read it. Sealing is
+    end-to-end: only the named readers can decrypt the data, and the signature proves who has sealed it.
+    """
 
     def __init__(
         self,

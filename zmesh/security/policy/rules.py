@@ -212,7 +212,11 @@ class Grants:
 
 @exported_from("zmesh.security")
 class Policy:
-    """An immutable table of grants, which caches its decisions."""
+    """An immutable table of grants, which caches its decisions.
+
+    ``find`` returns the grant that allows an act, or None if the act is refused. It looks up the parties of the actor,
+    and searches their grants for a pattern that covers the target.
+    """
 
     def __init__(
         self,

@@ -151,7 +151,10 @@ class Pipes:
 
 
 class Pipe:
-    """Two joined connections. One is only read while the other has taken all that was read before."""
+    """Two joined connections. One is only read while the other has taken all that was read before.
+
+    So a slow receiver causes backpressure on the sender, and a pipe holds at most one chunk for each direction.
+    """
 
     __slots__ = ("_ends", "_pipes", "_unsent", "idle_sweeps", "is_closing")
 
