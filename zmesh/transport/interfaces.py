@@ -62,8 +62,7 @@ def endpoint_of(host: str, port: int) -> str:
 
 
 # The interfaces that carry the frames of the data plane: sockets, or a simulated network.
-# All are used on the event loop's thread, and
-# call back there.
+# All are used on the event loop's thread, and call back there.
 
 
 class Transport(Protocol):
