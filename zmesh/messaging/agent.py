@@ -885,7 +885,7 @@ class AgentManager:
             except PeerLost:  # the message has not left, or not all of it, so another agent can have it
                 if outbox.closed is not None and self._is_current(outbox):
                     raise
-                ttl_ms = ttl_ms and max(1, int((expires_at - self._runtime.clock()) * 1000))
+                ttl_ms = max(1, int((expires_at - self._runtime.clock()) * 1000)) if ttl_ms else 0
                 continue
             if to.choice in COUNTED:
                 router.sent(destination, outbox, number, 1)

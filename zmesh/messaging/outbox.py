@@ -492,8 +492,7 @@ class Outbox(SendQueue):
         return size > max_bytes
 
     def open_record_group(self, route: Route) -> list[bytes]:
-        """Start a record group for ``route``, end the record group before it, and return the list to append payloads
-        to.
+        """End the open record group, start one for ``route``, and return the list to append payloads to.
 
         Schedules a flush in the next tick of the loop.
         """

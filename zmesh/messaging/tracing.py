@@ -270,8 +270,7 @@ class Tracing:
         return TraceScope(known.where) if span is None else TraceScope(_with_span(span, known.where), span)
 
     def read(self, message: AgentMessage | None) -> None:
-        """Put the current task, which has read a message by iterating, in the message's trace until it reads another
-        one.
+        """Put the current task into the trace of the message that it has read, until it reads another one.
 
         The message is None when the task is about to read another one.
         """
@@ -488,7 +487,8 @@ def _headers_of(span: Span, where: Context, if_unsampled: type[TraceHeaders] = d
     found = span.get_span_context()
     if not found.is_valid:
         return None
-    if len(where) == (_SPAN_KEY in where) and not found.trace_state and _is_w3c(propagate.get_global_textmap()):
+    has_only_span = len(where) == (1 if _SPAN_KEY in where else 0)  # no baggage or other values
+    if has_only_span and not found.trace_state and _is_w3c(propagate.get_global_textmap()):
         flags = found.trace_flags
         parent = "00-%032x-%016x-%02x" % (found.trace_id, found.span_id, flags)  # noqa: UP031  # twice as fast
         return {"traceparent": parent} if flags & SAMPLED else if_unsampled(traceparent=parent)

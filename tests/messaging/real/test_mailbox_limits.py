@@ -188,7 +188,7 @@ async def test_without_holds_it_would(home: Path, monkeypatch: pytest.MonkeyPatc
 @pytest.mark.slow
 @in_loop
 async def test_without_buffering_what_was_under_way_would(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(BufferedBytes, "park", lambda *arguments: False)
+    monkeypatch.setattr(BufferedBytes, "reserve", lambda *arguments: False)
     assert not await others_are_served(home)
 
 
@@ -212,8 +212,7 @@ async def test_all_that_wait_for_a_mailbox_get_their_share(home: Path) -> None:
                 message = await anext(ten)
                 if number >= 2000:
                     by[message.sender_node] = by.get(message.sender_node, 0) + 1
-        # Equal shares are tested in protocol/backpressure/test_full_mailbox.py: the sender at home is
-        # quicker here.
+        # Equal shares are tested in protocol/backpressure/test_full_mailbox.py: the local sender is quicker here.
         assert sorted(by, key=str) == ["a", "b", "c"]
         assert min(by.values()) > 300
         for pusher in pushers:

@@ -58,7 +58,7 @@ async def full(mesh: Mesh, waiting: int = 2000) -> AsyncIterator[Full]:
         patch.setattr(
             "zmesh.messaging.mailboxes.mailbox.MailboxBackpressure", lambda *_: MailboxBackpressure(1 << 40, 1 << 40)
         )
-        patch.setattr(BufferedBytes, "park", lambda *_: False)
+        patch.setattr(BufferedBytes, "reserve", lambda *_: False)
         seven, nine = await agents(a, b)
         await (await seven.send(9, b"first")).delivered(PATIENCE_S)
         link = Full(a, seven, nine)

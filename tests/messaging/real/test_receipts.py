@@ -238,7 +238,7 @@ async def test_without_looking_for_where_a_message_is_it_would_be_taken_for_hand
 async def test_without_a_check_of_what_handlers_have_had_nobody_is_told(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(losses.AwaitedOutcomes, "review", lambda *arguments: None)
+    monkeypatch.setattr(losses.AwaitedOutcomes, "report_handled", lambda *arguments: None)
     async with Mesh(home) as mesh:
         a, b = await mesh.pair(handler_concurrency=1)
         gate = Gate()

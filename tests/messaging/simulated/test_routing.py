@@ -147,5 +147,5 @@ def test_the_storm_finds_it_where_a_queue_does_not_continue_with_another(monkeyp
 
     monkeypatch.setattr(Queues, "node_died", forgetful)
     monkeypatch.setattr(Queues, "failed", lambda *_: None)
-    monkeypatch.setattr(Queues, "told", lambda *_: None)
+    monkeypatch.setattr(Queues, "on_outcomes", lambda *_: None)
     assert any("nobody knows" in wrong for world in storms(2) for wrong in world.wrongs())

@@ -235,7 +235,8 @@ class BroadcastTrees:
             if self.is_on and sender in self._members:
                 self._receive(self._runtime.clock(), sender, message)
             self._credit = None
-            held += credit.is_held_after_input()
+            if credit.is_held_after_input():
+                held += 1
         return held
 
     def _receive(self, now: float, sender: str, message: TreeMessage | LeaveTree) -> None:

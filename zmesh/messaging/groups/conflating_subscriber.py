@@ -62,7 +62,7 @@ from zmesh.security.policy.rules import Act
 STALE_S: Final = 0.03  # a message that has waited longer may have a successor: about one picture of a camera
 ANSWER_S: Final = 0.25  # for the answer to that question. Then the agent gets what there is: the publisher may be gone
 ROUND_FADING: Final = 0.8  # with each round, of the time that the last answer took: it may have been an exception
-MAX_PASSED_OVER: Final = 2  # that other messages of the agent may take, before a message joins them in the mailbox
+MAX_PASSED_OVER: Final = 2  # how often the agent may take another message first, before this one joins its mailbox
 
 
 class ConflatedFeed:
@@ -128,7 +128,7 @@ class ConflatingSubscriber:
         self._in_flight = [InFlightCredit(self) for _ in range(PRIORITIES)]
         # The number of the last message of each subject: retained messages and copies may repeat it.
         self._seen: OrderedDict[tuple[str, int, int, Subject], int] = OrderedDict()
-        self._passed_over = 0  # that other messages of the agent have had, while one waited here
+        self._passed_over = 0  # how often the agent has taken another message while one waited here
         self._overtaken = 0  # how often in a row a lower priority had to wait: at the limit, it goes first
         self._is_asking = False  # the next message waits until the publisher has confirmed that it is the latest
         self._timer: asyncio.TimerHandle | None = None

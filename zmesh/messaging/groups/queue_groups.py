@@ -194,11 +194,11 @@ class Queues:
                 self.failed(outbox, outbox.closed)
 
     def unanswered(self, outbox: Outbox) -> Iterable[int]:
-        """See ``Follower``."""
+        """See ``OutcomeListener``."""
         return self._sent.get(outbox, ())
 
     def on_outcomes(self, outbox: Outbox, numbers: range, outcome: str, detail: str) -> None:
-        """See ``Follower``."""
+        """See ``OutcomeListener``."""
         sent = self._sent.get(outbox, {})
         if not sent:
             return
@@ -213,7 +213,7 @@ class Queues:
                 self._end(message, failure_of(outbox, number, outcome, detail))
 
     def failed(self, outbox: Outbox, error: NetworkError) -> None:
-        """See ``Follower``."""
+        """See ``OutcomeListener``."""
         self._unasked.pop(outbox, None)
         for message in self._sent.pop(outbox, {}).values():
             self._move_soon(message, type(error)(*error.args))

@@ -188,9 +188,7 @@ class Subscriptions:
                     self._links.ended_sessions.receiving_ended(feed.origin, feed.subscriber.expected or 0)
 
     def reconnected(self, node_id: str) -> None:
-        """Subscribe to patterns again: the control message may be lost with the old connection, and nothing else
-        repeats it.
-        """
+        """Subscribe to patterns again: the request may be lost with the old connection, and nothing repeats it."""
         peer = self.peers.get(node_id)
         if peer is None:
             return
@@ -468,7 +466,7 @@ class Subscriptions:
     def _deliver(self, feed: TopicFeed, frame: PublishedMessages) -> None:
         if self._conflating_subscribers.by_topic and not feed.supports_conflation and feed.origin.group is not None:
             self._conflating_subscribers.take_frame(feed.origin, feed.incarnation, frame)
-        # May release others.
+        # Delivering may release the credit of other messages, so count only afterwards.
         if held_bytes := self._members.deliver(feed.topic, feed.origin, frame, feed, feed.replays):
             feed.hold(held_bytes, self._members.count(feed.topic))
 

@@ -535,8 +535,7 @@ class Link(Outbox):
             self.inbound.state.probed(now, frame.first)
         elif frame.record_groups:
             if not self.inbound.receive_records(now, frame, size, attachment, self):
-                # a duplicate, whose control messages were read the first time; or out of order, and it will be sent
-                # again
+                # A duplicate, whose control messages were read before; or out of order, and it will be sent again.
                 return
             if flags & FLAG_ACK_NOW:
                 self.inbound.state.ack_wanted(now)

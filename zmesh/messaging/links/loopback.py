@@ -84,7 +84,7 @@ class LocalOutbox(Outbox):
         for record_group, first in _urgent_first(record_groups, number):
             credit_bytes = sum(map(len, record_group.payloads)) // len(record_group.payloads) + RECORD_OVERHEAD_BYTES
             account = self._accounts.get(record_group.to_agent) or _Account(self, record_group.to_agent)
-            # It may release others.
+            # Delivering may release the credit of other messages, so count only afterwards.
             if held := self._dispatcher.deliver(self, record_group, first, timestamp, credit_bytes, account):
                 self._count(account, credit_bytes * held)
         self.refill(LOCAL_WINDOW_BYTES)  # nothing is pending now; what is held counts from here on

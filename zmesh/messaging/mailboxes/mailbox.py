@@ -502,9 +502,7 @@ class Mailbox:
         return self._unanswered.stream_state_of(outbox, number)
 
     def abandon(self, outbox: Outbox, reason: str) -> None:
-        """Mark the requests that came over ``outbox``, whose node is gone. They are dropped when they leave the
-        backlog.
-        """
+        """Mark the requests that came over ``outbox``, whose node is gone, so that they are dropped later."""
         for batch in self.backlog:
             if batch.reply_to is outbox:
                 batch.lost = reason

@@ -70,7 +70,7 @@ class Kind(enum.IntEnum):
     WATCH = 11  # asks for PROGRESS while a handler works on the request; the payload is made by ``encode_watch``
     CONTROL = 12  # control messages between nodes: the payload is a ``ControlMessage``
     QUEUED = 13  # like MESSAGE, to one member of a queue: the payload begins with the group's name, NUL, and the key
-    TREE = 15  # broadcasts that nodes forward: ``zmesh.registry.protocol.codec``
+    TREE = 15  # broadcasts that nodes forward: see ``plumtree_codec.py``
     STATE = 16  # shared state: the first byte names the service that the rest is for (``zmesh/state/channel.py``)
     # published messages (``zmesh.messaging.protocol.topic_codec``); only for nodes whose record has
     # ``max_unicast_bytes``

@@ -1,5 +1,4 @@
-"""The payloads of UNICAST records: published messages that are sent over a link (docs/spec/05-broadcast.md, section
-10).
+"""The payloads of UNICAST records: published messages sent over a link (docs/spec/05-broadcast.md, section 10).
 
 A unicast message is a *header*. A large payload is its *body*, a record of its own directly before the header, so that
 nobody has to copy it into the header or out of it.

@@ -51,9 +51,7 @@ MAX_HELD_FRAMES: Final = 512
 
 
 class PublisherSignal(enum.Enum):
-    """What a publisher signals to a subscriber. ``frames.TopicControlKind`` has the same names, with their wire
-    numbers.
-    """
+    """What a publisher signals to a subscriber. ``frames.TopicControlKind`` has their numbers on the wire."""
 
     SUBSCRIBED = "subscribed"
     TAIL = "tail"

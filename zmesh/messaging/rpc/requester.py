@@ -108,9 +108,7 @@ class Requester:
         until_known: UntilKnown,
         outbox_to: Callable[[int], Outbox],
     ) -> None:
-        """``outbox_to`` returns the outbox to an agent whose node is alive, and arranges for ``routes`` to be
-        invalidated.
-        """
+        """``outbox_to`` returns the outbox to a live agent, and registers ``routes`` for invalidation."""
         self.agent_id = agent_id
         # By agent, settings and ttl; until the mesh changes.
         self.routes: dict[tuple[int, RequestSettings, int], Route] = {}

@@ -1,8 +1,7 @@
-"""The caller's side of concurrency slots. ``slots.py`` is the worker's side; docs/design/17-functions.md has the
-reasons.
+"""The caller's side of concurrency slots. ``slots.py`` is the worker's side.
 
 Requests to agents with a limited ``concurrency`` wait here, at the caller, until one of those agents has room. So no
-request is stuck behind a long call while another worker is idle.
+request is stuck behind a long call while another worker is idle (docs/design/17-functions.md).
 """
 
 from __future__ import annotations

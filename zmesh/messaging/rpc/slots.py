@@ -78,9 +78,11 @@ class Slots:
             self.leave()
 
     def receive_request(self, outbox: Outbox, control: SlotRequest) -> None:
+        """Take back the slots that a caller has not used, and record how many it wants now."""
         caller = outbox.origin.node_id, control.from_agent
         for _ in range(min(control.unused, self._limit)):
-            self._free += self._claim(caller)
+            if self._claim(caller):
+                self._free += 1
         known = self._wants.pop(caller, None)
         if control.slots and len(self._wants) < MAX_CALLERS:
             number = next(self._numbers) if known is None else known.rank[1]
@@ -102,6 +104,7 @@ class Slots:
         self.expire(inf)
 
     def _claim(self, caller: Caller) -> bool:
+        """End the oldest reservation of a caller. Returns whether it had one."""
         reserved = self._reserved.get(caller)
         if reserved is not None:
             reserved.popleft()
@@ -117,6 +120,7 @@ class Slots:
             heapify(self._calls)
 
     def _hand_out(self) -> None:
+        """Give the free slots to local calls and remote callers, in the order of their ranks."""
         while self._free and (self._calls or self._wants):
             caller = min(self._wants, key=lambda caller: self._wants[caller].rank, default=None)
             if caller is not None and not (self._calls and self._calls[0][0] < self._wants[caller].rank):

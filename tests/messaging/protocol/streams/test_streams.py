@@ -131,7 +131,7 @@ class Bench:
                 return str(error)
             if complaint := self.complaint():
                 return complaint
-        return "" if len(self.taken) == len(self.sizes) else "it stands still"
+        return "" if len(self.taken) == len(self.sizes) else "it is stalled"
 
 
 @settings(max_examples=133)
@@ -152,7 +152,7 @@ SEARCH = settings(max_examples=1666, database=None, phases=(Phase.generate,))
     [
         pytest.param(IgnoresCredit, StreamSink, "overdrawn_stream", id="credit is obeyed, and what is not is refused"),
         pytest.param(IgnoresCredit, Believing, "more is held than there is room for", id="nobody minds credit"),
-        pytest.param(StreamSource, GrantsNothingMore, "it stands still", id="credit is given again"),
+        pytest.param(StreamSource, GrantsNothingMore, "it is stalled", id="credit is given again"),
         pytest.param(StreamSource, BeginsAtTheBeginning, "not once and in order", id="the offset"),
         pytest.param(StreamSource, ForgetsWhatItHolds, "more is held than there is room for", id="what is held counts"),
     ],
